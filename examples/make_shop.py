@@ -36,14 +36,14 @@ SHIPPED = range(25, ORDERS + 1, 25)
 CHANGE_TS = START_TS + compose(90 * 60_000)
 
 _DATABASE_ID, _TABLE_ID = 102, 104
-_TABLE = schema.Table(
+_TABLE = schema.ShopTable(
     _TABLE_ID,
     "orders",
     (
-        schema.Column("id", schema.BIGINT, 20, schema.KEY_FLAGS),
-        schema.Column("item", schema.VARCHAR, 20, NOT_NULL),
-        schema.Column("quantity", schema.BIGINT, 20, NOT_NULL),
-        schema.Column("status", schema.VARCHAR, 20, NOT_NULL),
+        schema.ShopColumn("id", schema.BIGINT, 20, schema.KEY_FLAGS),
+        schema.ShopColumn("item", schema.VARCHAR, 20, NOT_NULL),
+        schema.ShopColumn("quantity", schema.BIGINT, 20, NOT_NULL),
+        schema.ShopColumn("status", schema.VARCHAR, 20, NOT_NULL),
     ),
 )
 _ITEMS = ("keyboard", "monitor", "cable", "laptop", "mouse", "dock", "webcam")

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 from bkctl.source.model.context import Reading
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import Span, finished_span
 
 if TYPE_CHECKING:
@@ -35,10 +35,10 @@ class Job(Reading, frozen=True, kw_only=True):
     has_schemas: bool = False
 
     @property
-    def output(self) -> Output:
+    def output(self) -> ScanOutput:
         """The files that the workers write."""
         request = self.request
-        return Output(
+        return ScanOutput(
             self.storage,
             request.storage,
             self.name,

@@ -56,7 +56,7 @@ from bkctl.process.folders import refuse_work_dir_in
 from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import Content, KeyRange
+from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
@@ -64,7 +64,7 @@ from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import backup_workers
-from bkctl.source.model.base import Base
+from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.range_progress import count_completed, span_of
 from bkctl.source.model.scope import Scope
@@ -361,7 +361,7 @@ def find_start(
     subject: BackupIdentity,
     storage: Storage,
     notify: Callable[[str], None] = lambda message: None,
-) -> Base:
+) -> BaseBackup:
     """Find the earlier backup that a new backup continues from, and so its start timestamp.
 
     The result has an empty name if there is no such base backup. `subject` identifies the cluster,
@@ -369,7 +369,7 @@ def find_start(
     `--start-ts` matches no existing backup.
     """
 
-    def find(kept: str = "") -> Base:
+    def find(kept: str = "") -> BaseBackup:
         if not request.incremental:
             return _find_base_at_start_ts(request, scope.start_ts, subject, storage, notify, kept)
         empty = None
@@ -397,10 +397,10 @@ def _find_base_at_start_ts(
     storage: Storage,
     notify: Callable[[str], None],
     kept: str,
-) -> Base:
+) -> BaseBackup:
     """Return the backup that ends at an explicit `--start-ts`; warn if there is none."""
     if not start_ts:
-        return Base(0, "", "")
+        return BaseBackup(0, "", "")
     base = find_base_of_window(
         storage, subject, start_ts, by_clock=request.start_by_clock, kept=kept
     )
@@ -468,7 +468,7 @@ def summarize_run(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult)
             result.in_full.append(KeyRange(record.start_key, record.end_key))
         if record.content:
             keys = KeyRange(record.start_key, record.end_key)
-            result.contents.append(Content(keys, record.content))
+            result.contents.append(ContentDigest(keys, record.content))
         if record.is_unchanged:
             result.unchanged.append(KeyRange(record.start_key, record.end_key))
     # Count the plan's ranges, each of which may have been backed up in several pieces.

@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
 
-from bkctl.bench.production.shape import Shape
+from bkctl.bench.production.shape import StoreShape
 from bkctl.codec.json_struct import convert
 from bkctl.errors import UsageError
 
@@ -188,7 +188,7 @@ class ProductionFindings(Struct, frozen=True):
     from_disk: bool
     baseline: str | None
     jobs: int
-    shape: Shape
+    shape: StoreShape
     unflushed: int
     steps: tuple[StepResult, ...] = ()
 

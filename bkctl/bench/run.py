@@ -33,7 +33,7 @@ from bkctl.bench.eviction import evict, load
 from bkctl.bench.measure import CommandFailedError, run_bkctl, run_measured
 from bkctl.bench.other_commands import Command, commands
 from bkctl.bench.production.generate import make_production_store
-from bkctl.bench.production.shape import Description, Shape
+from bkctl.bench.production.shape import GeneratedFacts, StoreShape
 from bkctl.bench.production.steps import production_steps
 from bkctl.bench.results import (
     BKCTL,
@@ -105,7 +105,7 @@ class Production(Struct, frozen=True):
     `baseline` is another bkctl executable to compare with.
     """
 
-    kept: tuple[Path, Description] | None = None
+    kept: tuple[Path, GeneratedFacts] | None = None
     baseline: Path | None = None
 
 
@@ -217,11 +217,11 @@ class _Bench:
             steps=tuple(results),
         )
 
-    def _generate_production(self) -> tuple[Path, Description]:
+    def _generate_production(self) -> tuple[Path, GeneratedFacts]:
         self._watcher.start_store(_PRODUCTION, 1)
         self._watcher.step("making its files")
         path = self._folder / "production"
-        return path, make_production_store(Shape.of(self._request.rows), END_TS, path)
+        return path, make_production_store(StoreShape.of(self._request.rows), END_TS, path)
 
     def _baseline_version(self, program: Path) -> str:
         version = self._first_line(BKCTL, program)

@@ -26,7 +26,7 @@ from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.build_plan import may_have_schemas_in
@@ -35,7 +35,7 @@ from bkctl.source.plan.tidb_safe_point import latest_pairs
 from bkctl.source.replicas.compare import after_comparison, compare_replicas
 from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
 from bkctl.source.scan.outcome import (
-    Outcome,
+    ScanOutcome,
     finalized_exit_code,
     is_refused,
     outcome_of,
@@ -72,7 +72,7 @@ class Trial(Struct):
     - `rows`: the check of rows against indexes, or None if it does not apply.
     """
 
-    outcome: Outcome | None = None
+    outcome: ScanOutcome | None = None
     error: str = ""
     regions: int | None = None
     without_quorum: tuple[int, ...] = ()
@@ -188,7 +188,9 @@ def _compare(trial: Trial, request: SourceRequest, context: RunContext) -> None:
         trial.comparison_error = str(e)
 
 
-def _read(trial: Trial, source: StoreSource, *, scans: bool) -> tuple[Outcome, FirstPass | None]:
+def _read(
+    trial: Trial, source: StoreSource, *, scans: bool
+) -> tuple[ScanOutcome, FirstPass | None]:
     """Plan and scan the stores, and note their Regions and table names in `trial`."""
     _note_regions(trial, source.stores)
     trial.names = _table_names(source.stores) if scans else None
@@ -220,7 +222,7 @@ def _read(trial: Trial, source: StoreSource, *, scans: bool) -> tuple[Outcome, F
 def _scan(job: Reading, read: ReadPlan, context: RunContext, specify: Specify | None) -> RunResult:
     """Scan the plan, and discard any files; raise an error if a host made that fail."""
     with open_storage(_NOWHERE) as storage:
-        output = Output(storage, _NOWHERE, "trial", compression=Compression("lz4"))
+        output = ScanOutput(storage, _NOWHERE, "trial", compression=Compression("lz4"))
         output = output if specify is None else replace(output, specify=specify)
         result = scan_plan(job, read, output, (), context)
     if result.cancelled:

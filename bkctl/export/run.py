@@ -39,7 +39,7 @@ from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.executor import Executor, Workers
 from bkctl.source.dispatch.local_executor import LocalExecutor, run_range_job
 from bkctl.source.model.context import RunContext
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import finished_span
 from bkctl.source.scan.chain import PlannedChain
 from bkctl.source.worker.messages import BackupTask
@@ -236,7 +236,7 @@ class _ExportRun:
 
             destination, spec = self._destination, split_destination(request.to)[0]
             result = contents.run(
-                Output(
+                ScanOutput(
                     destination.storage,
                     spec,
                     destination.name,

@@ -28,7 +28,7 @@ class RowCounts(Struct, frozen=True):
     columns: list[str] | None
 
 
-class Transaction(Struct, frozen=True):
+class CommittedTransaction(Struct, frozen=True):
     """A committed transaction, whose ID is its start timestamp."""
 
     commit_ts: int
@@ -61,7 +61,7 @@ class Transactions:
                 _counts(batch, net_ts),
             )
 
-    def __iter__(self) -> Iterator[Transaction]:
+    def __iter__(self) -> Iterator[CommittedTransaction]:
         """Yield the transactions in the order of their commits."""
         rows = self._database.execute("SELECT * FROM counts ORDER BY commit_ts, start_ts, name")
         for (commit_ts, start_ts), own in groupby(rows, lambda row: row[:2]):
@@ -77,7 +77,7 @@ class Transactions:
                 tables.append(
                     RowCounts(name, counts[INSERT], counts[UPDATE], counts[DELETE], names)
                 )
-            yield Transaction(commit_ts, start_ts, tables)
+            yield CommittedTransaction(commit_ts, start_ts, tables)
 
     def median_rows(self) -> int:
         """Return the number of rows that a typical transaction changed, or 0 if there is none."""
@@ -89,7 +89,7 @@ class Transactions:
                 return rows
         return 0
 
-    def largest(self, count: int) -> list[Transaction]:
+    def largest(self, count: int) -> list[CommittedTransaction]:
         """Return the transactions that changed the most rows, the largest first."""
         return heapq.nlargest(count, self, key=lambda each: each.rows)
 

@@ -10,7 +10,7 @@ from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage
-from bkctl.store.snapshot.space_guard import Needs, Release
+from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 from bkctl.store.titan.manifest import BlobFileMeta
 
 
@@ -90,7 +90,7 @@ class OpenStore(Protocol):
     def held_back_bytes(self) -> int:
         """Return the most space that files took which TiKV had deleted, but that were kept open."""
 
-    def keep_only(self, needs: Needs) -> Release | None:
+    def keep_only(self, needs: Needs) -> ReleaseCause | None:
         """Release the files outside `needs` once TiKV deletes them.
 
         Return the reason if the snapshot had to release all files, and otherwise None.

@@ -15,7 +15,7 @@ from bkctl.raft.replica_choice import Choice
 from bkctl.regions.check import NOT_LEADER
 from bkctl.regions.local_state import parse_region_record, parse_region_state_key
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.regions.region_map import RegionMap, Skipped
+from bkctl.regions.region_map import RegionMap, SkippedRegion
 from bkctl.store.datadir.store_ident import StoreIdent
 
 QUORUM_ADVICE = (
@@ -24,7 +24,7 @@ QUORUM_ADVICE = (
 )
 
 
-class RecordSource(Protocol):
+class RegionRecordSource(Protocol):
     """A local or remote store that provides its Region records."""
 
     @property
@@ -71,14 +71,14 @@ class ClusterRegions(Struct, frozen=True):
     """
 
     region_map: RegionMap
-    skipped: tuple[Skipped, ...]
+    skipped: tuple[SkippedRegion, ...]
     numbers: dict[int, int]
     refused: dict[int, Refusal]
     minority: tuple[int, ...]
 
 
 def cluster_regions(
-    choices: dict[int, Choice], sources: Sequence[RecordSource], *, allow_minority: bool
+    choices: dict[int, Choice], sources: Sequence[RegionRecordSource], *, allow_minority: bool
 ) -> ClusterRegions:
     """Build the Region map of several stores, taking each Region from its selected replica.
 
@@ -93,7 +93,7 @@ def cluster_regions(
     }
     regions = list(_records(sources, numbers))
     found = {region.id for region in regions}
-    skipped: list[Skipped] = []
+    skipped: list[SkippedRegion] = []
     refused: dict[int, Refusal] = {}
     minority: list[int] = []
     for choice in choices.values():
@@ -104,7 +104,7 @@ def cluster_regions(
                 regions.append(_region(choice))
                 refused[region_id] = Refusal(CorruptionError.kind, choice.unfit)
             elif not config.is_gone:
-                skipped.append(Skipped(region_id, choice.unfit, keys))
+                skipped.append(SkippedRegion(region_id, choice.unfit, keys))
         elif not choice.has_majority:
             minority.append(region_id)
             if not allow_minority:
@@ -122,7 +122,7 @@ def cluster_regions(
     )
 
 
-def _records(sources: Sequence[RecordSource], numbers: dict[int, int]) -> Iterator[Region]:
+def _records(sources: Sequence[RegionRecordSource], numbers: dict[int, int]) -> Iterator[Region]:
     """Yield each Region's metadata, read from the store that was selected for that Region.
 
     `numbers` maps a Region ID to the position of that store in `sources`.

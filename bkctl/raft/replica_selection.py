@@ -15,7 +15,7 @@ from bkctl.raft.replica_choice import Choice, choose, is_by_proof
 from bkctl.store.datadir.store_ident import StoreIdent
 
 
-class Candidate(Protocol):
+class CandidateStore(Protocol):
     """A local or remote store whose Raft log is compared with those of other stores.
 
     The comparison selects the replica from which each Region is backed up. For a local store,
@@ -41,7 +41,7 @@ class Candidate(Protocol):
 
 Each = Callable[[Callable[[int], Any], Sequence[int]], list[Any]]
 """Calls a function with each store's index, and returns the results in the same order."""
-Renew = Callable[[int], Candidate | None]
+Renew = Callable[[int], CandidateStore | None]
 """Replaces the snapshot of the store with an index; returns None if the store is stopped."""
 
 ATTEMPTS = 3
@@ -53,7 +53,7 @@ class Election:
 
     def __init__(
         self,
-        replayers: Sequence[Candidate],
+        replayers: Sequence[CandidateStore],
         *,
         allow_minority: bool,
         each: Each = lambda ask, numbers: list(map(ask, numbers)),

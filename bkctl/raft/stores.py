@@ -23,7 +23,7 @@ from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.regions import ClusterRegions, cluster_regions
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.replica_choice import Choice, is_by_proof
-from bkctl.raft.replica_selection import ATTEMPTS, Candidate, Election
+from bkctl.raft.replica_selection import ATTEMPTS, CandidateStore, Election
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-Elect = Callable[[Candidate, RaftSource], None]
+Elect = Callable[[CandidateStore, RaftSource], None]
 """Enters a store in a replica selection that runs elsewhere, which also applies its Raft log."""
 
 
@@ -207,7 +207,7 @@ class LocalStores(Stores):
             replays = [stack.enter_context(ExitStack()) for _ in own]
             replayers = [replays[n].enter_context(each.replaying()) for n, each in enumerate(own)]
 
-            def renew(number: int) -> Candidate | None:
+            def renew(number: int) -> CandidateStore | None:
                 old, replayer = self.own[number], replayers[number]
                 if not old.is_live or replayer is None:
                     return None

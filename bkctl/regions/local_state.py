@@ -17,7 +17,7 @@ from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.regions.region import ROLES, Peer, Region, RegionEpoch
-from bkctl.regions.region_map import Skipped
+from bkctl.regions.region_map import SkippedRegion
 
 _KEY_PREFIX = b"\x01\x03"
 _KEY_SUFFIX = b"\x01"
@@ -46,7 +46,7 @@ class LocalRegions(Struct, frozen=True):
     """The Regions that a store has records of, divided into those with and without usable data."""
 
     regions: list[Region]
-    skipped: list[Skipped]
+    skipped: list[SkippedRegion]
 
 
 def region_state_key(region_id: int) -> bytes:
@@ -69,7 +69,7 @@ def load_regions(records: Iterable[tuple[bytes, bytes]], store_id: int | None) -
     unknown. Raise CorruptionError, naming the Region, for a corrupt record.
     """
     regions: list[Region] = []
-    skipped: list[Skipped] = []
+    skipped: list[SkippedRegion] = []
     for key, value in records:
         region_id = parse_region_state_key(key)
         if region_id is None:
@@ -82,7 +82,7 @@ def load_regions(records: Iterable[tuple[bytes, bytes]], store_id: int | None) -
         if reason is None:
             regions.append(region)
         else:
-            skipped.append(Skipped(region_id, reason, (region.start_key, region.end_key)))
+            skipped.append(SkippedRegion(region_id, reason, (region.start_key, region.end_key)))
     return LocalRegions(regions, skipped)
 
 

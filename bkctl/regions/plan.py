@@ -16,7 +16,7 @@ from bkctl.codec import memcomparable
 from bkctl.errors import CorruptionError, RegionMapError, UsageError
 from bkctl.regions.collector import collector_paused
 from bkctl.regions.region import Region
-from bkctl.regions.region_map import Gap, RegionMap, Skipped, is_before_end
+from bkctl.regions.region_map import RegionGap, RegionMap, SkippedRegion, is_before_end
 
 _DATA_PREFIX = b"z"
 _DATA_END = b"{"
@@ -80,8 +80,8 @@ class Plan(Struct, frozen=True):
     """
 
     ranges: tuple[BackupRange, ...]
-    skipped: tuple[Skipped, ...]
-    gaps: tuple[Gap, ...]
+    skipped: tuple[SkippedRegion, ...]
+    gaps: tuple[RegionGap, ...]
     unchanged: tuple[BackupRange, ...] = ()
 
 
@@ -180,9 +180,9 @@ def make_plan(
 
 def _skipped_regions(
     region_map: RegionMap, first: bytes, end: bytes, store_id: int | None, is_raw: bool
-) -> list[Skipped]:
+) -> list[SkippedRegion]:
     """Return the Regions in an encoded key range that are not read, in key order."""
-    skipped: list[tuple[bytes, Skipped]] = []
+    skipped: list[tuple[bytes, SkippedRegion]] = []
     checked: bytes | None = None
     # Without a store ID, no Region is skipped for belonging to another store.
     for region in () if store_id is None else region_map.within(first, end):
@@ -192,7 +192,7 @@ def _skipped_regions(
             _check_keys(region, is_raw, checked)
             checked = region.end_key
             keys = region.start_key, region.end_key
-            skipped.append((region.start_key, Skipped(region.id, reason, keys)))
+            skipped.append((region.start_key, SkippedRegion(region.id, reason, keys)))
     for dropped in region_map.dropped:
         lost = dropped.region
         if is_before_end(first, lost.end_key) and is_before_end(lost.start_key, end):

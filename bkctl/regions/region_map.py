@@ -24,7 +24,7 @@ Origin = Literal["pd", "store", "none"]
 
 
 @dataclass(frozen=True, slots=True)
-class Skipped:
+class SkippedRegion:
     """A Region that a backup does not read, with the reason.
 
     `keys` are the Region's encoded start and end keys, if they are known.
@@ -35,7 +35,7 @@ class Skipped:
     keys: tuple[bytes, bytes] | None = field(default=None, compare=False)
 
 
-class Gap(Struct, frozen=True):
+class RegionGap(Struct, frozen=True):
     """A range of encoded keys [start, end) that no Region covers; an empty end means unbounded."""
 
     start_key: bytes
@@ -49,16 +49,16 @@ class DroppedRegion(Struct, frozen=True):
     reason: str
 
     @property
-    def skipped(self) -> Skipped:
-        """This dropped Region as a `Skipped` record, which has only its ID and the reason."""
-        return Skipped(self.region.id, self.reason)
+    def skipped(self) -> SkippedRegion:
+        """This dropped Region as a `SkippedRegion` record, which has only its ID and the reason."""
+        return SkippedRegion(self.region.id, self.reason)
 
 
 class Problems(Struct, frozen=True):
     """The problems of a Region map: dropped Regions, and key ranges that no Region covers."""
 
-    overlaps: tuple[Skipped, ...]
-    gaps: tuple[Gap, ...]
+    overlaps: tuple[SkippedRegion, ...]
+    gaps: tuple[RegionGap, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class RegionMap:
         return cls(*_resolve(ordered), origin)
 
     @property
-    def skipped(self) -> tuple[Skipped, ...]:
+    def skipped(self) -> tuple[SkippedRegion, ...]:
         """The dropped Regions with the reason for each, in key order."""
         return tuple(dropped.skipped for dropped in self.dropped)
 
@@ -109,21 +109,21 @@ class RegionMap:
             position -= 1
         return position
 
-    def gaps(self, start_key: bytes, end_key: bytes) -> list[Gap]:
+    def gaps(self, start_key: bytes, end_key: bytes) -> list[RegionGap]:
         """Return the parts of [start_key, end_key) that no Region covers, in key order.
 
         The keys are encoded, and an empty end key means unbounded.
         """
-        gaps: list[Gap] = []
+        gaps: list[RegionGap] = []
         covered_to = start_key
         for region in self.within(start_key, end_key):
             if region.start_key > covered_to:
-                gaps.append(Gap(covered_to, region.start_key))
+                gaps.append(RegionGap(covered_to, region.start_key))
             if not region.end_key:
                 return gaps
             covered_to = region.end_key
         if is_before_end(covered_to, end_key):
-            gaps.append(Gap(covered_to, end_key))
+            gaps.append(RegionGap(covered_to, end_key))
         return gaps
 
     def problems(self) -> Problems:

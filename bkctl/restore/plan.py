@@ -17,7 +17,7 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.names import META_NAME
-from bkctl.repository.catalog.chain_coverage import Hole
+from bkctl.repository.catalog.chain_coverage import ChainHole
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
@@ -111,7 +111,7 @@ class RestorePlan(Struct, frozen=True):
     loaded: LoadedChain
     schemas: LoadedChain
     damaged_newer: tuple[str, ...] = ()
-    holes: tuple[Hole, ...] = ()
+    holes: tuple[ChainHole, ...] = ()
     uncovered: KeySet = NO_KEYS
     limited_to: KeyRange | None = None
     is_held: bool = False

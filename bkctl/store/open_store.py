@@ -40,11 +40,11 @@ from bkctl.store.snapshot.lost_folder import check_lost_folder, copy_into
 from bkctl.store.snapshot.probe_process import (
     REGION_STATE_END,
     REGION_STATE_PREFIX,
-    Inspector,
+    SnapshotInspector,
     StoreCrashError,
 )
 from bkctl.store.snapshot.snapshot import StoreSnapshot
-from bkctl.store.snapshot.space_guard import Needs, Release, sparing_volume
+from bkctl.store.snapshot.space_guard import Needs, ReleaseCause, sparing_volume
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 if TYPE_CHECKING:
@@ -229,7 +229,7 @@ class Source:
         self.mark = mark_store(layout, options.raft_dir)
         self._replayer = replayer or Replayer(is_cancelled)
         # Start both subprocesses before there are descriptors for them to inherit.
-        self._inspector = Inspector(is_cancelled)
+        self._inspector = SnapshotInspector(is_cancelled)
         try:
             self._replayer.start(layout)
             self._view = _pinned(layout, options, is_cancelled, self._replayer)
@@ -383,7 +383,7 @@ class Source:
         """Return the most space that files took which TiKV had deleted, but that were kept open."""
         return self._guard.most_held_back()
 
-    def keep_only(self, needs: Needs) -> Release | None:
+    def keep_only(self, needs: Needs) -> ReleaseCause | None:
         """Release the files outside `needs` once TiKV deletes them.
 
         Return the reason if the snapshot had to release all files, and otherwise None.

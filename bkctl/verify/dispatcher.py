@@ -47,7 +47,7 @@ class JobRunner(Protocol):
         """Wait up to `timeout` seconds for events, and return those that occurred."""
 
 
-class StoreReads:
+class ComparisonReads:
     """The key range that each comparison reads, by job number, and the unfinished ones."""
 
     def __init__(
@@ -80,7 +80,7 @@ class VerifyRun:
         jobs: Sequence[VerifyJob],
         is_raw: bool,
         listener: Listener,
-        reads: StoreReads | None = None,
+        reads: ComparisonReads | None = None,
     ) -> None:
         self._reads = reads
         self._pool, self._jobs, self._is_raw = pool, jobs, is_raw

@@ -56,7 +56,7 @@ from bkctl.verify.against.replay_plan import (
 from bkctl.verify.against.replay_range import ReplaySpec
 from bkctl.verify.against.replay_report import LogComparison
 from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
-from bkctl.verify.dispatcher import StoreReads, VerifyRun
+from bkctl.verify.dispatcher import ComparisonReads, VerifyRun
 from bkctl.verify.files.file import Finding
 from bkctl.verify.messages import JobResult, ReplayJob
 from bkctl.verify.remote import RemoteComparisons
@@ -243,7 +243,7 @@ class LogComparer:
                     jobs.append(replace(job, store=(store.db_dir, store.path)))
                     indexes.append(part.number)
             reads, listener = (
-                StoreReads(stores.sources, jobs, indexes, False),
+                ComparisonReads(stores.sources, jobs, indexes, False),
                 source.context.listener,
             )
             if against.remote is None:

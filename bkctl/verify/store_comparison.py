@@ -20,7 +20,7 @@ from bkctl.source.plan.assigned_plan import describe_repairs
 from bkctl.source.replicas.compare import compare_replicas
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.url import StorageSpec
-from bkctl.verify.against.chain_plan import Chain
+from bkctl.verify.against.chain_plan import ComparedChain
 from bkctl.verify.against.comparison_plan import (
     Against,
     Comparable,
@@ -30,9 +30,9 @@ from bkctl.verify.against.comparison_plan import (
     plan_comparison,
     source_request,
 )
-from bkctl.verify.against.difference_counts import Count, Differences, add_up, add_up_chain
-from bkctl.verify.dispatcher import StoreReads, VerifyRun
-from bkctl.verify.files.metadata import Description
+from bkctl.verify.against.difference_counts import CauseCount, Differences, add_up, add_up_chain
+from bkctl.verify.dispatcher import ComparisonReads, VerifyRun
+from bkctl.verify.files.metadata import CheckedMetadata
 from bkctl.verify.messages import CompareJob, JobResult
 from bkctl.verify.remote import RemoteComparisons
 from bkctl.verify.workers import VerifyWorkers, has_plain_keys_in
@@ -68,9 +68,9 @@ class StoreComparison:
     def run(
         self,
         backup_dir: BackupDir,
-        description: Description,
+        description: CheckedMetadata,
         meta: BackupMeta,
-        chain: Chain | None,
+        chain: ComparedChain | None,
         why_alone: str,
     ) -> Compared:
         """Compare a backup with the stores, together with its `chain` if it has one.
@@ -102,7 +102,7 @@ class StoreComparison:
         request = request.with_replicas(self._compare_replicas(request, context))
         # A comparison stores nothing, so the source may repeat all of it if a host is lost.
         with opened_stores(request, context, compare) as results:
-            found = add_up(Count(result.differing, result.differences) for result in results)
+            found = add_up(CauseCount(result.differing, result.differences) for result in results)
         if chain is None:
             return Compared(replace(found, alone=why_alone), results, request.replicas)
         counted = [result.causes for result in results]
@@ -146,7 +146,7 @@ class StoreComparison:
                     self._cipher,
                 )
             )
-        reads = StoreReads(stores.sources, jobs, store_indexes, has_plain_keys_in(meta))
+        reads = ComparisonReads(stores.sources, jobs, store_indexes, has_plain_keys_in(meta))
         if remote is None:
             # A worker keeps one store open, so run the jobs store by store.
             by_store = sorted(jobs, key=lambda job: store_indexes[job.number])

@@ -43,7 +43,7 @@ from bkctl.repository.catalog.missing_files import find_backups_with_missing_fil
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.verify.against.chain_plan import Chain, read_chain
+from bkctl.verify.against.chain_plan import ComparedChain, read_chain
 from bkctl.verify.against.comparison_plan import (
     Against,
 )
@@ -385,7 +385,9 @@ class Verifier:
             for number, files in enumerate(pairs)
         ]
 
-    def _chain(self, name: str, meta: BackupMeta, against: Against) -> tuple[Chain | None, str]:
+    def _chain(
+        self, name: str, meta: BackupMeta, against: Against
+    ) -> tuple[ComparedChain | None, str]:
         """Load the backup chain of an incremental backup, in order to compare it with a store.
 
         Return (chain, "") on success, (None, reason) if the chain cannot be read, and (None, "")

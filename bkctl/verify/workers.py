@@ -9,7 +9,7 @@ from bkctl.process.events import Listener
 from bkctl.process.pool import WorkerPool
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.store.datadir.store_ident import has_plain_keys
-from bkctl.verify.dispatcher import StoreReads, VerifyRun
+from bkctl.verify.dispatcher import ComparisonReads, VerifyRun
 from bkctl.verify.messages import JobResult, VerifyJob
 from bkctl.verify.remote import HostJobs
 from bkctl.verify.worker import run_verify_job
@@ -36,7 +36,7 @@ class VerifyWorkers:
         jobs: Sequence[VerifyJob],
         meta: BackupMeta,
         listener: Listener,
-        reads: StoreReads | None = None,
+        reads: ComparisonReads | None = None,
         hosts: Workers | None = None,
     ) -> list[JobResult]:
         """Run `jobs` for the backup `meta`, and return their results in the order of the jobs."""

@@ -14,8 +14,8 @@ from rocksdict import Options, Rdict
 from bkctl.bench.measure import Measured
 from bkctl.bench.production import raft_files
 from bkctl.bench.production.generate import make_production_store
-from bkctl.bench.production.shape import FULL_ROWS, Description, Shape, description_of
-from bkctl.bench.production.stencil import INDEXES, Field, Form, Stencil
+from bkctl.bench.production.shape import FULL_ROWS, GeneratedFacts, StoreShape, description_of
+from bkctl.bench.production.stencil import INDEXES, FieldEncoding, Stencil, StencilField
 from bkctl.bench.production.steps import production_steps
 from bkctl.bench.production.tables import make_regions
 from bkctl.bench.production.workload import Workload
@@ -28,7 +28,7 @@ from bkctl.store.build.create import TIKV_FAMILIES
 from bkctl.store.format.wal_batch import puts
 from tests.support.console import bkctl
 
-SHAPE = Shape.of(1)
+SHAPE = StoreShape.of(1)
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def facts(store: Path) -> Description:
+def facts(store: Path) -> GeneratedFacts:
     found = description_of(store)
     assert found is not None
     return found
@@ -49,9 +49,21 @@ def facts(store: Path) -> Description:
 
 def test_fields_are_rendered_as_the_scalar_encoders_would() -> None:
     rng, stencil = random.Random(1), Stencil()
-    stencil.add([b"a", Field(Form.INDEX, 0, -1), Field(Form.TSO, 1, 5), b"b"])
+    stencil.add(
+        [
+            b"a",
+            StencilField(FieldEncoding.INDEX, 0, -1),
+            StencilField(FieldEncoding.TSO, 1, 5),
+            b"b",
+        ]
+    )
     stencil.add([])
-    stencil.add([Field(form, 1, 0) for form in (Form.LITTLE, Form.BIG, Form.DESCENDING)])
+    stencil.add(
+        [
+            StencilField(form, 1, 0)
+            for form in (FieldEncoding.LITTLE, FieldEncoding.BIG, FieldEncoding.DESCENDING)
+        ]
+    )
     for _ in range(50):
         index, ts = rng.choice(INDEXES[1:]), rng.randrange(1 << 56, 1 << 62)
         assert stencil.render(np.array([index, ts])) == [
@@ -61,16 +73,20 @@ def test_fields_are_rendered_as_the_scalar_encoders_would() -> None:
         ]
 
 
-def test_sizes_are_proportional_to_the_rows(facts: Description) -> None:
-    assert Shape.of(FULL_ROWS) == Shape(128 << 20, 20_000, 4 << 30, 10 << 30, 30_000, 20_000)
-    assert Shape.of(FULL_ROWS // 4) == Shape(32 << 20, 5000, 1 << 30, 10 << 28, 7500, 5000)
+def test_sizes_are_proportional_to_the_rows(facts: GeneratedFacts) -> None:
+    assert StoreShape.of(FULL_ROWS) == StoreShape(
+        128 << 20, 20_000, 4 << 30, 10 << 30, 30_000, 20_000
+    )
+    assert StoreShape.of(FULL_ROWS // 4) == StoreShape(
+        32 << 20, 5000, 1 << 30, 10 << 28, 7500, 5000
+    )
     assert astuple(facts.shape) == pytest.approx(astuple(SHAPE), rel=0.25)
     assert 0 < facts.unflushed < facts.shape.wal / 2
 
 
 def test_batches_are_as_small_as_real_ones() -> None:
     rng = random.Random(2)
-    busy = [region for region in make_regions(Shape.of(200_000), rng) if region.is_busy]
+    busy = [region for region in make_regions(StoreShape.of(200_000), rng) if region.is_busy]
     workload = Workload(busy, rng)
     workload.update(1 << 20)
     counters = np.full(2 + 2 * len(busy), INDEXES.start + 1)
@@ -119,7 +135,7 @@ def test_rocksdb_opens_the_store_and_no_lock_is_left(store: Path, tmp_path: Path
 
 
 @pytest.mark.thorough
-def test_some_rows_are_only_in_the_raft_log(store: Path, facts: Description) -> None:
+def test_some_rows_are_only_in_the_raft_log(store: Path, facts: GeneratedFacts) -> None:
     assert len(list(store.glob("raft-engine/*.raftlog"))) > 1
     opening = production_steps(store, facts, 1, None)[0]
     whole = bkctl(*opening.arguments, "--json")
@@ -129,7 +145,7 @@ def test_some_rows_are_only_in_the_raft_log(store: Path, facts: Description) -> 
 
 
 def test_a_wrong_answer_stops_the_benchmark(
-    store: Path, facts: Description, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: Path, facts: GeneratedFacts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wrong = replace(facts.content, crc64xor=facts.content.crc64xor ^ 1)
     report = {"total_kvs": wrong.kvs, "total_bytes": wrong.size, "crc64xor": f"{wrong.crc64xor:x}"}

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from bkctl.bench.shop import encoding, pairs
-from bkctl.bench.shop.encoding import Amounts, Integers, Texts, Times
+from bkctl.bench.shop.encoding import Amounts, DatetimeValues, Integers, Texts
 from bkctl.bench.shop.tables import CUSTOMERS, ORDER_LINES, ORDERS, GeneratedTable
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
@@ -33,7 +33,7 @@ def shop_pairs(orders: int) -> list[tuple[bytes, bytes]]:
 
 
 def test_pairs_have_the_bytes_that_tidb_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    one, created = Integers(np.array([1])), Times(np.array([SECOND]))
+    one, created = Integers(np.array([1])), DatetimeValues(np.array([SECOND]))
     rows = {
         CUSTOMERS: [
             one,

@@ -13,7 +13,7 @@ import pytest
 
 from bkctl.bench.measure import CommandFailedError, Measured, run_measured
 from bkctl.bench.production.generate import make_production_store
-from bkctl.bench.production.shape import Shape
+from bkctl.bench.production.shape import StoreShape
 from bkctl.bench.results import parse_findings
 from bkctl.bench.stores import END_TS, KINDS
 from bkctl.bench.table import BEGIN, END, markdown
@@ -371,7 +371,7 @@ def test_a_kept_production_store_is_compared_with_a_baseline_and_joins_earlier_r
     monkeypatch.setattr("bkctl.bench.run.run_measured", measured)
     (peers / "older").touch(0o755)
     store, output = tmp_path / "store", tmp_path / "bench.json"
-    facts = make_production_store(Shape.of(1), END_TS, store)
+    facts = make_production_store(StoreShape.of(1), END_TS, store)
     output.write_text(FINDINGS.to_json_text())
     outcome = run(*SMALL, "--db", store, "--baseline", "older", "--output", output, "--update")
     assert outcome.code == 0, outcome.stderr

@@ -12,7 +12,7 @@ from bkctl.doctor.store_check import StoreCheck
 from bkctl.doctor.trial import Trial
 from bkctl.repository.backup_dir.report import RangeError
 from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
-from bkctl.source.scan.outcome import Outcome
+from bkctl.source.scan.outcome import ScanOutcome
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
 
@@ -25,7 +25,7 @@ def store(number: int, **findings: Any) -> StoreCheck:
 
 
 def finalized(**fields: Any) -> Trial:
-    outcome = Outcome(**{"total_kvs": 5, **fields})
+    outcome = ScanOutcome(**{"total_kvs": 5, **fields})
     return Trial(outcome, minority=outcome.minority)
 
 

@@ -17,7 +17,7 @@ from bkctl.history.sources import log, write_records
 from bkctl.history.sources.joined import JoinedHistory
 from bkctl.history.undo import plan as planning
 from bkctl.history.undo import table_writes
-from bkctl.history.undo.steps import Plan
+from bkctl.history.undo.steps import UndoPlan
 from bkctl.history.undo.survey import UndoRequest
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.pitr.log import part_reader, sorting
@@ -74,7 +74,7 @@ def test_stored_versions_are_reversed_on_disk(tmp_path: Path) -> None:
             yield ByteStrings.of([key]), ByteStrings.of([value(commits[key])])
 
     def run() -> None:
-        records = write_records.Records([(keys, writes)], fetch)
+        records = write_records.MvccRecords([(keys, writes)], fetch)
         check_versions(next(write_records.key_histories(records, COMMITS[0], 1 << 20, tmp_path)))
 
     assert peak_of(run) < LIMIT
@@ -116,7 +116,10 @@ def test_undo_sums_up_later_writes(tmp_path: Path) -> None:
 
     def run() -> None:
         with scratch_database(tmp_path) as scratch:
-            plan, request = Plan(scratch), UndoRequest(frozenset({101}), 1 << 20, overwrites=True)
+            plan, request = (
+                UndoPlan(scratch),
+                UndoRequest(frozenset({101}), 1 << 20, overwrites=True),
+            )
             planning.plan_undo(history, None, request, plan)
             [step] = plan.steps()
             assert step.counted_as == "overwritten"

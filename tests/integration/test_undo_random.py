@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from bkctl.history.undo.apply import Applier
+from bkctl.history.undo.apply import UndoApplier
 from tests.history.random import model
 from tests.history.random.rounds import Round
 from tests.history.random.tables import DATABASE, PAYLOADS, tables
@@ -67,13 +67,13 @@ class RealDatabase:
         else:
             options = ["--start-ts", selection[0], "--end-ts", selection[1]]
         options += ["--overwrite"] if overwrite else []
-        run = Applier.run
+        run = UndoApplier.run
 
         def run_after_race(applier):
             race()
             run(applier)
 
-        with mock.patch.object(Applier, "run", run_after_race):
+        with mock.patch.object(UndoApplier, "run", run_after_race):
             done = self._bkctl("undo", *options, "--tidb", self._cluster.tidb, "--apply", "--json")
         assert done.code in (0, 8), done.stderr
         remaining = [each for each in done.document["conflicts"] if not each["overwritten"]]

@@ -11,7 +11,7 @@ import pytest
 from bkctl.codec.memcomparable import encode
 from bkctl.raft.regions import ClusterRegions, Refusal
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.regions.region_map import RegionMap, Skipped, whole_key_space
+from bkctl.regions.region_map import RegionMap, SkippedRegion, whole_key_space
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 from bkctl.verify.against.comparison_plan import Against, place_segment
@@ -189,7 +189,7 @@ def _check_parts(seed: int, is_raw: bool) -> None:
         if kind == "refused":
             refused[region_id] = Refusal("not_leader", "refused")
         if kind == "skipped":
-            skipped.append(Skipped(region_id, "skipped", (coded(start), coded(end))))
+            skipped.append(SkippedRegion(region_id, "skipped", (coded(start), coded(end))))
     chosen = ClusterRegions(RegionMap.build(regions, "store"), tuple(skipped), numbers, refused, ())
     first, last = sorted((rng.choice([b"", *keys]), rng.choice([*keys, b"Z"])))
     last = rng.choice((last, b"")) if last > first else b""

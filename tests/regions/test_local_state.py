@@ -14,7 +14,7 @@ from bkctl.regions.local_state import (
     region_state_key,
 )
 from bkctl.regions.region import ROLES, Peer, Region, RegionEpoch
-from bkctl.regions.region_map import Skipped
+from bkctl.regions.region_map import SkippedRegion
 from tests.regions.maps import ON_STORE_1, ON_STORE_4, region
 
 # {2: {1: 6, 2: "a", 3: "b", 4: {1: 5, 2: 10}, 5: {1: 7, 2: 1}, 5: {1: 8, 2: 4, 3: 1, 4: 1}}}
@@ -153,8 +153,8 @@ def test_regions_without_complete_data_are_skipped_with_the_reason() -> None:
     ]
     local = load_regions(records, store_id=1)
     assert local.regions == []
-    assert local.skipped[0] == Skipped(2, "tombstone")
-    assert local.skipped[3] == Skipped(9, "witness: holds no data")
+    assert local.skipped[0] == SkippedRegion(2, "tombstone")
+    assert local.skipped[3] == SkippedRegion(9, "witness: holds no data")
     assert [skipped.region_id for skipped in local.skipped] == [2, 3, 4, 9]
     assert load_regions(records, store_id=4).regions == [witness]
     assert load_regions(records, store_id=None).regions == [witness]

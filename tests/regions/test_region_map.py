@@ -5,7 +5,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.regions.region import Region
-from bkctl.regions.region_map import Gap, RegionMap, Skipped, is_before_end, whole_key_space
+from bkctl.regions.region_map import (
+    RegionGap,
+    RegionMap,
+    SkippedRegion,
+    is_before_end,
+    whole_key_space,
+)
 from tests.regions.maps import ON_STORE_1, ON_STORE_4, REGION_LISTS, region
 
 
@@ -31,7 +37,7 @@ def test_higher_version_wins_an_overlap_and_is_named_in_the_reason() -> None:
     built = RegionMap.build([before_split, after_split])
     assert ids(built) == [9]
     assert built.skipped == (
-        Skipped(
+        SkippedRegion(
             2,
             "overlapped by region 9 (epoch version 5, conf_ver 5); "
             "its own epoch is version 4, conf_ver 5",
@@ -87,7 +93,7 @@ def test_duplicate_entry_is_kept_once() -> None:
 def test_a_region_whose_end_is_not_after_its_start_is_dropped() -> None:
     built = RegionMap.build([region(1, b"b", b"a", version=9), region(2, b"", b"")])
     assert ids(built) == [2]
-    assert built.skipped == (Skipped(1, "its end key is not after its start key"),)
+    assert built.skipped == (SkippedRegion(1, "its end key is not after its start key"),)
 
 
 @given(REGION_LISTS, st.randoms(use_true_random=False))
@@ -149,19 +155,23 @@ def test_each_key_in_a_range_is_in_one_region_or_one_gap(
 
 def test_gaps_are_limited_to_the_key_range() -> None:
     built = RegionMap.build([region(1, b"b", b"d"), region(2, b"d", b"f"), region(3, b"h", b"m")])
-    assert built.gaps(b"", b"") == [Gap(b"", b"b"), Gap(b"f", b"h"), Gap(b"m", b"")]
-    assert built.gaps(b"c", b"g") == [Gap(b"f", b"g")]
+    assert built.gaps(b"", b"") == [
+        RegionGap(b"", b"b"),
+        RegionGap(b"f", b"h"),
+        RegionGap(b"m", b""),
+    ]
+    assert built.gaps(b"c", b"g") == [RegionGap(b"f", b"g")]
     assert built.gaps(b"b", b"f") == []
-    assert built.gaps(b"f", b"h") == [Gap(b"f", b"h")]
-    assert built.gaps(b"x", b"y") == [Gap(b"x", b"y")]
-    assert RegionMap.build([]).gaps(b"", b"") == [Gap(b"", b"")]
+    assert built.gaps(b"f", b"h") == [RegionGap(b"f", b"h")]
+    assert built.gaps(b"x", b"y") == [RegionGap(b"x", b"y")]
+    assert RegionMap.build([]).gaps(b"", b"") == [RegionGap(b"", b"")]
 
 
 def test_problems_list_dropped_regions_and_gaps() -> None:
     built = RegionMap.build([region(1, b"", b"k", version=2), region(2, b"a", b"")])
     problems = built.problems()
     assert [skipped.region_id for skipped in problems.overlaps] == [2]
-    assert problems.gaps == (Gap(b"k", b""),)
+    assert problems.gaps == (RegionGap(b"k", b""),)
 
 
 def test_the_whole_key_space_is_one_region_without_peers() -> None:

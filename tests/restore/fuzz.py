@@ -22,7 +22,7 @@ from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import parse_storage
-from bkctl.store.snapshot.probe_process import Inspector
+from bkctl.store.snapshot.probe_process import SnapshotInspector
 from tests.sst.mutations import mutated, sound_files
 from tests.sst.table_builder import BytesReader
 
@@ -60,7 +60,7 @@ def restore_one(folder: Path, sound: bytes, data: bytes, *, verify: bool) -> str
 
 def scanned(target: Path) -> list[tuple[bytes, bytes]]:
     """What RocksDB, in a process of its own, shows of the family that the mutated file is of."""
-    inspector = Inspector()
+    inspector = SnapshotInspector()
     try:
         inspector.open(target, target)
         return list(inspector.records("write", b"", b"\xff"))

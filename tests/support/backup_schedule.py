@@ -15,7 +15,7 @@ from bkctl.codec.tso import compose
 from bkctl.mvcc.format.keys import decode_ts, versioned_key
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.read.chain_reader import open_chain
-from bkctl.source.model.base import Base
+from bkctl.source.model.base import BaseBackup
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import FAMILIES, TikvStore
 from tests.support.backup_model import parse_version
@@ -128,6 +128,6 @@ def store_shows(path: Path, end_ts: int = 2**64 - 1) -> Pairs:
     return found
 
 
-def by_timestamps(base: Base, stores: object, doubt: str) -> TimestampEligibility:
+def by_timestamps(base: BaseBackup, stores: object, doubt: str) -> TimestampEligibility:
     """Stands in for `prove` where all that is proven is what the base is complete through."""
     return TimestampEligibility(base.eligible_keys)

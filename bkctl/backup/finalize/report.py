@@ -23,7 +23,7 @@ from bkctl.repository.backup_dir.report import (
     Report,
     StoreLineage,
 )
-from bkctl.repository.backupmeta.key_set import Content, KeySet
+from bkctl.repository.backupmeta.key_set import ContentDigest, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.chain_coverage import taken_in_full
@@ -110,7 +110,7 @@ def describe_store_problems(job: Job) -> tuple[str, ...]:
     return *absent_store_notes(job.stores), *describe_stopped_stores(is_live)
 
 
-def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...]:
+def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[ContentDigest, ...]:
     """Return a digest of the data in each backed-up key range, to be recorded with the backup.
 
     The next incremental backup uses the digests to recognize unchanged ranges. The result is empty

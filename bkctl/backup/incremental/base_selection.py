@@ -18,13 +18,13 @@ from msgspec import Struct, structs
 from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.repository.backupmeta.key_set import Content, KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange, KeySet
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.catalog.missing_files import with_file_check
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
-from bkctl.source.model.base import Base
+from bkctl.source.model.base import BaseBackup
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
 
@@ -60,7 +60,7 @@ def find_base(
     full_every: int | None = None,
     nothing: bytes | None = None,
     kept: str = "",
-) -> Base:
+) -> BaseBackup:
     """Choose the earlier backup (the base) that an incremental backup up to `end_ts` builds on.
 
     `subject` identifies the data to back up. `nothing` is the digest of an empty key range, and is
@@ -76,7 +76,7 @@ def find_base(
     key range. Also raise it if the newest backup ends at or after `end_ts`.
     """
     if not (subject.store_id or subject.cluster_id):
-        return Base(0, "", "a full backup, because the store has no store ID or cluster ID")
+        return BaseBackup(0, "", "a full backup, because the store has no store ID or cluster ID")
     catalog = _read_catalog(storage, kept)
     related = [each for each in catalog.chains.oldest_first if not _is_unrelated(each, subject)]
     published = [each for each in related if each.is_whole or each.damage]
@@ -87,17 +87,17 @@ def find_base(
     candidates, problem = _intact_candidates(storage, catalog, same_data)
     for backup in candidates:
         _check_is_new(storage, backup, end_ts)
-    base = Base(0, "", f"a full backup, because {problem}")
+    base = BaseBackup(0, "", f"a full backup, because {problem}")
     if candidates:
         base = _choose_base(storage, catalog, subject, candidates, end_ts, full_every, nothing)
     return _with_warnings(base, *catalog.access_warnings, *_damage_warning(problem, base))
 
 
-def _with_warnings(base: Base, *warnings: str) -> Base:
+def _with_warnings(base: BaseBackup, *warnings: str) -> BaseBackup:
     return structs.replace(base, warnings=(*base.warnings, *warnings))
 
 
-def _damage_warning(problem: str, base: Base) -> tuple[str, ...]:
+def _damage_warning(problem: str, base: BaseBackup) -> tuple[str, ...]:
     action = f"continues from the earlier {base.name}" if base.name else "starts a new chain"
     message = f"{problem}. This backup therefore {action}; check the storage and its cleanup rules"
     return (message,) if problem else ()
@@ -129,7 +129,7 @@ def _load_intact(
 
 def _first_of_chain(
     storage: Storage, catalog: Catalog, others: list[BackupSummary], subject: BackupIdentity
-) -> Base:
+) -> BaseBackup:
     """Return the full backup that starts a chain beside `others`, which are of other data."""
     own = [each for each in others if each.facts.cluster_id in (None, subject.cluster_id)]
     if unfit := [each for each in own if not _is_of_other_store(each, subject)]:
@@ -141,9 +141,11 @@ def _first_of_chain(
             "remove the old backups with bkctl delete when you no longer need them; otherwise "
             "check --storage"
         )
-        return _with_warnings(Base(0, "", "a full backup, because the cluster is new"), warning)
+        return _with_warnings(
+            BaseBackup(0, "", "a full backup, because the cluster is new"), warning
+        )
     kind = _describe_missing_kind(catalog, subject)
-    return Base(0, "", f"a full backup, because there is no earlier backup{kind} to build on")
+    return BaseBackup(0, "", f"a full backup, because there is no earlier backup{kind} to build on")
 
 
 def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
@@ -166,7 +168,7 @@ def _choose_base(
     end_ts: int,
     full_every: int | None,
     nothing: bytes | None,
-) -> Base:
+) -> BaseBackup:
     """Choose the newest usable backup among `candidates` as the base of an incremental backup.
 
     If a full backup must be taken instead, the result has an empty name and gives the reason.
@@ -203,11 +205,11 @@ def _choose_base(
             reason = f"{found.name} has no digests of its key-value pairs to compare with"
             break
         return _create_base(found, loaded, contents)
-    base = _with_reached(storage, Base(0, "", f"a full backup, because {reason}"), candidates)
+    base = _with_reached(storage, BaseBackup(0, "", f"a full backup, because {reason}"), candidates)
     return _with_warnings(base, *_damage_warning(problem, base))
 
 
-def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
+def with_reached(storage: Storage, subject: BackupIdentity, base: BaseBackup) -> BaseBackup:
     """Record in a copy of `base` the latest timestamp that the cluster is known to have passed.
 
     The timestamp comes from earlier backups of the same data (`subject`), and is stored in the
@@ -224,7 +226,7 @@ def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
     return _with_reached(storage, base, same) if same else base
 
 
-def _with_reached(storage: Storage, base: Base, same: Sequence[BackupSummary]) -> Base:
+def _with_reached(storage: Storage, base: BaseBackup, same: Sequence[BackupSummary]) -> BaseBackup:
     """Return a copy of `base` with `reached` set to the latest timestamp seen by earlier backups.
 
     `same` are the earlier backups of the same data. They prove that the cluster's time has passed
@@ -243,11 +245,11 @@ def _reached(backup: BackupSummary) -> int:
 
 
 def _create_base(
-    found: BackupSummary, chain: LoadedChain, contents: tuple[Content, ...] = ()
-) -> Base:
+    found: BackupSummary, chain: LoadedChain, contents: tuple[ContentDigest, ...] = ()
+) -> BaseBackup:
     link, coverage = chain.links[-1], chain.coverage
     end_ts = found.facts.end_ts or 0
-    return Base(
+    return BaseBackup(
         end_ts,
         found.name,
         f"builds on {found.name}",
@@ -277,7 +279,7 @@ def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) 
 
 def find_base_of_window(
     storage: Storage, subject: BackupIdentity, start_ts: int, *, by_clock: bool, kept: str = ""
-) -> Base:
+) -> BaseBackup:
     """Find the base of an incremental backup whose start timestamp the user specified.
 
     The base is the backup that ends at `start_ts`. If there is no usable one, the result has an
@@ -299,7 +301,7 @@ def find_base_of_window(
         and (backup.facts.base or not catalog.chains.is_orphan(backup))
         and (backup.facts.end_ts or 0) <= start_ts
     ]
-    base, problem = Base(start_ts, "", ""), ""
+    base, problem = BaseBackup(start_ts, "", ""), ""
     if ending and (by_clock or ending[-1].facts.end_ts == start_ts):
         wanted = ending if by_clock else [e for e in ending if e.facts.end_ts == start_ts]
         candidates, problem = _intact_candidates(storage, catalog, wanted)
@@ -314,7 +316,7 @@ def find_base_of_window(
             except CorruptionError as e:
                 problem = str(e)
         if problem and not base.name:
-            base = Base(0, "", f"a full backup, because {problem}")
+            base = BaseBackup(0, "", f"a full backup, because {problem}")
     return _with_warnings(base, *catalog.access_warnings, *_damage_warning(problem, base))
 
 

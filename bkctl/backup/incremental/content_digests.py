@@ -15,26 +15,28 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from bkctl.repository.backupmeta.key_set import Content, CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import ContentDigest, CoveredKeys, KeyRange, KeySet
 from bkctl.repository.catalog.loaded_chain import LoadedChain
 
 
-def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
+def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[ContentDigest, ...]:
     """Return a digest for each key range of the data that restoring a backup chain would produce.
 
     The result is in key order. Ranges without data get the digest `nothing`. A range is omitted if
     its file has no digest, or if a later backup in the chain replaced part of that file.
     """
     coverage = chain.coverage
-    found: list[Content] = []
+    found: list[ContentDigest] = []
     held: list[KeyRange] = []
     for backup, usable in zip(chain.backups, coverage.usable, strict=True):
         for keys, digest in ((file.keys, file.content) for file in backup.meta.files):
             own = usable.within(keys).ranges
             held += own
             if digest and own == (keys,):
-                found.append(Content(keys, digest))
-    found += (Content(keys, nothing) for keys in (coverage.complete_keys - KeySet.of(held)).ranges)
+                found.append(ContentDigest(keys, digest))
+    found += (
+        ContentDigest(keys, nothing) for keys in (coverage.complete_keys - KeySet.of(held)).ranges
+    )
     return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
 

@@ -42,7 +42,7 @@ from bkctl.store.scan.decoded_blocks import KIND_BITS
 if TYPE_CHECKING:
     from bkctl.codec.strings import U64
     from bkctl.raft.stores import Stores
-    from bkctl.source.model.base import Base
+    from bkctl.source.model.base import BaseBackup
     from bkctl.sst.read.batch_decoder import Columns
     from bkctl.store.format.manifest import LiveFile
     from bkctl.store.format.version_state import Lineage, Span
@@ -67,7 +67,9 @@ RAWKV_INELIGIBLE = TimestampEligibility(
 )
 
 
-def find_timestamp_eligible_keys(base: Base, stores: Stores, gc_risk: str) -> TimestampEligibility:
+def find_timestamp_eligible_keys(
+    base: BaseBackup, stores: Stores, gc_risk: str
+) -> TimestampEligibility:
     """Return the keys of the base backup whose changes can be found by commit timestamp.
 
     `gc_risk` is the reason why GC may have removed changes since the base, or "" if it cannot have.

@@ -13,7 +13,7 @@ from bkctl.backup.parts.state import PartState
 from bkctl.raft.regions import Refusal
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.report import PartNote
-from bkctl.repository.backupmeta.key_set import Content, KeyRange
+from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.range_progress import (
     count_completed,
@@ -66,7 +66,7 @@ def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys
         if each.record.is_in_full:
             result.in_full.append(keys)
         if each.record.content:
-            result.contents.append(Content(keys, each.record.content))
+            result.contents.append(ContentDigest(keys, each.record.content))
     result.files.sort(key=lambda file: (file.start_key, file.name))
     # Only ranges that were skipped entirely count as unchanged.
     untouched = {each.span for each in used if each.is_skipped}

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from bkctl.regions.plan import Plan
-from bkctl.source.model.base import Base
+from bkctl.source.model.base import BaseBackup
 
 
-def describe_incremental(plan: Plan, base: Base) -> tuple[str, ...]:
+def describe_incremental(plan: Plan, base: BaseBackup) -> tuple[str, ...]:
     """Return notes that say how many ranges are compared, read by timestamp or read in full."""
     if not base.start_ts:
         return ()

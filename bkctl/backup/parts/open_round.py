@@ -19,7 +19,7 @@ from bkctl.backup.parts.settings import PartSettings, find_round_settings
 from bkctl.backup.request import BackupRequest
 from bkctl.errors import SourceError
 from bkctl.raft.replayed_store import RaftSource
-from bkctl.raft.replica_selection import Candidate
+from bkctl.raft.replica_selection import CandidateStore
 from bkctl.raft.stores import open_stores
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.locking.lock import of_store, repository_lock
@@ -99,7 +99,7 @@ def _read_identity(
 ) -> tuple[StoreIdent, bool]:
     """Return the store's identity and whether it is running, without applying its Raft log."""
 
-    def stop(candidate: Candidate, source: RaftSource) -> None:
+    def stop(candidate: CandidateStore, source: RaftSource) -> None:
         raise _Identified(identify(request, candidate, source), source.is_live)
 
     try:

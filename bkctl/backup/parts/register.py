@@ -29,10 +29,10 @@ from bkctl.errors import CorruptionError, GcPassedError, UsageError
 from bkctl.process.events import Routine
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replayed_store import RaftSource
-from bkctl.raft.replica_selection import Candidate
+from bkctl.raft.replica_selection import CandidateStore
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
-from bkctl.source.model.base import Base
+from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.gc_check import protect_from_gc
 from bkctl.source.scan.checkpoints import claim_info
@@ -56,7 +56,7 @@ class Joined(Struct, frozen=True):
     """
 
     scope: Scope
-    base: Base
+    base: BaseBackup
     folder: PartsFolder
     state: PartState
     quorum: Quorum
@@ -92,10 +92,10 @@ class Joining:
             notify,
             held,
         )
-        self._joined: tuple[Scope, Base, _StateFiles] | None = None
+        self._joined: tuple[Scope, BaseBackup, _StateFiles] | None = None
         self._quorum: Quorum | None = None
 
-    def __call__(self, candidate: Candidate, source: RaftSource) -> None:
+    def __call__(self, candidate: CandidateStore, source: RaftSource) -> None:
         """Register the store and select replicas; raise UsageError if it does
         not match the backup.
         """
@@ -152,7 +152,7 @@ class Joining:
                 "flight; run bkctl backup --part later, or specify an earlier --end-ts"
             )
 
-    def _join(self, ident: StoreIdent) -> tuple[Scope, Base, _StateFiles]:
+    def _join(self, ident: StoreIdent) -> tuple[Scope, BaseBackup, _StateFiles]:
         request = self._request
         reserved = reserve_backup(request, self._storage, ident)
         for warning in reserved.base.warnings:
@@ -167,7 +167,7 @@ class Joining:
         return reserved.scope, reserved.base, records
 
 
-def identify(request: BackupRequest, candidate: Candidate, source: RaftSource) -> StoreIdent:
+def identify(request: BackupRequest, candidate: CandidateStore, source: RaftSource) -> StoreIdent:
     """Return the identity of the store; raise UsageError if it has none."""
     ident, _ = candidate.read()
     if not ident.store_id or not ident.cluster_id:
@@ -184,7 +184,7 @@ class Reserved(Struct, frozen=True):
     """A `--part` backup whose name is reserved; `digest` identifies its settings."""
 
     scope: Scope
-    base: Base
+    base: BaseBackup
     folder: PartsFolder
     digest: str
 

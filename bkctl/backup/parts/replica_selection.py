@@ -17,7 +17,7 @@ from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.state import PartState
 from bkctl.errors import CancelledError
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
-from bkctl.raft.replica_selection import Candidate
+from bkctl.raft.replica_selection import CandidateStore
 from bkctl.source.dispatch.lock_retry import Timeout, pause_for
 
 _PAUSE_SECONDS = 2.0
@@ -47,7 +47,7 @@ class PartStateStore(Protocol):
 
 
 def run_replica_selection(
-    candidate: Candidate,
+    candidate: CandidateStore,
     make: Make,
     records: PartStateStore,
     waiting: Waiting,

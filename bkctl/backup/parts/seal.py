@@ -38,7 +38,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.raft.replica_choice import is_by_proof
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
-from bkctl.regions.region_map import Skipped
+from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeySet
@@ -48,7 +48,7 @@ from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.repository.catalog.summary import join_rules
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.source.dispatch.unchanged_files import UNCHANGED
-from bkctl.source.model.base import Base
+from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
 from bkctl.source.plan.absent_stores import describe_absent_stores, describe_stopped_stores
 from bkctl.source.plan.build_plan import Regions, plan_regions
@@ -67,7 +67,7 @@ _LOCK_ADVICE = (
 )
 
 
-_NO_BASE = Base(0, "", "")
+_NO_BASE = BaseBackup(0, "", "")
 
 
 class StoreJoinedError(StorageError):
@@ -176,7 +176,7 @@ class _Sealing:
             report = structs.replace(report, notes=(*report.notes, describe_missing_ranges(end_ts)))
         return self._refused(report, can_take_over=bool(gathered.left or quorum.behind))
 
-    def _check(self, quorum: Quorum, base: Base, allow_gaps: bool) -> tuple[Report, Gathered]:
+    def _check(self, quorum: Quorum, base: BaseBackup, allow_gaps: bool) -> tuple[Report, Gathered]:
         """Collect the backup as `quorum` selects it, and record the problems that it has."""
         table_keys = self._folder.read_table_keys() if self._settings.tables else None
         if self._settings.tables:
@@ -256,7 +256,7 @@ class _Sealing:
             )
             self._problems.remedies[store_id] = self._rerun_command(state)
 
-    def _base(self, states: list[PartState]) -> Base | None:
+    def _base(self, states: list[PartState]) -> BaseBackup | None:
         """Return the earlier backup (the base) that this `--part` backup builds on.
 
         The base is looked up again, because the repository may have changed since the backup
@@ -264,7 +264,7 @@ class _Sealing:
         """
         settings = self._settings
         if not settings.base:
-            return Base(settings.start_ts, "", "")
+            return BaseBackup(settings.start_ts, "", "")
         subject = BackupIdentity(
             0,
             settings.cluster_id,
@@ -287,7 +287,7 @@ class _Sealing:
             return None
         return base
 
-    def _plan(self, quorum: Quorum, base: Base) -> tuple[Plan, Cover]:
+    def _plan(self, quorum: Quorum, base: BaseBackup) -> tuple[Plan, Cover]:
         settings, chosen = self._settings, quorum.regions
         keys = settings.window.start_key, settings.window.end_key
         regions = Regions(chosen.region_map, chosen.skipped, chosen)
@@ -356,7 +356,7 @@ class _Sealing:
         plan: Plan | None = None,
         cover: Cover | None = None,
         gathered: Gathered | None = None,
-        base: Base = _NO_BASE,
+        base: BaseBackup = _NO_BASE,
     ) -> Report:
         """Build the report of the combined backup, with the provisional status `ok`."""
         settings = self._settings
@@ -454,8 +454,8 @@ class _Sealing:
             if point < self._settings.end_ts:
                 yield point, _keys_of(each for each in used if each.latest_recovery_point == point)
 
-    def _unchanged(self, brange: BackupRange) -> Skipped:
-        return Skipped(brange.region.id, f"{UNCHANGED} {format_ts(self._settings.start_ts)}")
+    def _unchanged(self, brange: BackupRange) -> SkippedRegion:
+        return SkippedRegion(brange.region.id, f"{UNCHANGED} {format_ts(self._settings.start_ts)}")
 
     def _refused(self, report: Report, *, can_take_over: bool = False) -> SealOutcome:
         status = "partial" if report.ranges.done else "failed"

@@ -29,11 +29,11 @@ from bkctl.bench.production.history import (
     FLUSH_ORDER,
     MANIFEST_NUMBER,
     OPTIONS_NUMBER,
-    History,
+    ManifestHistory,
     Wal,
 )
-from bkctl.bench.production.shape import Content, Description, Shape
-from bkctl.bench.production.sst_files import ABOVE, BOTTOM, Level, Row, SstFile
+from bkctl.bench.production.shape import GeneratedFacts, PairTotals, StoreShape
+from bkctl.bench.production.sst_files import ABOVE, BOTTOM, LevelWriter, Row, SstFile
 from bkctl.bench.production.tables import make_regions, table_id, table_name
 from bkctl.bench.production.workload import CLOCK, SEQUENCE, UPDATED_ROWS, Workload, index_counter
 from bkctl.codec.log import write_records
@@ -70,7 +70,7 @@ class _Run(Struct, frozen=True):
         return int(self.counters[CLOCK])
 
 
-def make_production_store(shape: Shape, end_ts: int, path: Path) -> Description:
+def make_production_store(shape: StoreShape, end_ts: int, path: Path) -> GeneratedFacts:
     """Generate a store whose last commit is at `end_ts` in the new directory `path`.
 
     Raise StorageError if it cannot be written.
@@ -87,7 +87,7 @@ def make_production_store(shape: Shape, end_ts: int, path: Path) -> Description:
 
 
 class _Generator:
-    def __init__(self, shape: Shape, end_ts: int, path: Path) -> None:
+    def __init__(self, shape: StoreShape, end_ts: int, path: Path) -> None:
         self._shape, self._end_ts = shape, end_ts
         self._db, self._raft = path / "db", path / "raft-engine"
         self._rng = rng = random.Random(0)
@@ -108,11 +108,11 @@ class _Generator:
         self._start[CLOCK] -= sum(
             int(w.after(self._start)[CLOCK]) - end_ts for w, _ in self._schedule
         )
-        self._content, self._table_content = Content(), Content()
+        self._content, self._table_content = PairTotals(), PairTotals()
         self._table = self._busy[0].table
         self._table_id = table_id(self._table)
 
-    def write(self) -> Description:
+    def write(self) -> GeneratedFacts:
         """Write all files, and return the description of the store."""
         for folder in (self._db, self._raft):
             folder.mkdir(parents=True)
@@ -125,7 +125,7 @@ class _Generator:
         wals = [self._write_wal(place, runs) for place in range(self._wals)]
         files = [*self._write_old_rows(), *self._write_updates(runs), *self._write_states(runs[0])]
         manifest = self._write_manifest(files, int(runs[0].counters[SEQUENCE]), wals)
-        shape = Shape(
+        shape = StoreShape(
             manifest=manifest,
             files=len(files),
             wal=sum(wal.size for wal in wals),
@@ -140,7 +140,7 @@ class _Generator:
             if not self._is_flushed(family, run.wal)
         )
         table = table_name(self._table)
-        return Description(
+        return GeneratedFacts(
             shape,
             unflushed,
             self._end_ts,
@@ -187,9 +187,9 @@ class _Generator:
         size = _write_log(self._db / f"wal-{place}", batches)
         return Wal(size, int(own[-1].workload.after(own[-1].counters)[SEQUENCE]))
 
-    def _level(self, level: int, family: str, records: int) -> Level:
+    def _level(self, level: int, family: str, records: int) -> LevelWriter:
         files = max(1, round(self._shape.files * _FILE_SHARES[level, family]))
-        return Level(self._db, family, level, records / files)
+        return LevelWriter(self._db, family, level, records / files)
 
     def _write_old_rows(self) -> list[SstFile]:
         """Write the bottom level, and count the newest version of every row."""
@@ -237,14 +237,14 @@ class _Generator:
             applied, truncated = first.counters[index_counter(number) :][:2].tolist()
             states.append((region, applied, truncated))
         records = sst_files.region_records(states)
-        level = Level(self._db, "raft", BOTTOM, len(records))
+        level = LevelWriter(self._db, "raft", BOTTOM, len(records))
         for record in records:
             level.add(*record)
         return level.finish()
 
     def _write_manifest(self, files: list[SstFile], first_sequence: int, wals: list[Wal]) -> int:
         """Write the MANIFEST, give the other files their names, and return the MANIFEST's size."""
-        history, name = History(files, self._rng), f"MANIFEST-{MANIFEST_NUMBER:06}"
+        history, name = ManifestHistory(files, self._rng), f"MANIFEST-{MANIFEST_NUMBER:06}"
         size = _write_log(
             self._db / name, history.edits(self._shape.manifest, first_sequence, wals)
         )

@@ -40,7 +40,7 @@ def flushed_after(wals: int, place: int) -> str:
     return FLUSH_ORDER[(wals - 2 - place) % len(FLUSH_ORDER)]
 
 
-class History:
+class ManifestHistory:
     """The edits that lead to the SST `files`. Producing them assigns the files' numbers.
 
     `wal_numbers` are the numbers of the live WAL files.

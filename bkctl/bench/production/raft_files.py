@@ -8,8 +8,8 @@ from zlib import crc32
 
 import lz4.block
 
-from bkctl.bench.production.stencil import Field, Parts, sized
-from bkctl.bench.production.tables import TERM, Region
+from bkctl.bench.production.stencil import Parts, StencilField, sized
+from bkctl.bench.production.tables import TERM, GeneratedRegion
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto import raft_cmdpb_pb2
 from bkctl.codec.varint import encode_uvarint
@@ -35,7 +35,7 @@ def request(family: str, key: Parts, value: Parts | None) -> Parts:
     return sized(sized(fields + sized(value, b"\x1a"), b"\x08\x03\x22"), b"\x12")
 
 
-def entry(region: Region, index: bytes | Field, command: Parts) -> Parts:
+def entry(region: GeneratedRegion, index: bytes | StencilField, command: Parts) -> Parts:
     """Encode a Raft entry. `command` holds the fields of its RaftCmdRequest after the header."""
     meta = region.meta
     header = raft_cmdpb_pb2.RaftRequestHeader(
@@ -45,30 +45,34 @@ def entry(region: Region, index: bytes | Field, command: Parts) -> Parts:
     return [bytes([0x10, TERM, 0x18]), index, *sized(data, b"\x22")]
 
 
-def entries_item(region: Region, first: bytes | Field, ends: Sequence[int]) -> Parts:
+def entries_item(
+    region: GeneratedRegion, first: bytes | StencilField, ends: Sequence[int]
+) -> Parts:
     """Encode the item for consecutive entries that end at `ends` in the batch's entries."""
     head = encode_uvarint(region.meta.id) + b"\x01" + encode_uvarint(len(ends))
     return [head, first, *map(encode_uvarint, ends)]
 
 
-def state_item(region: Region, commit: bytes | Field, last: bytes | Field) -> Parts:
+def state_item(
+    region: GeneratedRegion, commit: bytes | StencilField, last: bytes | StencilField
+) -> Parts:
     """Encode the item that sets a Region's RaftLocalState."""
     vote = bytes([0x08, TERM, 0x10]) + encode_uvarint(region.meta.peers[0].id)
     state: Parts = [*sized([vote, b"\x18", commit], b"\x0a"), b"\x10", last]
     return sized(state, encode_uvarint(region.meta.id) + b"\x03\x01\x01R")
 
 
-def compact_item(region: Region, first_kept: Field) -> Parts:
+def compact_item(region: GeneratedRegion, first_kept: StencilField) -> Parts:
     """Encode the command that removes a Region's entries below an index."""
     return [encode_uvarint(region.meta.id) + b"\x02\x02", first_kept]
 
 
-def first_truncated(region: Region) -> int:
+def first_truncated(region: GeneratedRegion) -> int:
     """Return the index before the first of a Region's entries in the rewrite queue."""
     return region.index - 1 - region.index % _MOST_REWRITTEN
 
 
-def rewritten(regions: Iterable[Region]) -> Iterator[Batch]:
+def rewritten(regions: Iterable[GeneratedRegion]) -> Iterator[Batch]:
     """Yield the batches of the rewrite queue: the Raft state and the last entries of each Region.
 
     The entries release pessimistic locks, so they have left no data.

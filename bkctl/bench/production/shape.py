@@ -18,7 +18,7 @@ FULL_ROWS = 20_000_000
 _DESCRIPTION = "bkctl-bench.json"
 
 
-class Shape(Struct, frozen=True):
+class StoreShape(Struct, frozen=True):
     """The sizes of a store. Those of the MANIFEST, the WAL and the Raft log are in bytes."""
 
     manifest: int
@@ -29,18 +29,18 @@ class Shape(Struct, frozen=True):
     tables: int
 
     @classmethod
-    def of(cls, rows: int) -> Shape:
+    def of(cls, rows: int) -> StoreShape:
         """Return the sizes for a value of --rows. They are proportional to it, above a minimum."""
         sizes = zip(msgspec.structs.astuple(_FULL), msgspec.structs.astuple(_LEAST), strict=True)
         return cls(*(max(least, full * rows // FULL_ROWS) for full, least in sizes))
 
 
 # TiKV's default limits for the MANIFEST, the WAL and Raft Engine.
-_FULL = Shape(128 << 20, 20_000, 4 << 30, 10 << 30, 30_000, 20_000)
-_LEAST = Shape(32 << 10, 20, 1280 << 10, 2 << 20, 30, 20)
+_FULL = StoreShape(128 << 20, 20_000, 4 << 30, 10 << 30, 30_000, 20_000)
+_LEAST = StoreShape(32 << 10, 20, 1280 << 10, 2 << 20, 30, 20)
 
 
-class Content(Struct):
+class PairTotals(Struct):
     """The number, bytes and checksum of key-value pairs, as a backup reports them."""
 
     kvs: int = 0
@@ -54,7 +54,7 @@ class Content(Struct):
         self.crc64xor ^= crc64(key + value)
 
 
-class Description(Struct, frozen=True):
+class GeneratedFacts(Struct, frozen=True):
     """The facts about a generated store, which come from the generator and not from a reader.
 
     - `shape`: the sizes that it really has.
@@ -64,20 +64,20 @@ class Description(Struct, frozen=True):
       files, rows only in the WAL, and rows only in the Raft log.
     """
 
-    shape: Shape
+    shape: StoreShape
     unflushed: int
     end_ts: int
-    content: Content
+    content: PairTotals
     table: str
     table_id: int
-    table_content: Content
+    table_content: PairTotals
 
     def save(self, store: Path) -> None:
         """Write the description into the store's data directory."""
         (store / _DESCRIPTION).write_bytes(msgspec.json.encode(self) + b"\n")
 
 
-def description_of(store: Path) -> Description | None:
+def description_of(store: Path) -> GeneratedFacts | None:
     """Return the description in a data directory, or None if it is not a production-shaped store.
 
     Raise UsageError if the description cannot be read.
@@ -86,7 +86,7 @@ def description_of(store: Path) -> Description | None:
     if not os.path.exists(path):
         return None
     try:
-        return msgspec.json.decode(read_small(path, 1 << 20), type=Description)
+        return msgspec.json.decode(read_small(path, 1 << 20), type=GeneratedFacts)
     except (OSError, ValueError) as e:
         raise UsageError(
             f"{path}: cannot read the store's description ({e}); generate the store again"

@@ -18,12 +18,12 @@ from bkctl.bench.production.tables import (
     SHORT_VALUE_MAX,
     STORE_ID,
     TERM,
-    Region,
+    GeneratedRegion,
     make_note,
     meta_pairs,
     row_head,
 )
-from bkctl.bench.production.workload import Version, apply_state_key
+from bkctl.bench.production.workload import GeneratedVersion, apply_state_key
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.codec.varint import encode_uvarint
@@ -51,7 +51,7 @@ class SstFile(Struct):
     number: int = 0
 
 
-class Level:
+class LevelWriter:
     """Writes the files of one column family in one level, with `per_file` records in each."""
 
     def __init__(self, folder: Path, family: str, level: int, per_file: float) -> None:
@@ -96,7 +96,9 @@ class Level:
         self._files.append(SstFile(path, self._family, self._level, done.size, keys[0], keys[-1]))
 
 
-def old_rows(regions: Sequence[Region], tables: int, ts: int, rng: random.Random) -> Iterator[Row]:
+def old_rows(
+    regions: Sequence[GeneratedRegion], tables: int, ts: int, rng: random.Random
+) -> Iterator[Row]:
     """Yield the meta keys and the rows that were committed at `ts`, in key order."""
     for key, value in meta_pairs(tables):
         yield key, ts - 1, ts, value
@@ -106,7 +108,9 @@ def old_rows(regions: Sequence[Region], tables: int, ts: int, rng: random.Random
             yield _row(region.key(row), ts - 1, ts, note)
 
 
-def updated_rows(versions: Mapping[bytes, list[Version]], clocks: Sequence[int]) -> Iterator[Row]:
+def updated_rows(
+    versions: Mapping[bytes, list[GeneratedVersion]], clocks: Sequence[int]
+) -> Iterator[Row]:
     """Yield the versions from the runs of a workload that started at `clocks`, in stored order."""
     for key in sorted(versions):
         for clock in reversed(clocks):
@@ -124,7 +128,7 @@ def ident_record() -> tuple[bytes, bytes]:
     return IDENT_KEY, ident.SerializeToString()
 
 
-def region_records(states: Iterable[tuple[Region, int, int]]) -> list[tuple[bytes, bytes]]:
+def region_records(states: Iterable[tuple[GeneratedRegion, int, int]]) -> list[tuple[bytes, bytes]]:
     """Return the raft CF's records in key order, from Regions with applied and truncated index."""
     records = []
     for region, applied, truncated in states:

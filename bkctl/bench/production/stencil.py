@@ -22,7 +22,7 @@ INDEXES = range(1 << 21, 1 << 28)
 """The numbers whose varint has four bytes."""
 
 
-class Form(Enum):
+class FieldEncoding(Enum):
     """The encoding of a field. A varint must have exactly the width of its form."""
 
     INDEX = "varint of 4 bytes"
@@ -32,18 +32,18 @@ class Form(Enum):
     DESCENDING = "8 bytes, big-endian and inverted"
 
 
-class Field(Struct, frozen=True, gc=False):
+class StencilField(Struct, frozen=True, gc=False):
     """A number that is known only when the stencil is rendered."""
 
-    form: Form
+    form: FieldEncoding
     counter: int
     offset: int
 
     def __len__(self) -> int:
-        return 4 if self.form is Form.INDEX else 9 if self.form is Form.TSO else 8
+        return 4 if self.form is FieldEncoding.INDEX else 9 if self.form is FieldEncoding.TSO else 8
 
 
-Parts = list[bytes | Field]
+Parts = list[bytes | StencilField]
 """The pieces of one byte string."""
 
 
@@ -64,7 +64,7 @@ class Stencil:
         self._data = bytearray()
         self._bounds = [0]
         # The position, counter and offset of each field.
-        self._fields = {form: array("q") for form in Form}
+        self._fields = {form: array("q") for form in FieldEncoding}
 
     @property
     def size(self) -> int:
@@ -96,13 +96,15 @@ class Stencil:
         return [data[start:end] for start, end in pairwise(self._bounds)]
 
 
-def _encoded(form: Form, numbers: U64) -> U8:
+def _encoded(form: FieldEncoding, numbers: U64) -> U8:
     """Return a matrix with the bytes of each number in a row."""
-    if form in (Form.INDEX, Form.TSO):
-        digits = np.empty((len(numbers), len(Field(form, 0, 0))), np.uint8)
+    if form in (FieldEncoding.INDEX, FieldEncoding.TSO):
+        digits = np.empty((len(numbers), len(StencilField(form, 0, 0))), np.uint8)
         for place, column in enumerate(digits.T):
             column[:] = (numbers >> np.uint64(7 * place)).astype(np.uint8) | 0x80
         digits[:, -1] &= 0x7F
         return digits
-    words = ~numbers if form is Form.DESCENDING else numbers
-    return words.astype("<u8" if form is Form.LITTLE else ">u8").view(np.uint8).reshape(-1, 8)
+    words = ~numbers if form is FieldEncoding.DESCENDING else numbers
+    return (
+        words.astype("<u8" if form is FieldEncoding.LITTLE else ">u8").view(np.uint8).reshape(-1, 8)
+    )

@@ -14,13 +14,13 @@ from typing import Any
 from msgspec import Struct
 
 from bkctl.bench.measure import CommandFailedError, run_bkctl
-from bkctl.bench.production.shape import Content, Description
+from bkctl.bench.production.shape import GeneratedFacts, PairTotals
 from bkctl.bench.results import BASELINE, BKCTL, OPENING, BenchmarkRun
 from bkctl.bench.space import PeakSpace
 from bkctl.errors import BkctlError
 
 
-class Step(Struct, frozen=True):
+class MeasuredCommand(Struct, frozen=True):
     """A command to measure.
 
     - `answer`: extracts from its JSON output what must equal `truth`.
@@ -73,8 +73,8 @@ class Step(Struct, frozen=True):
 
 
 def production_steps(
-    store: Path, facts: Description, jobs: int, baseline: Path | None
-) -> list[Step]:
+    store: Path, facts: GeneratedFacts, jobs: int, baseline: Path | None
+) -> list[MeasuredCommand]:
     """Return the commands to measure on a store. `baseline` only opens it."""
     common = "--db", store, "--jobs", jobs
     backup = "backup", *common, "--region-map", "store", "--end-ts", facts.end_ts
@@ -83,14 +83,19 @@ def production_steps(
     export = "export", *common, "--at", facts.end_ts, "--filter", facts.table, "--format", "csv"
     programs = [None] if baseline is None else [None, baseline]
     return [
-        *(Step(OPENING, opening, _content, facts.table_content, program=p) for p in programs),
-        Step("full backup", backup, _content, facts.content, "--storage"),
-        Step("export of one table", export, _rows, f"{facts.table_content.kvs} rows", "--to"),
+        *(
+            MeasuredCommand(OPENING, opening, _content, facts.table_content, program=p)
+            for p in programs
+        ),
+        MeasuredCommand("full backup", backup, _content, facts.content, "--storage"),
+        MeasuredCommand(
+            "export of one table", export, _rows, f"{facts.table_content.kvs} rows", "--to"
+        ),
     ]
 
 
-def _content(report: Any) -> Content:
-    return Content(report["total_kvs"], report["total_bytes"], int(report["crc64xor"], 16))
+def _content(report: Any) -> PairTotals:
+    return PairTotals(report["total_kvs"], report["total_bytes"], int(report["crc64xor"], 16))
 
 
 def _rows(report: Any) -> str:

@@ -15,10 +15,10 @@ from functools import cache
 
 from msgspec import Struct
 
-from bkctl.bench.production.shape import Shape
+from bkctl.bench.production.shape import StoreShape
 from bkctl.bench.production.stencil import INDEXES
 from bkctl.bench.shop import schema
-from bkctl.bench.shop.schema import BIGINT, DATETIME, DECIMAL, KEY_FLAGS, TEXT, VARCHAR, Column
+from bkctl.bench.shop.schema import BIGINT, DATETIME, DECIMAL, KEY_FLAGS, TEXT, VARCHAR, ShopColumn
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto import metapb_pb2
 from bkctl.tidb.tablecodec import hash_range, table_prefix
@@ -33,9 +33,9 @@ _LARGE_TABLE_EVERY, _BUSY_REGION_EVERY = 40, 10
 _ROW_HEAD = struct.Struct("<BBHHBBHH")
 _PROSE_WORDS, _VOCABULARY = 100_000, 400
 _USED_COLUMNS = (
-    Column("id", BIGINT, 20, KEY_FLAGS),
-    Column("updated", BIGINT, 20),
-    Column("note", TEXT, 65535),
+    ShopColumn("id", BIGINT, 20, KEY_FLAGS),
+    ShopColumn("updated", BIGINT, 20),
+    ShopColumn("note", TEXT, 65535),
 )
 _NULL_COLUMNS = ((VARCHAR, 64), (BIGINT, 20), (DATETIME, 19), (DECIMAL, 12))
 _MOST_NULL_COLUMNS = 17
@@ -57,7 +57,7 @@ _TABLE_FIELDS = {
 }
 
 
-class Region(Struct, frozen=True):
+class GeneratedRegion(Struct, frozen=True):
     """A Region, with its Raft log's last index at the start of the oldest append file.
 
     Its rows are those of the table with the number `table`, from `first_row` on. The first Region
@@ -75,7 +75,7 @@ class Region(Struct, frozen=True):
         return _row_key(self.table, self.first_row + row)
 
 
-def make_regions(shape: Shape, rng: random.Random) -> list[Region]:
+def make_regions(shape: StoreShape, rng: random.Random) -> list[GeneratedRegion]:
     """Return the Regions in key order."""
     large = range(0, shape.tables, _LARGE_TABLE_EVERY)
     starts = [(table, 0) for table in range(-1, shape.tables)]
@@ -95,7 +95,7 @@ def make_regions(shape: Shape, rng: random.Random) -> list[Region]:
             peers=[metapb_pb2.Peer(id=region_id + 1, store_id=STORE_ID)],
         )
         index = rng.randrange(INDEXES.start + 100, 1 << 24) if is_busy else rng.randrange(100, 9999)
-        regions.append(Region(meta, *starts[place], index, is_busy))
+        regions.append(GeneratedRegion(meta, *starts[place], index, is_busy))
     return regions
 
 
@@ -145,10 +145,10 @@ def _definition(table: int) -> bytes:
 def _after_name(null_columns: int) -> bytes:
     """Return a table's definition without its ID and name. Rows have no value in extra columns."""
     extra = [
-        Column(f"attribute_{number}", *_NULL_COLUMNS[number % len(_NULL_COLUMNS)])
+        ShopColumn(f"attribute_{number}", *_NULL_COLUMNS[number % len(_NULL_COLUMNS)])
         for number in range(null_columns)
     ]
-    info = schema.table_info(schema.Table(0, "", (*_USED_COLUMNS, *extra)))
+    info = schema.table_info(schema.ShopTable(0, "", (*_USED_COLUMNS, *extra)))
     del info["id"], info["name"]
     for column in info["cols"]:
         column |= _COLUMN_FIELDS | {"type": column["type"] | _TYPE_FIELDS}

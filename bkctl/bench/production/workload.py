@@ -22,8 +22,15 @@ import numpy as np
 from msgspec import Struct
 
 from bkctl.bench.production import raft_files
-from bkctl.bench.production.stencil import Field, Form, Parts, Stencil, size_of, sized
-from bkctl.bench.production.tables import TERM, Region, make_note, row_head
+from bkctl.bench.production.stencil import (
+    FieldEncoding,
+    Parts,
+    Stencil,
+    StencilField,
+    size_of,
+    sized,
+)
+from bkctl.bench.production.tables import TERM, GeneratedRegion, make_note, row_head
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import I64
 from bkctl.codec.tso import compose
@@ -47,7 +54,7 @@ _Write = tuple[str, Parts, Parts | None]
 """A column family, an encoded key without its prefix, and the value or None for a deletion."""
 
 
-class Version(Struct, frozen=True, gc=False):
+class GeneratedVersion(Struct, frozen=True, gc=False):
     """A committed version of a row. Its timestamps are relative to the start of the workload."""
 
     start_ts: int
@@ -66,7 +73,7 @@ def index_counter(busy: int) -> int:
     return 2 + 2 * busy
 
 
-def apply_state_key(region: Region) -> bytes:
+def apply_state_key(region: GeneratedRegion) -> bytes:
     """Return the key of a Region's RaftApplyState in the raft CF."""
     return b"\x01\x02" + region.meta.id.to_bytes(8, "big") + b"\x03"
 
@@ -80,10 +87,10 @@ class Workload:
     - `wal_bytes`: the size of the WAL's writes, by column family.
     """
 
-    def __init__(self, busy: Sequence[Region], rng: random.Random) -> None:
+    def __init__(self, busy: Sequence[GeneratedRegion], rng: random.Random) -> None:
         self._busy, self._rng = busy, rng
         self.entries, self.items, self.wal = Stencil(), Stencil(), Stencil()
-        self.versions: dict[bytes, list[Version]] = {}
+        self.versions: dict[bytes, list[GeneratedVersion]] = {}
         self.wal_bytes: Counter[str] = Counter()
         self._growth: Counter[int] = Counter()
         self._truncated: dict[int, int] = {}
@@ -139,15 +146,21 @@ class Workload:
         transaction = self._open[number] = _Transaction(start_ts, [])
         primary = region.key(rows[0])
         head = b"P" + encode_zigzag(len(primary)) + primary
-        tail = b"t" + len(rows).to_bytes(8, "big") + b"c", Field(Form.BIG, CLOCK, start_ts + 1)
+        tail = (
+            b"t" + len(rows).to_bytes(8, "big") + b"c",
+            StencilField(FieldEncoding.BIG, CLOCK, start_ts + 1),
+        )
         writes: list[_Write] = []
         for row in rows:
             key, is_long = region.key(row), self._rng.random() < long_share
             note = make_note(self._rng, is_long=is_long)
             transaction.rows.append((key, note, is_long))
-            lock: Parts = [head, Field(Form.TSO, CLOCK, start_ts), _LOCK_TTL]
+            lock: Parts = [head, StencilField(FieldEncoding.TSO, CLOCK, start_ts), _LOCK_TTL]
             if is_long:
-                versioned: Parts = [encode(key), Field(Form.DESCENDING, CLOCK, start_ts)]
+                versioned: Parts = [
+                    encode(key),
+                    StencilField(FieldEncoding.DESCENDING, CLOCK, start_ts),
+                ]
                 writes.append(("default", versioned, _row(note, start_ts)))
             else:
                 lock += _short_value(note, start_ts)
@@ -159,23 +172,35 @@ class Workload:
         start_ts, commit_ts = transaction.start_ts, self._advance(CLOCK, _TICK)
         writes: list[_Write] = []
         for key, note, is_long in transaction.rows:
-            self.versions.setdefault(key, []).append(Version(start_ts, commit_ts, note, is_long))
-            record: Parts = [b"P", Field(Form.TSO, CLOCK, start_ts)]
+            self.versions.setdefault(key, []).append(
+                GeneratedVersion(start_ts, commit_ts, note, is_long)
+            )
+            record: Parts = [b"P", StencilField(FieldEncoding.TSO, CLOCK, start_ts)]
             if not is_long:
                 record += _short_value(note, start_ts)
             encoded = encode(key)
-            writes.append(("write", [encoded, Field(Form.DESCENDING, CLOCK, commit_ts)], record))
+            writes.append(
+                (
+                    "write",
+                    [encoded, StencilField(FieldEncoding.DESCENDING, CLOCK, commit_ts)],
+                    record,
+                )
+            )
             writes.append(("lock", [encoded], None))
         return writes
 
     def _compact(self, number: int) -> None:
         counter = index_counter(number)
         offset = self._truncated[number] = self._growth[counter]
-        request: Parts = [b"\x08", Field(Form.INDEX, counter, offset), bytes([0x10, TERM])]
+        request: Parts = [
+            b"\x08",
+            StencilField(FieldEncoding.INDEX, counter, offset),
+            bytes([0x10, TERM]),
+        ]
         admin = sized([b"\x08\x03", *sized(request, b"\x22")], b"\x1a")
         self._add_entries({number: admin}, has_separate_commit=True)
         self._add_wal_batch([self._apply_state(number)])
-        first_kept = Field(Form.INDEX, counter, offset + 1)
+        first_kept = StencilField(FieldEncoding.INDEX, counter, offset + 1)
         self._add_raft_batch([], [raft_files.compact_item(self._busy[number], first_kept)])
 
     def _add_batch(
@@ -200,7 +225,9 @@ class Workload:
         for number, command in commands.items():
             region, counter = self._busy[number], index_counter(number)
             offset = self._advance(counter)
-            index, previous = (Field(Form.INDEX, counter, at) for at in (offset, offset - 1))
+            index, previous = (
+                StencilField(FieldEncoding.INDEX, counter, at) for at in (offset, offset - 1)
+            )
             entry = raft_files.entry(region, index, command)
             block += entry
             end += size_of(entry)
@@ -217,17 +244,20 @@ class Workload:
 
     def _apply_state(self, number: int) -> _Write:
         counter = index_counter(number)
-        index = Field(Form.INDEX, counter, self._growth[counter])
-        truncated = Field(Form.INDEX, counter + 1, 0)
+        index = StencilField(FieldEncoding.INDEX, counter, self._growth[counter])
+        truncated = StencilField(FieldEncoding.INDEX, counter + 1, 0)
         if number in self._truncated:
-            truncated = Field(Form.INDEX, counter, self._truncated[number])
+            truncated = StencilField(FieldEncoding.INDEX, counter, self._truncated[number])
         state: Parts = [b"\x08", index, b"\x20", index, bytes([0x28, TERM])]
         state += sized([b"\x08", truncated, bytes([0x10, TERM])], b"\x12")
         return "raft", [apply_state_key(self._busy[number])], state
 
     def _add_wal_batch(self, writes: Sequence[_Write]) -> None:
         first = self._advance(SEQUENCE, len(writes)) - len(writes) + 1
-        batch: Parts = [Field(Form.LITTLE, SEQUENCE, first), len(writes).to_bytes(4, "little")]
+        batch: Parts = [
+            StencilField(FieldEncoding.LITTLE, SEQUENCE, first),
+            len(writes).to_bytes(4, "little"),
+        ]
         for family, key, value in writes:
             family_id, is_put = TIKV_FAMILIES.index(family), value is not None
             parts = sized(key, bytes([4 + is_put, family_id] if family_id else [is_put]))
@@ -239,7 +269,7 @@ class Workload:
 
 
 def _row(note: bytes, start_ts: int) -> Parts:
-    return [row_head(note), Field(Form.LITTLE, CLOCK, start_ts), note]
+    return [row_head(note), StencilField(FieldEncoding.LITTLE, CLOCK, start_ts), note]
 
 
 def _short_value(note: bytes, start_ts: int) -> Parts:

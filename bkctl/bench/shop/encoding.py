@@ -56,7 +56,7 @@ class Texts(Struct, frozen=True):
         return self.strings.scalars()
 
 
-class Times(Struct, frozen=True):
+class DatetimeValues(Struct, frozen=True):
     """The values of a DATETIME column, as seconds since 1970."""
 
     seconds: I64
@@ -94,7 +94,7 @@ class Amounts(Struct, frozen=True):
         return concatenated(bytes([self.precision, 2]), digits)
 
 
-KeyValues = Integers | Texts | Times
+KeyValues = Integers | Texts | DatetimeValues
 Values = KeyValues | Amounts
 
 

@@ -54,7 +54,7 @@ def _rows(generated: GeneratedTable) -> Iterator[Batch]:
 
 
 def _index_entries(
-    generated: GeneratedTable, index_id: int, index: schema.Index
+    generated: GeneratedTable, index_id: int, index: schema.ShopIndex
 ) -> Iterator[Batch]:
     """Yield the entries of an index, in a table whose primary key is the row number."""
     table = generated.table

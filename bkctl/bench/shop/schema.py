@@ -25,7 +25,7 @@ KEY_FLAGS = NOT_NULL | PRIMARY | NO_DEFAULT
 _COMMON = {"charset": "utf8mb4", "collate": "utf8mb4_bin", "state": PUBLIC}
 
 
-class Column(Struct, frozen=True):
+class ShopColumn(Struct, frozen=True):
     """A column. `length` is the maximum length of a text, or the digits of a number."""
 
     name: str
@@ -34,14 +34,14 @@ class Column(Struct, frozen=True):
     flags: int = 0
 
 
-class Index(Struct, frozen=True):
+class ShopIndex(Struct, frozen=True):
     """A secondary index on the named columns."""
 
     columns: tuple[str, ...]
     is_unique: bool = False
 
 
-class Table(Struct, frozen=True):
+class ShopTable(Struct, frozen=True):
     """A table. Its primary key, if any, is clustered, and consists of integer columns.
 
     The IDs of its columns and indexes are their positions, counted from 1.
@@ -49,8 +49,8 @@ class Table(Struct, frozen=True):
 
     id: int
     name: str
-    columns: tuple[Column, ...]
-    indexes: tuple[Index, ...] = ()
+    columns: tuple[ShopColumn, ...]
+    indexes: tuple[ShopIndex, ...] = ()
 
     @property
     def primary_key(self) -> tuple[str, ...]:
@@ -62,7 +62,7 @@ class Table(Struct, frozen=True):
         return [column.name for column in self.columns].index(name) + 1
 
 
-def definitions(database: str, database_id: int, tables: Sequence[Table]) -> dict[bytes, bytes]:
+def definitions(database: str, database_id: int, tables: Sequence[ShopTable]) -> dict[bytes, bytes]:
     """Return the key-value pairs that define a database and its tables."""
     database_key = b"DB:%d" % database_id
     documents = {(b"DBs", database_key): {"id": database_id, "db_name": _name(database)} | _COMMON}
@@ -73,20 +73,20 @@ def definitions(database: str, database_id: int, tables: Sequence[Table]) -> dic
 
 def cluster_settings() -> dict[bytes, bytes]:
     """Return the key-value pairs of the table mysql.tidb, with the one setting that br checks."""
-    columns = Column("VARIABLE_NAME", VARCHAR, 64), Column("VARIABLE_VALUE", VARCHAR, 1024)
-    table = Table(20, "tidb", columns)
+    columns = ShopColumn("VARIABLE_NAME", VARCHAR, 64), ShopColumn("VARIABLE_VALUE", VARCHAR, 1024)
+    table = ShopTable(20, "tidb", columns)
     setting = {1: b"new_collation_enabled", 2: b"True"}
     row = encoding.rows({n: encoding.Texts(ByteStrings.of([text])) for n, text in setting.items()})
     key = table_prefix(table.id) + b"_r" + encoding.sortable(np.array([1])).tobytes()
     return definitions("mysql", 1, [table]) | {key: row[0]}
 
 
-def table_info(table: Table) -> dict[str, Any]:
+def table_info(table: ShopTable) -> dict[str, Any]:
     """Return the fields of a table's definition that determine how its rows are stored."""
     is_composite = len(table.primary_key) > 1
     indexes = [_index_info(table, n, index) for n, index in enumerate(table.indexes, 1)]
     if is_composite:
-        primary = _index_info(table, len(indexes) + 1, Index(table.primary_key, is_unique=True))
+        primary = _index_info(table, len(indexes) + 1, ShopIndex(table.primary_key, is_unique=True))
         indexes.append(primary | {"idx_name": _name("PRIMARY"), "is_primary": True})
     return {
         "id": table.id,
@@ -104,7 +104,7 @@ def table_info(table: Table) -> dict[str, Any]:
     }
 
 
-def _column_info(column_id: int, column: Column) -> dict[str, object]:
+def _column_info(column_id: int, column: ShopColumn) -> dict[str, object]:
     is_text = column.kind in (VARCHAR, TEXT, CHAR)
     return {
         "id": column_id,
@@ -123,7 +123,7 @@ def _column_info(column_id: int, column: Column) -> dict[str, object]:
     }
 
 
-def _index_info(table: Table, index_id: int, index: Index) -> dict[str, object]:
+def _index_info(table: ShopTable, index_id: int, index: ShopIndex) -> dict[str, object]:
     return {
         "id": index_id,
         "idx_name": _name(index.columns[0]),

@@ -15,9 +15,9 @@ from msgspec import Struct
 
 from bkctl.bench.shop.encoding import (
     Amounts,
+    DatetimeValues,
     Integers,
     Texts,
-    Times,
     Values,
     concatenated,
     decimal_text,
@@ -31,48 +31,48 @@ from bkctl.bench.shop.schema import (
     KEY_FLAGS,
     TEXT,
     VARCHAR,
-    Column,
-    Index,
-    Table,
+    ShopColumn,
+    ShopIndex,
+    ShopTable,
 )
 from bkctl.codec.strings import I64, ByteStrings
 
-CUSTOMERS = Table(
+CUSTOMERS = ShopTable(
     104,
     "customers",
     (
-        Column("id", BIGINT, 20, KEY_FLAGS),
-        Column("email", VARCHAR, 80),
-        Column("name", VARCHAR, 60),
-        Column("city", VARCHAR, 40),
-        Column("balance", DECIMAL, 12),
-        Column("created", DATETIME, 19),
-        Column("about", TEXT, 65535),
+        ShopColumn("id", BIGINT, 20, KEY_FLAGS),
+        ShopColumn("email", VARCHAR, 80),
+        ShopColumn("name", VARCHAR, 60),
+        ShopColumn("city", VARCHAR, 40),
+        ShopColumn("balance", DECIMAL, 12),
+        ShopColumn("created", DATETIME, 19),
+        ShopColumn("about", TEXT, 65535),
     ),
-    (Index(("email",), is_unique=True), Index(("city", "name"))),
+    (ShopIndex(("email",), is_unique=True), ShopIndex(("city", "name"))),
 )
-ORDERS = Table(
+ORDERS = ShopTable(
     106,
     "orders",
     (
-        Column("id", BIGINT, 20, KEY_FLAGS),
-        Column("customer", BIGINT, 20),
-        Column("status", VARCHAR, 12),
-        Column("total", DECIMAL, 12),
-        Column("created", DATETIME, 19),
-        Column("note", VARCHAR, 200),
+        ShopColumn("id", BIGINT, 20, KEY_FLAGS),
+        ShopColumn("customer", BIGINT, 20),
+        ShopColumn("status", VARCHAR, 12),
+        ShopColumn("total", DECIMAL, 12),
+        ShopColumn("created", DATETIME, 19),
+        ShopColumn("note", VARCHAR, 200),
     ),
-    (Index(("customer",)), Index(("status", "created"))),
+    (ShopIndex(("customer",)), ShopIndex(("status", "created"))),
 )
-ORDER_LINES = Table(
+ORDER_LINES = ShopTable(
     108,
     "order_lines",
     (
-        Column("order_id", BIGINT, 20, KEY_FLAGS),
-        Column("line", INT, 11, KEY_FLAGS),
-        Column("sku", CHAR, 12),
-        Column("quantity", INT, 11),
-        Column("price", DECIMAL, 10),
+        ShopColumn("order_id", BIGINT, 20, KEY_FLAGS),
+        ShopColumn("line", INT, 11, KEY_FLAGS),
+        ShopColumn("sku", CHAR, 12),
+        ShopColumn("quantity", INT, 11),
+        ShopColumn("price", DECIMAL, 10),
     ),
 )
 
@@ -90,7 +90,7 @@ class GeneratedTable(Struct, frozen=True):
     `values` has a function for each column name, which returns the values of the given rows.
     """
 
-    table: Table
+    table: ShopTable
     rows: int
     values: dict[str, Callable[[I64], Values]]
 
@@ -113,9 +113,9 @@ def generated_tables(orders: int) -> list[GeneratedTable]:
     def sku(rows: I64) -> Texts:
         return Texts(concatenated(b"SKU-", decimal_text(_random(rows, "sku", 10**6), 8)))
 
-    def created(rows: I64) -> Times:
+    def created(rows: I64) -> DatetimeValues:
         delay = _random(rows, "created", _SECONDS_PER_ROW)
-        return Times(_FIRST_SECOND + rows * _SECONDS_PER_ROW + delay)
+        return DatetimeValues(_FIRST_SECOND + rows * _SECONDS_PER_ROW + delay)
 
     return [
         GeneratedTable(

@@ -81,7 +81,7 @@ class Following(OptionGroup, frozen=True):
     read_all: ReadAll = False
 
 
-class Locks(OptionGroup, frozen=True):
+class LockOptions(OptionGroup, frozen=True):
     """Transaction locks
 
     The options that control what a backup does with keys that uncommitted transactions have locked.
@@ -202,7 +202,7 @@ class BackupOptions(OptionGroup, frozen=True):
     pd: Pd = None
     tls: TlsOptions = TlsOptions()
     collection: GarbageCollection = GarbageCollection()
-    locks: Locks = Locks()
+    locks: LockOptions = LockOptions()
     access: SourceAccess = SourceAccess()
     store_id: StoreId = None
     raw: RawOfVersion = RawOfVersion()

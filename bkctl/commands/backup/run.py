@@ -18,7 +18,7 @@ from bkctl.commands.backup.log import load_report_table_names, log_ending, log_r
 from bkctl.commands.backup.seal import exit_code_of_seal, report_outcome
 from bkctl.commands.framework.declare import ProgressMode, notify
 from bkctl.commands.parsing.sizes_durations import duration
-from bkctl.commands.runtime.backup_reporting import Watch
+from bkctl.commands.runtime.backup_reporting import OutcomeReporter
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.signals import Stop, stop_on_signal
 from bkctl.errors import BkctlError, CancelledError, UsageError
@@ -47,7 +47,7 @@ class Reporting(Struct, frozen=True):
     - `as_json`: whether the result is printed as JSON.
     """
 
-    watch: Watch
+    watch: OutcomeReporter
     progress: ProgressMode
     asked_jobs: int | None
     as_json: bool

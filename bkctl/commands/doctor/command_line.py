@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.commands.backup.options import BackupOptions, Locks
+from bkctl.commands.backup.options import BackupOptions, LockOptions
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Repository
 from bkctl.commands.options.store import Recovery, SourceAccess
@@ -38,7 +38,7 @@ def backup_options(rescue: Rescue, access: SourceAccess, store_id: int | None) -
         allow_gaps=rescue.allows_gaps,
         skip_damaged=rescue.skips_damaged,
         compare_replicas=rescue.compares_replicas,
-        locks=Locks(
+        locks=LockOptions(
             resolve_locks=True if is_running and not rescue.is_raw else None,
             wait_locks=_LOCK_WAIT if rescue.waits_for_locks else None,
         ),

@@ -56,7 +56,7 @@ changes of some tables; 129/130/143 interrupted.
 _INCOMPLETE = 8
 
 
-class Format(str, Enum):
+class ChangeFormat(str, Enum):
     """The formats in which rows can be written."""
 
     JSONL = "jsonl"
@@ -150,20 +150,20 @@ def _warn_of_gaps(history: History, tables: Sequence[PhysicalTable], *, is_read:
     return bool(reasons)
 
 
-def _check_format(text: str | None, to: str | None, *, as_json: bool) -> Format | None:
+def _check_format(text: str | None, to: str | None, *, as_json: bool) -> ChangeFormat | None:
     if text is None:
         if to is not None:
             raise UsageError("--to requires --format jsonl, csv or parquet")
         return None
     try:
-        chosen = Format(text.strip().lower())
+        chosen = ChangeFormat(text.strip().lower())
     except ValueError:
         raise UsageError(f"--format {text!a} is not one of jsonl, csv and parquet") from None
-    if to is None and chosen is Format.PARQUET:
+    if to is None and chosen is ChangeFormat.PARQUET:
         raise UsageError("--format parquet requires --to, because each table has its own files")
     if to is None and as_json:
         raise UsageError("--json and --format both write to stdout; remove --json, or add --to")
-    if to is not None or chosen is not Format.JSONL:
+    if to is not None or chosen is not ChangeFormat.JSONL:
         try:
             import pyarrow  # noqa: F401 - the file writers need it
         except ImportError:
@@ -251,8 +251,8 @@ def _list_transactions(
             print_transactions(Page.of_stdout(), history, found, ddl)
 
 
-def _write_to_stdout(batches: Iterable[ChangeBatch], row_format: Format) -> None:
-    if row_format is Format.JSONL:
+def _write_to_stdout(batches: Iterable[ChangeBatch], row_format: ChangeFormat) -> None:
+    if row_format is ChangeFormat.JSONL:
         from bkctl.history.output.rows import json_lines
 
         sys.stdout.buffer.writelines(map(json_lines, batches))
@@ -266,7 +266,7 @@ def _write_files(
     history: History,
     batches: Iterable[ChangeBatch],
     ddl: Sequence[Ddl],
-    row_format: Format,
+    row_format: ChangeFormat,
     spec: StorageSpec,
     sources: HistorySources,
     as_json: bool,

@@ -28,7 +28,7 @@ from bkctl.ui.terminal.output import Page
 
 if TYPE_CHECKING:
     from bkctl.history.model import History
-    from bkctl.history.undo.steps import Plan
+    from bkctl.history.undo.steps import UndoPlan
     from bkctl.tidb.table_filter import TableFilter
 
 HELP = """\
@@ -111,7 +111,7 @@ def undo(
     """Run `bkctl undo`."""
     from bkctl.history.scratch import scratch_database
     from bkctl.history.undo.locks import LOCK_SETTINGS
-    from bkctl.history.undo.steps import SESSION_SETTINGS, Plan
+    from bkctl.history.undo.steps import SESSION_SETTINGS, UndoPlan
 
     selection.checked_start()
     _check_options(ctx, selection, tidb, apply=apply)
@@ -123,13 +123,13 @@ def undo(
             sql = stack.enter_context(SqlClient(login.server(tidb), settings))
         hold, work_dir = UndoHold(selection, stack), sources.access.work_dir
         fill = partial(_fill_plan, selection, wanted, sql, overwrite=overwrite, same_keys=same_keys)
-        plan, is_uncertain = Plan(stack.enter_context(scratch_database(work_dir))), False
+        plan, is_uncertain = UndoPlan(stack.enter_context(scratch_database(work_dir))), False
         try:
             title = _plan_exactly(plan, sources, selection, fill, hold)
         except GcPassedError as e:
             if apply or e.safe_point is None or not reads_stores(sources):
                 raise
-            plan, is_uncertain = Plan(stack.enter_context(scratch_database(work_dir))), True
+            plan, is_uncertain = UndoPlan(stack.enter_context(scratch_database(work_dir))), True
             title = plan_remains(plan, sources, selection, fill, hold, e.safe_point)
         for note in plan.notes:
             log.warning("note", note)
@@ -159,7 +159,7 @@ def undo(
 
 
 def _report(
-    plan: Plan,
+    plan: UndoPlan,
     title: str,
     hold: UndoHold,
     output: Output,
@@ -216,10 +216,10 @@ def _check_options(
 
 
 def _plan_exactly(
-    plan: Plan,
+    plan: UndoPlan,
     sources: HistorySources,
     selection: Selection,
-    fill: Callable[[Plan, History], str],
+    fill: Callable[[UndoPlan, History], str],
     hold: UndoHold,
 ) -> str:
     """Fill `plan` from a complete history, and return its title."""
@@ -250,7 +250,7 @@ def _fill_plan(
     selection: Selection,
     wanted: TableFilter | None,
     sql: SqlClient | None,
-    plan: Plan,
+    plan: UndoPlan,
     history: History,
     *,
     overwrite: bool,
@@ -279,12 +279,12 @@ def _fill_plan(
     return f"Undo of the commits after {format_ts(history.start_ts)} up to {format_ts(last)}"
 
 
-def _apply(sql: SqlClient, plan: Plan, *, is_atomic: bool) -> None:
-    from bkctl.history.undo.apply import Applier
+def _apply(sql: SqlClient, plan: UndoPlan, *, is_atomic: bool) -> None:
+    from bkctl.history.undo.apply import UndoApplier
 
     total = sum(map(plan.total, ("delete", "update", "insert")))
     try:
-        applier = Applier(sql, plan, _progress(total))
+        applier = UndoApplier(sql, plan, _progress(total))
         if is_atomic:
             applier.run_atomically()
         else:

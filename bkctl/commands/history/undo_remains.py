@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from bkctl.history.model import History
     from bkctl.history.schemas import PhysicalTable
     from bkctl.history.sources.stores import StoreHistory
-    from bkctl.history.undo.steps import Plan
+    from bkctl.history.undo.steps import UndoPlan
     from bkctl.history.undo.survey import UndoRequest
 
 UNCERTAIN = (
@@ -36,10 +36,10 @@ _LARGEST, _ROWS_AT_ONCE = 5, 64
 
 
 def plan_remains(
-    plan: Plan,
+    plan: UndoPlan,
     sources: HistorySources,
     selection: Selection,
-    fill: Callable[[Plan, History], str],
+    fill: Callable[[UndoPlan, History], str],
     hold: UndoHold,
     safe_point: int,
 ) -> str:
@@ -73,7 +73,7 @@ def plan_remains(
 
 
 def _list_rows_without_past(
-    plan: Plan, history: StoreHistory, tables: Sequence[PhysicalTable], request: UndoRequest
+    plan: UndoPlan, history: StoreHistory, tables: Sequence[PhysicalTable], request: UndoRequest
 ) -> None:
     """Add the selected writes that the planner has not seen, as nothing shows what they changed."""
     from bkctl.history.undo.column_history import ColumnHistory
@@ -103,7 +103,7 @@ def _list_rows_without_past(
 
 
 def _name_largest(
-    plan: Plan, history: History, tables: Sequence[PhysicalTable], end_ts: int
+    plan: UndoPlan, history: History, tables: Sequence[PhysicalTable], end_ts: int
 ) -> None:
     """Log the IDs that can narrow a time range, which bkctl changes no longer lists."""
     from bkctl.history.changes import read_changes

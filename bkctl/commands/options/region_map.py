@@ -11,8 +11,8 @@ from bkctl.commands.framework.declare import option
 from bkctl.errors import RegionMapError, UsageError
 
 if TYPE_CHECKING:
-    from bkctl.raft.regions import RecordSource
-    from bkctl.regions.region_map import RegionMap, Skipped
+    from bkctl.raft.regions import RegionRecordSource
+    from bkctl.regions.region_map import RegionMap, SkippedRegion
     from bkctl.security import Tls
 
 RegionMapFrom = Annotated[
@@ -55,16 +55,16 @@ def naming_region_map(choice: str) -> Iterator[None]:
 
 def region_map_loader(
     choice: str, store_id: int | None = None, pd: str | None = None, tls: Tls | None = None
-) -> Callable[[RecordSource], tuple[RegionMap, list[Skipped]]]:
+) -> Callable[[RegionRecordSource], tuple[RegionMap, list[SkippedRegion]]]:
     """Return a function that loads the list of Regions from the source in `choice`, the value of
     --region-map.
 
     The function takes the open TiKV store, and returns the same tuple as `load_region_map`. It
     reloads the list on every call, unless the source is a pipe, which can be read only once.
     """
-    kept: list[tuple[RegionMap, list[Skipped]]] = []
+    kept: list[tuple[RegionMap, list[SkippedRegion]]] = []
 
-    def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
+    def load(source: RegionRecordSource) -> tuple[RegionMap, list[SkippedRegion]]:
         if kept:
             return kept[0]
         loaded = load_region_map(choice, source, store_id, pd, tls)
@@ -77,13 +77,13 @@ def region_map_loader(
 
 def own_regions_loader(
     store_id: int | None,
-) -> Callable[[RecordSource], tuple[RegionMap, list[Skipped]]]:
+) -> Callable[[RegionRecordSource], tuple[RegionMap, list[SkippedRegion]]]:
     """Return a function that lists a store's Regions from its own metadata.
 
     A plain RocksDB directory has no Region metadata, and gets one Region that covers all keys.
     """
 
-    def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
+    def load(source: RegionRecordSource) -> tuple[RegionMap, list[SkippedRegion]]:
         # Count all records: stopping early would terminate the process that reads them.
         has_regions = sum(1 for _ in source.region_records())
         return load_region_map("store" if has_regions else "none", source, store_id)
@@ -93,11 +93,11 @@ def own_regions_loader(
 
 def load_region_map(
     choice: str,
-    source: RecordSource | None,
+    source: RegionRecordSource | None,
     store_id: int | None = None,
     pd_urls: str | None = None,
     tls: Tls | None = None,
-) -> tuple[RegionMap, list[Skipped]]:
+) -> tuple[RegionMap, list[SkippedRegion]]:
     """Load the Region map, the list of Regions and their key ranges, as --region-map specifies.
 
     Return a tuple of the map and the skipped Regions. A Region is skipped if the store has its

@@ -23,7 +23,7 @@ from bkctl.ui.terminal.human import format_count
 if TYPE_CHECKING:
     from bkctl.raft.raft_apply.replica_status import ReplicaStatus
     from bkctl.regions.region import Region
-    from bkctl.regions.region_map import RegionMap, Skipped
+    from bkctl.regions.region_map import RegionMap, SkippedRegion
     from bkctl.store.open_store import Source, SourceOptions
     from bkctl.ui.reports.plans import MapProblem
 
@@ -235,7 +235,7 @@ def _replica_document(replica_status: ReplicaStatus) -> dict[str, object]:
     return document | {"above": replica_status.above}
 
 
-def _print(loaded: RegionMap, skipped: list[Skipped]) -> None:
+def _print(loaded: RegionMap, skipped: list[SkippedRegion]) -> None:
     """Print every Region in `loaded` in PD's JSON format, even overlapping and duplicate ones.
 
     `skipped` lists Regions that were left out because the store has their metadata but not their

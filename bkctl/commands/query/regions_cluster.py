@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from bkctl.raft.raft_apply.replica_status import ReplicaStatus
     from bkctl.raft.stores import Stores
     from bkctl.regions.region import Region
-    from bkctl.regions.region_map import Skipped
+    from bkctl.regions.region_map import SkippedRegion
 
 _COLUMNS = (
     *("region_id", "conf_ver", "version", "start_key", "end_key"),
@@ -34,7 +34,7 @@ class Shown(Struct, frozen=True):
     """
 
     rows: tuple[ClusterRow, ...]
-    skipped: tuple[Skipped, ...]
+    skipped: tuple[SkippedRegion, ...]
     gaps: tuple[KeyRange, ...]
 
 
@@ -102,7 +102,7 @@ def _entry(row: ClusterRow) -> tuple[int | str | None, ...]:
     )
 
 
-def _skipped_entry(each: Skipped) -> tuple[int | str | None, ...]:
+def _skipped_entry(each: SkippedRegion) -> tuple[int | str | None, ...]:
     start_key, end_key = (None, None) if each.keys is None else map(_hex, each.keys)
     return each.region_id, each.reason, start_key, end_key
 

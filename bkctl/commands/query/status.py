@@ -71,7 +71,7 @@ def status(
         catalog, now = read_catalog(storage), time.time()
         chains = assess_chains(storage, catalog, now, limit, backups.store_id)
         log_health = None if log_url is None else _assess_log(storage, log_url)
-    found = statuses.Status(catalog.url, chains, log_health, now)
+    found = statuses.RepositoryStatus(catalog.url, chains, log_health, now)
     document = statuses.status_document(found)
     if output.json:
         print_json(document)

@@ -53,7 +53,7 @@ _STORE_ONLY_OPTIONS = frozenset(
 """The options that apply only to exports from backups, and only to exports from stores."""
 
 
-class Format(str, Enum):
+class ExportFormat(str, Enum):
     """The file format of exported rows."""
 
     PARQUET = "parquet"
@@ -98,9 +98,9 @@ class Files(OptionGroup, frozen=True):
             help="Empty directory or object storage URL to write the export to.",
         ),
     ] = None
-    format: Annotated[Format, option("--format", help="File format of the exported rows.")] = (
-        Format.CSV
-    )
+    format: Annotated[
+        ExportFormat, option("--format", help="File format of the exported rows.")
+    ] = ExportFormat.CSV
     file_size: Annotated[
         str,
         option(
@@ -141,8 +141,8 @@ class Files(OptionGroup, frozen=True):
         Raise UsageError if the file format does not support that codec.
         """
         if self.compression is None:
-            return "zstd" if self.format is Format.PARQUET else "none"
-        if self.compression is Codec.SNAPPY and self.format is not Format.PARQUET:
+            return "zstd" if self.format is ExportFormat.PARQUET else "none"
+        if self.compression is Codec.SNAPPY and self.format is not ExportFormat.PARQUET:
             raise UsageError(
                 "--compression snappy requires --format parquet; for CSV or SQL, choose zstd, "
                 "gzip or none"
@@ -232,7 +232,7 @@ class ExportOptions(OptionGroup, frozen=True):
         from bkctl.export.model.request import ExportRequest
 
         time_zone_converter(files.time_zone)
-        if files.format is not Format.CSV and files.time_zone != "UTC":
+        if files.format is not ExportFormat.CSV and files.time_zone != "UTC":
             raise UsageError(
                 "--time-zone requires --format csv; other formats write TIMESTAMP values in UTC"
             )

@@ -52,7 +52,7 @@ Name = Annotated[
 ]
 
 
-class Damage(OptionGroup, frozen=True):
+class DamageOptions(OptionGroup, frozen=True):
     """Partial and damaged backups
 
     The options for restoring a backup that has lost keys.
@@ -130,7 +130,7 @@ class RestoreOptions(OptionGroup, frozen=True):
     tables: Filter = None
     keys: KeysOfKeyspace = KeysOfKeyspace()
     allow_gaps: AllowGaps = False
-    damage: Damage = Damage()
+    damage: DamageOptions = DamageOptions()
     dry_run: DryRun = False
     fetching: Fetching = Fetching()
     encryption: Encryption = Encryption()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, Status
+from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, SettingStatus
 from bkctl.ui.terminal.output import Page
 
 _MAX_NAMES = 10
@@ -28,7 +28,7 @@ def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
     """Yield an error message for each TiDB setting, such as a placement policy or resource group,
     that could not be restored to PD.
     """
-    for each in report.select(Status.FAILED):
+    for each in report.select(SettingStatus.FAILED):
         remedy = "" if dry_run else " Before you start TiDB, repeat the command with --resume."
         yield f"cannot restore the {_LABELS[each.kind]} {each.name} to PD: {each.reason}.{remedy}"
 
@@ -41,13 +41,13 @@ def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
     """
     yield from report.problems
     for kind, label in _LABELS.items():
-        if manual := report.select(Status.MANUAL, kind):
+        if manual := report.select(SettingStatus.MANUAL, kind):
             yield (
                 "these settings take effect only after you run the SQL in this command's output: "
                 f"{label} "
                 f"{'' if kind is SettingKind.PLACEMENT_POLICY else 'of '}{_list_names(manual)}"
             )
-    if tables := report.select(Status.ENABLED):
+    if tables := report.select(SettingStatus.ENABLED):
         remedy = (
             "add --disable-ttl"
             if dry_run
@@ -81,21 +81,25 @@ def print_report(page: Page, report: SettingsReport, *, dry_run: bool) -> None:
     """Print which TiDB settings, such as placement policies, were restored to PD, and the SQL that
     the user must run to restore the others.
     """
-    done, verb = (Status.PLANNED, "would be restored") if dry_run else (Status.RESTORED, "restored")
+    done, verb = (
+        (SettingStatus.PLANNED, "would be restored")
+        if dry_run
+        else (SettingStatus.RESTORED, "restored")
+    )
     for kind, label in (
         (SettingKind.RESOURCE_GROUP, "resource groups"),
         (SettingKind.PLACEMENT_POLICY, "placement policies"),
     ):
         if restored := report.select(done, kind):
             page.line(f"  PD      {label} {verb}: {_list_names(restored)}")
-    disabled = report.select(Status.DISABLED)
+    disabled = report.select(SettingStatus.DISABLED)
     if disabled:
         page.line(f"  TTL     {'would be ' if dry_run else ''}disabled: {_list_names(disabled)}")
-    if enabled := report.select(Status.ENABLED):
+    if enabled := report.select(SettingStatus.ENABLED):
         page.line(f"  TTL     enabled, so TiDB will delete expired rows: {_list_names(enabled)}")
     page.line("")
     page.line(_NOT_IN_BACKUPS)
-    left = [*report.select(Status.MANUAL), *report.select(Status.FAILED)]
+    left = [*report.select(SettingStatus.MANUAL), *report.select(SettingStatus.FAILED)]
     _print_sql(page, "After TiDB has started, run:", [each for each in left if each.sql])
     _print_sql(page, "When TTL jobs may delete expired rows again, run:", disabled)
 

@@ -52,7 +52,7 @@ class Watchers(Struct, frozen=True):
     on_unwritable: Callable[[UsageError], None] | None = None
 
 
-class Watch:
+class OutcomeReporter:
     """A reporter that writes a bkctl command's result to the metrics file and passes it to the
     user's --on-success or --on-failure shell command.
 
@@ -151,7 +151,7 @@ class Watch:
 
 
 @contextlib.contextmanager
-def watched(watchers: Watchers, failed: FailedReport) -> Iterator[Watch]:
+def watched(watchers: Watchers, failed: FailedReport) -> Iterator[OutcomeReporter]:
     """Wrap a bkctl command in a `with` block, and report its result when the block ends.
 
     Reporting means writing the metrics file and running the user's --on-success or --on-failure
@@ -160,7 +160,7 @@ def watched(watchers: Watchers, failed: FailedReport) -> Iterator[Watch]:
 
     Raise UsageError on entry if the metrics file is not writable.
     """
-    watch = Watch(watchers, failed)
+    watch = OutcomeReporter(watchers, failed)
     error: BaseException | None = None
     try:
         watch.begin()

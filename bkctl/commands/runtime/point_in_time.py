@@ -12,7 +12,7 @@ from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.commands.options.log_backup import LogOptions
-    from bkctl.pitr.replay.backup import Replay, ReplayRequest
+    from bkctl.pitr.replay.backup import ReplayedBackup, ReplayRequest
     from bkctl.security import Tls
 
 
@@ -26,7 +26,7 @@ def replayed(
     skips_damaged: bool | None = None,
     pd: str | None = None,
     tls: Tls | None = None,
-) -> Iterator[Replay]:
+) -> Iterator[ReplayedBackup]:
     """Yield the temporary backup that has the requested keys at the requested time.
 
     If the log lacks some of these keys, warn, or without `allow_gaps` raise UsageError with

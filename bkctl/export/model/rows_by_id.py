@@ -18,7 +18,7 @@ import numpy as np
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.tidb.row.cells import SLACK
-from bkctl.tidb.row.without_schema import Stored, stored_values
+from bkctl.tidb.row.without_schema import StoredType, stored_values
 from bkctl.tidb.schema.table_info import PUBLIC, UNSIGNED, Column, FieldType, Name, Table
 from bkctl.tidb.tablecodec import RECORD_SIZE
 from bkctl.tidb.values.decode_column import DOUBLE, LONGLONG, decimal_texts
@@ -36,11 +36,11 @@ _CHARSET, _COLLATION = "utf8mb4", "utf8mb4_bin"
 _BLOB = FieldType(_LONG_TEXT, 0, -1, 0, "binary")
 _TEXT = FieldType(_LONG_TEXT, 0, -1, 0, _CHARSET, _COLLATION)
 _TYPES = {
-    Stored.INT: FieldType(LONGLONG, 0, 20, 0),
-    Stored.UINT: FieldType(LONGLONG, UNSIGNED, 20, 0),
-    Stored.DOUBLE: FieldType(DOUBLE, 0, 22, -1),
-    Stored.DECIMAL: _TEXT,
-    Stored.JSON: _TEXT,
+    StoredType.INT: FieldType(LONGLONG, 0, 20, 0),
+    StoredType.UINT: FieldType(LONGLONG, UNSIGNED, 20, 0),
+    StoredType.DOUBLE: FieldType(DOUBLE, 0, 22, -1),
+    StoredType.DECIMAL: _TEXT,
+    StoredType.JSON: _TEXT,
 }
 
 
@@ -49,11 +49,11 @@ def table_by_id(table_id: int, fields: Collection[int]) -> Table:
 
     If the rows store one column in several ways, as in both row formats, each way gets a column.
     """
-    ways = Counter(field // _KINDS for field in fields if field % _KINDS != Stored.NULL)
+    ways = Counter(field // _KINDS for field in fields if field % _KINDS != StoredType.NULL)
     columns: list[tuple[int, str, FieldType]] = []
     for field in sorted(fields):
-        column_id, kind = field // _KINDS, Stored(field % _KINDS)
-        if kind is not Stored.NULL or not ways[column_id]:
+        column_id, kind = field // _KINDS, StoredType(field % _KINDS)
+        if kind is not StoredType.NULL or not ways[column_id]:
             name = "handle" if column_id == _HANDLE else f"c{column_id}"
             suffix = f"_{kind.name.lower()}" if ways[column_id] > 1 else ""
             columns.append((field, name + suffix, _TYPES.get(kind, _BLOB)))
@@ -90,7 +90,7 @@ class RowsById:
         values: list[bytes | None]
         if column.id == _ABSENT * _KINDS:
             values = [self._absent(row) for row in self._rows]
-        elif column.id % _KINDS == Stored.NULL:
+        elif column.id % _KINDS == StoredType.NULL:
             values = [None] * len(self)
         else:
             values = [row.get(column.id) for row in self._rows]
@@ -105,18 +105,18 @@ class RowsById:
 def _fields(raw_key: bytes, row: bytes) -> dict[int, bytes]:
     handle = raw_key[RECORD_SIZE:]
     if len(handle) == _INT_SIZE:  # An encoded clustered primary key is always longer.
-        found = {_HANDLE * _KINDS + Stored.INT: handle[:0:-1] + bytes([handle[0] ^ 0x80])}
+        found = {_HANDLE * _KINDS + StoredType.INT: handle[:0:-1] + bytes([handle[0] ^ 0x80])}
     else:
-        found = {_HANDLE * _KINDS + Stored.BYTES: handle}
+        found = {_HANDLE * _KINDS + StoredType.BYTES: handle}
     for column_id, kind, value in stored_values(row):
         found[column_id * _KINDS + kind] = _exported(kind, value)
     return found
 
 
-def _exported(kind: Stored, value: bytes) -> bytes:
-    if kind is Stored.DECIMAL:
+def _exported(kind: StoredType, value: bytes) -> bytes:
+    if kind is StoredType.DECIMAL:
         return decimal_texts(_strings([value]))[0]
-    if kind is Stored.JSON:
+    if kind is StoredType.JSON:
         try:
             return json_text(value).encode()
         except UnicodeEncodeError:

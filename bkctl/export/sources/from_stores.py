@@ -23,7 +23,7 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.key_coverage import disjoint_lost_keys
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import Span
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
@@ -102,7 +102,7 @@ class StoreContents(Contents):
         """Close the store files that were opened to estimate the sizes of key ranges."""
         self.source.close()
 
-    def run(self, output: Output, finished: Sequence[Span], context: RunContext) -> RunResult:
+    def run(self, output: ScanOutput, finished: Sequence[Span], context: RunContext) -> RunResult:
         """Export the unfinished key ranges from the stores.
 
         When exporting stopped stores as of the current time, raise BkctlError if they have commits

@@ -18,7 +18,7 @@ from bkctl.export.model.tables import (
 )
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.context import RunContext
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import Span
 from bkctl.source.scan.planned import PlannedSource
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
@@ -46,7 +46,7 @@ class Contents:
     backups: tuple[str, ...] = ()
     minority: tuple[int, ...] = ()
 
-    def run(self, output: Output, finished: Sequence[Span], context: RunContext) -> RunResult:
+    def run(self, output: ScanOutput, finished: Sequence[Span], context: RunContext) -> RunResult:
         """Export the key ranges that are not `finished`; return the files and the failed ranges."""
         return self.source.scan(output, finished, context)
 

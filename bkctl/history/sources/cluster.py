@@ -26,7 +26,7 @@ from bkctl.history.sources.cluster_locks import ClusterLocks
 from bkctl.history.sources.cluster_scan import ClusterScan
 from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_history
 from bkctl.history.sources.time_range import limit_end
-from bkctl.history.sources.write_records import Batch, Records, key_histories, visible_pairs
+from bkctl.history.sources.write_records import Batch, MvccRecords, key_histories, visible_pairs
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts
 from bkctl.security import Tls
 from bkctl.source.dispatch.resolve_locks import OnlineCluster
@@ -102,7 +102,7 @@ class ClusterHistory:
         def read(key: bytes) -> Iterator[Version]:
             pairs = records_of(encode(key))
             if first := next(pairs, None):
-                records = Records(_batches(chain([first], pairs)), values.fetch)
+                records = MvccRecords(_batches(chain([first], pairs)), values.fetch)
                 for each in key_histories(records, self.start_ts, self.end_ts, self._work_dir):
                     yield from each.versions
 
@@ -130,11 +130,11 @@ class ClusterHistory:
     def _schemas_at(self, ts: int) -> SchemaReader:
         return SchemaReader(lambda start, end: visible_pairs(self._records(start, end), ts))
 
-    def _records(self, start: bytes, end: bytes, writes: Pages | None = None) -> Records:
+    def _records(self, start: bytes, end: bytes, writes: Pages | None = None) -> MvccRecords:
         """Return the records of a range: those in `writes`, or else all."""
         upper = encode(end) if end else b""
         pairs = pairs_of(writes or self._scan.pages("write", encode(start), upper))
-        return Records(_batches(pairs), _Cursor(self._scan, "default", upper).fetch)
+        return MvccRecords(_batches(pairs), _Cursor(self._scan, "default", upper).fetch)
 
 
 def _batches(pairs: Pairs) -> Iterator[Batch]:

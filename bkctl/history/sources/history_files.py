@@ -24,7 +24,7 @@ import msgspec
 from bkctl.codec.memcomparable import encode
 from bkctl.history.model import KeyHistory, Version
 from bkctl.history.sources.remains import fetch_remaining
-from bkctl.history.sources.write_records import Batch, Records, history_batches, visible_pairs
+from bkctl.history.sources.write_records import Batch, MvccRecords, history_batches, visible_pairs
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backup_dir.encryption import plain_reader
@@ -77,7 +77,7 @@ class HistoryTask(AllVersionsTask, frozen=True):
                 yield keys, values
 
         fetch = scanner.long_values.fetch
-        records = Records(
+        records = MvccRecords(
             writes(), partial(fetch_remaining, fetch) if self.may_lack_values else fetch
         )
         if brange.takes_all:

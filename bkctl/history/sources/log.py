@@ -36,8 +36,8 @@ from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import open_base, recovery_point, replay_start
 from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
-from bkctl.pitr.replay.gaps import Base, GapFinder
-from bkctl.pitr.replay.row_audit import Verdict
+from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
+from bkctl.pitr.replay.row_audit import AuditResult
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
@@ -104,9 +104,9 @@ class _LogHistory:
         self._chain, self._values, self._log, self._work_dir = chain, values, log, work_dir
         self.start_ts, self.end_ts = start_ts, end_ts
         self._replay_start = replay_start(chain, log)
-        base = Base(storage, chain, values, lambda needed: self.schemas(needed)[1])
+        base = LogBaseChain(storage, chain, values, lambda needed: self.schemas(needed)[1])
         self._gaps = GapFinder(LogWindow(log, self._replay_start, end_ts, work_dir), base, cluster)
-        self._verdicts: dict[int, Verdict] = {}
+        self._verdicts: dict[int, AuditResult] = {}
         self._overwritten: dict[int, bool] = {}
         self._ingested: dict[int, str] = {}
 
@@ -187,7 +187,7 @@ class _LogHistory:
             f"its old values are unknown, because the table has ingested rows: {verdict.evidence}"
         )
 
-    def _verdict(self, physical_id: int, known_at: int | None) -> Verdict | None:
+    def _verdict(self, physical_id: int, known_at: int | None) -> AuditResult | None:
         """Return the verdict on a table, or None as long as its writes give no reason for one."""
         if physical_id not in self._verdicts:
             if known_at is not None and not self._is_overwritten(physical_id):

@@ -16,7 +16,7 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 
 if TYPE_CHECKING:
     from bkctl.repository.backupmeta.meta import BackupFile
-    from bkctl.source.model.output import Output
+    from bkctl.source.model.output import ScanOutput
 
 _KEPT_BYTES, _KEPT_PORTIONS = 256 << 20, 64
 
@@ -31,7 +31,7 @@ class Portion:
     def __init__(
         self,
         keys: KeySet,
-        output: Output,
+        output: ScanOutput,
         files: Iterable[BackupFile],
         errors: Iterable[tuple[KeyRange, BkctlError]],
         *,
@@ -60,7 +60,7 @@ class Portion:
                     yield from read_histories(stored, file, output.cipher, keys)
 
 
-def _remove(output: Output, files: Sequence[BackupFile]) -> None:
+def _remove(output: ScanOutput, files: Sequence[BackupFile]) -> None:
     with contextlib.suppress(StorageError):  # The whole directory is removed at the end.
         output.storage.delete_all(f"{output.name}/{file.name}" for file in files)
 

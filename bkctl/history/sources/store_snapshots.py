@@ -16,7 +16,7 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.context import RunContext
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.build_plan import plan_changes
 from bkctl.source.scan.run import scan_plan
@@ -71,7 +71,9 @@ class StoreSnapshots:
             taken.append(keys)
         return KeySet.of(taken), ranges
 
-    def scan(self, ranges: Sequence[BackupRange], output: Output, context: RunContext) -> RunResult:
+    def scan(
+        self, ranges: Sequence[BackupRange], output: ScanOutput, context: RunContext
+    ) -> RunResult:
         """Scan ascending `ranges` into `output`, with all of the source's remedies."""
         lower, upper = ranges[0].data_start_key, ranges[-1].data_end_key
         reads = tuple(

@@ -41,7 +41,7 @@ from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, LOCKED, 
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.model.context import RunContext
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.open_stores import can_repair
@@ -80,7 +80,7 @@ class StoreHistory:
         self,
         request: SourceRequest,
         context: RunContext,
-        output: Output,
+        output: ScanOutput,
         start_ts: int,
         end_ts: int | None,
     ) -> None:
@@ -310,7 +310,9 @@ def store_history(
         spec = StorageSpec("local", path=str(folder / "files"))
         with open_storage(spec) as storage:
             task = partial(_history_task, may_lack_values=intact_ts > start_ts)
-            output = Output(storage, spec, "changes", compression=Compression("lz4"), specify=task)
+            output = ScanOutput(
+                storage, spec, "changes", compression=Compression("lz4"), specify=task
+            )
             history = StoreHistory(request, context, output, start_ts, end_ts)
             with contextlib.closing(history):
                 yield history

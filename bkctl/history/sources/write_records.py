@@ -43,7 +43,7 @@ _MOST_LONG_VALUES = 64
 _HEAD = struct.Struct(">QQB")
 
 
-class Records(Struct, frozen=True):
+class MvccRecords(Struct, frozen=True):
     """The MVCC records of a key range, which can be read once.
 
     `fetch` takes default CF keys, and yields them with their values in batches. The keys must
@@ -55,7 +55,7 @@ class Records(Struct, frozen=True):
 
 
 def key_histories(
-    records: Records, start_ts: int, end_ts: int, work_dir: Path | None = None
+    records: MvccRecords, start_ts: int, end_ts: int, work_dir: Path | None = None
 ) -> Iterator[KeyHistory]:
     """Yield the keys with a version in (`start_ts`, `end_ts`], in key order.
 
@@ -66,7 +66,7 @@ def key_histories(
 
 
 def history_batches(
-    records: Records, start_ts: int, end_ts: int, work_dir: Path | None = None
+    records: MvccRecords, start_ts: int, end_ts: int, work_dir: Path | None = None
 ) -> Iterator[list[KeyHistory]]:
     """Yield the results of `key_histories` in batches of a few MiB, which are never empty.
 
@@ -87,7 +87,7 @@ def history_batches(
                 yield from _histories(keys, values, records, start_ts)
 
 
-def visible_pairs(records: Records, ts: int) -> Iterator[tuple[bytes, bytes]]:
+def visible_pairs(records: MvccRecords, ts: int) -> Iterator[tuple[bytes, bytes]]:
     """Yield the raw user keys and the values that a read at `ts` returns, in key order."""
     picker = Picker(0, ts)
     for batch in records.writes:
@@ -174,7 +174,7 @@ def _is_long(records: WriteRecords) -> np.typing.NDArray[np.bool_]:
 
 
 def _oldest_first(
-    data_key: bytes, batches: Iterable[Batch], source: Records, work_dir: Path | None
+    data_key: bytes, batches: Iterable[Batch], source: MvccRecords, work_dir: Path | None
 ) -> Iterator[Version]:
     """Yield the versions of one key, after reading all of its records and values."""
     with contextlib.closing(Sorter(work_dir)) as by_commit:
@@ -205,7 +205,7 @@ def _oldest_first(
 
 
 def _histories(
-    keys: ByteStrings, stored: ByteStrings, source: Records, start_ts: int
+    keys: ByteStrings, stored: ByteStrings, source: MvccRecords, start_ts: int
 ) -> Iterator[list[KeyHistory]]:
     """Yield the histories of whole keys from their selected records."""
     read, records = VersionKeys.read(keys, b""), _parse(keys, stored)

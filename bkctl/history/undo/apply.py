@@ -19,9 +19,9 @@ from bkctl.clients.sql import SqlClient, SqlTransaction, StatementRejectedError
 from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_CHANGED, ROW_DELETED
 from bkctl.history.undo.dependencies import DEPENDENT
 from bkctl.history.undo.literals import NULL, bytes_literal
-from bkctl.history.undo.locks import LockedError, Locks, lock_of, running
+from bkctl.history.undo.locks import LockedError, UndoLocks, lock_of, running
 from bkctl.history.undo.marks import MARK
-from bkctl.history.undo.steps import Action, Conflict, Group, Plan, Step
+from bkctl.history.undo.steps import Action, Conflict, StatementGroup, Step, UndoPlan
 from bkctl.tidb.schema.ddl import quoted
 
 # The time for a transaction's statements is that of a few commits, within these bounds. Where
@@ -64,10 +64,10 @@ class _Failure(Struct, frozen=True):
     is_inexact: bool = False
 
 
-class Applier:
+class UndoApplier:
     """Applies a plan, and updates its conflicts and counts. `advance` gets numbers of rows done."""
 
-    def __init__(self, sql: SqlClient, plan: Plan, advance: Callable[[int], None]) -> None:
+    def __init__(self, sql: SqlClient, plan: UndoPlan, advance: Callable[[int], None]) -> None:
         self._sql, self._plan, self._advance = sql, plan, advance
         self._finished = 0
         self._is_last_pass = False
@@ -123,7 +123,7 @@ class Applier:
                 self._plan.remaining.append((table, damage))
         self._plan.reloads.clear()
 
-    def _batches(self, *, backward: bool) -> Iterator[list[Group]]:
+    def _batches(self, *, backward: bool) -> Iterator[list[StatementGroup]]:
         """Yield the plan's batches, regrouped so that children of the same parents are together."""
         for action, batches in groupby(self._plan.batches(backward=backward), self._action_of):
             if action is None:
@@ -134,16 +134,16 @@ class Applier:
                 for first in range(0, len(some), _BATCH_GROUPS):
                     yield some[first : first + _BATCH_GROUPS]
 
-    def _action_of(self, batch: Sequence[Group]) -> Action | None:
+    def _action_of(self, batch: Sequence[StatementGroup]) -> Action | None:
         """Return the action of a batch of single rows, some of which have checks; or else None."""
         if any(each.size > 1 for each in batch) or not any(each.has_checks for each in batch):
             return None
         return next(self._plan.steps(batch[:1])).action
 
-    def _guards_of(self, group: Group) -> list[str]:
+    def _guards_of(self, group: StatementGroup) -> list[str]:
         return [each.check for each in self._plan.steps([group]) if each.action is Action.GUARD]
 
-    def _run_batch(self, groups: list[Group]) -> None:
+    def _run_batch(self, groups: list[StatementGroup]) -> None:
         """Finish the groups, except those that are left for the next pass."""
         attempt, awaited = 1, None
         while groups:
@@ -175,8 +175,8 @@ class Applier:
                 self._examine(group, failure)
 
     def _after_lock(
-        self, groups: Sequence[Group], error: LockedError, seconds: float
-    ) -> tuple[list[Group], Step | None]:
+        self, groups: Sequence[StatementGroup], error: LockedError, seconds: float
+    ) -> tuple[list[StatementGroup], Step | None]:
         """Return the groups to continue with, and the step of the first one to queue for."""
         lock, pages = lock_of(error.step), self._plan.pages(groups)
         blocked = {group: None for page in pages for group, step in page if lock_of(step) == lock}
@@ -198,16 +198,16 @@ class Applier:
             raise error
 
     def _try_transaction(
-        self, offered: Sequence[Group] | None, awaited: Step | None
-    ) -> dict[Group, _Failure]:
+        self, offered: Sequence[StatementGroup] | None, awaited: Step | None
+    ) -> dict[StatementGroup, _Failure]:
         """Finish the first of the `offered` groups, or the entire plan for None, in one commit.
 
         If any groups fail, commit nothing, and return them. A commit would record a lock on a row
         that a statement did not change, which could look like a write to the next undo.
         """
-        taken, rows = list[Group](), 0
+        taken, rows = list[StatementGroup](), 0
         with self._sql.transaction() as transaction:
-            locks = Locks(transaction, self._plan.database)
+            locks = UndoLocks(transaction, self._plan.database)
             if awaited is not None:
                 locks.wait_for(awaited)
             for part in [None] if offered is None else _in_time(offered, locks, self._most_seconds):
@@ -237,10 +237,12 @@ class Applier:
             _pause(locks.seconds)
         return {}
 
-    def _pages(self, groups: Sequence[Group] | None) -> Iterator[list[tuple[Group, Step]]]:
+    def _pages(
+        self, groups: Sequence[StatementGroup] | None
+    ) -> Iterator[list[tuple[StatementGroup, Step]]]:
         return self._plan.pages(groups or self._plan.groups())
 
-    def _examine(self, group: Group, failure: _Failure) -> None:
+    def _examine(self, group: StatementGroup, failure: _Failure) -> None:
         """Find out why a statement had no effect, and record that unless it is tried again."""
         step, error = failure.step, failure.error
         columns = "".join(f", CAST({quoted(each.column)} AS BINARY)" for each in step.values)
@@ -275,7 +277,9 @@ class Applier:
         ]
         self._leave_alone(group, DEPENDENT, Conflict(step.table, step.row, reason, values))
 
-    def _leave_alone(self, group: Group, reason: str, cause: Conflict | None = None) -> None:
+    def _leave_alone(
+        self, group: StatementGroup, reason: str, cause: Conflict | None = None
+    ) -> None:
         """Record all rows of a group as conflicts; the one that has failed as `cause`."""
         rows = 0
         for step in self._plan.steps([group]):
@@ -292,14 +296,16 @@ class Applier:
             self._plan.add_conflict(conflict, is_counted=bool(step.outcome))
         self._finish([group], rows)
 
-    def _finish(self, groups: Sequence[Group], rows: int) -> None:
+    def _finish(self, groups: Sequence[StatementGroup], rows: int) -> None:
         self._plan.remove(groups)
         self._finished += len(groups)
         self._setbacks, self._lost_seconds = 0, 0.0
         self._advance(rows)
 
 
-def _in_time(groups: Sequence[Group], locks: Locks, seconds: float) -> Iterator[Sequence[Group]]:
+def _in_time(
+    groups: Sequence[StatementGroup], locks: UndoLocks, seconds: float
+) -> Iterator[Sequence[StatementGroup]]:
     """Yield the first group, and then as many as the transaction has time for, a few at once."""
     start, stop, size = 0, 1, groups[0].size
     while start < stop:
@@ -322,9 +328,9 @@ def _pause(seconds: float) -> float:
 
 
 def _run_page(
-    transaction: SqlTransaction, page: Iterable[tuple[Group, Step]]
-) -> dict[Group, _Failure]:
-    failures: dict[Group, _Failure] = {}
+    transaction: SqlTransaction, page: Iterable[tuple[StatementGroup, Step]]
+) -> dict[StatementGroup, _Failure]:
+    failures: dict[StatementGroup, _Failure] = {}
     for group, step in page:
         is_due = step.action is not Action.GUARD and group not in failures
         if is_due and (failure := _run(transaction, step)):

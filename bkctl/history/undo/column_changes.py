@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from bkctl.history.undo.decide import Author, Decision, Row
-from bkctl.history.undo.dependencies import Outcome
+from bkctl.history.undo.decide import Author, Row, RowDecision
+from bkctl.history.undo.dependencies import DecidedRow
 from bkctl.history.undo.literals import OLD_TYPE
 from bkctl.history.undo.table_writes import TableWrites
 
@@ -48,16 +48,16 @@ class ColumnChanges:
             "values were copied, the copy still has the change; bkctl changes shows the old values"
         )
 
-    def checked(self, decision: Decision, current: Row | None) -> Decision:
+    def checked(self, decision: RowDecision, current: Row | None) -> RowDecision:
         """Return a decision, or a conflict if it needs a value that cannot be converted."""
         if not self._columns.has_conversions or decision.wanted == current:
             return decision
         values = (each for row in (decision.wanted, current) for each in row or ())
         if not any(value.endswith(OLD_TYPE) for value in values):
             return decision
-        return Decision(current, CONVERTED, list(range(len(self._sql.columns))))
+        return RowDecision(current, CONVERTED, list(range(len(self._sql.columns))))
 
-    def unfilled(self, outcome: Outcome) -> list[int]:
+    def unfilled(self, outcome: DecidedRow) -> list[int]:
         """Return the added columns that were filled while a returning row did not exist."""
         wanted = outcome.decision.wanted
         if not (self._filled and wanted and outcome.before) or (outcome.after and outcome.current):

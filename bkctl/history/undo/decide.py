@@ -52,7 +52,7 @@ class Write(Struct, frozen=True, gc=False):
     changes_dropped_column: bool = False
 
 
-class Decision(Struct, frozen=True):
+class RowDecision(Struct, frozen=True):
     """The row as it should be, or None for no row; and why the columns `conflicting` conflict.
 
     - `is_settled`: another client has already deleted the row.
@@ -124,12 +124,12 @@ class RowHistory:
         """Record a lock, which is all that an UPDATE leaves if it sets the same values."""
         self._locked_at = ts
 
-    def decide(self, *, overwrites: bool) -> Decision:
+    def decide(self, *, overwrites: bool) -> RowDecision:
         """Decide how to revert the row. With `overwrites`, conflicting values are reset too."""
         self._drop_void()
         current = self.current
         if self._doubt:
-            return Decision(current, self._doubt, self._everything())
+            return RowDecision(current, self._doubt, self._everything())
         if first := next((each for each in self._whole if each.is_selected), None):
             return self._decide_replaced(first, overwrites)
         return self._decide_columns(current, 1 << 64, overwrites)
@@ -232,35 +232,35 @@ class RowHistory:
             if current and old and old[n] == current[n]:
                 _pop_from(stack, run[0].ts)
 
-    def _decide_replaced(self, first: _Entry, overwrites: bool) -> Decision:
+    def _decide_replaced(self, first: _Entry, overwrites: bool) -> RowDecision:
         """Decide for a row that a selected write has inserted, deleted, or may have replaced."""
         current, reverted = self.current, self._decide_columns(first.previous, first.ts, overwrites)
         is_uncertain = any(each.is_uncertain for each in self._whole if each.ts >= first.ts)
         stacks = (self._whole, *self._columns.values())
         is_written = any(_has_other_after(stack, first.ts) for stack in stacks)
         if not is_written and (self._locked_at < first.ts or current is None):
-            return Decision(
+            return RowDecision(
                 reverted.wanted, reverted.reason, reverted.conflicting, is_uncertain=is_uncertain
             )
         if is_uncertain:
             reason = MAYBE_MOVED if is_written else MAYBE_WRITTEN
         elif current is None and reverted.wanted is None and not reverted.reason:
-            return Decision(current, is_settled=True)
+            return RowDecision(current, is_settled=True)
         elif first.is_delete:
             reason = INSERTED_AGAIN
         else:
             reason = ROW_CHANGED if is_written else MAYBE_WRITTEN
-        return Decision(reverted.wanted if overwrites else current, reason, self._everything())
+        return RowDecision(reverted.wanted if overwrites else current, reason, self._everything())
 
-    def _decide_columns(self, row: Row | None, until: int, overwrites: bool) -> Decision:
+    def _decide_columns(self, row: Row | None, until: int, overwrites: bool) -> RowDecision:
         """Decide which of the writes to columns before `until` to revert in `row`."""
         others = [each for each in self._whole if each.ts < until]
         if row is None:
             firsts = ((n, _first_selected(stack)) for n, stack in sorted(self._columns.items()))
             if not (changed := [n for n, first in firsts if first and first.ts < until]):
-                return Decision(None)
+                return RowDecision(None)
             reason = MAYBE_MOVED if any(each.is_uncertain for each in others) else ROW_DELETED
-            return Decision(self.before if overwrites else None, reason, changed)
+            return RowDecision(self.before if overwrites else None, reason, changed)
         replaced_at = others[-1].ts if others else 0
         wanted, reason = list(row), ""
         conflicting: list[int] = []
@@ -286,8 +286,8 @@ class RowHistory:
                 wanted[n] = first.previous[n]
         if reason and _first_selected(self._columns.get(len(row) - 1, ())):
             # A row's key and its place must agree, so a moved row is not reverted in part.
-            return Decision(self.before if overwrites else row, reason, self._everything())
-        return Decision(tuple(wanted), reason, conflicting, kept=kept)
+            return RowDecision(self.before if overwrites else row, reason, self._everything())
+        return RowDecision(tuple(wanted), reason, conflicting, kept=kept)
 
 
 def _append(stack: list[_Entry], entry: _Entry) -> None:

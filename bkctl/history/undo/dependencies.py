@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from bkctl.history.undo.constraints import HAS_CHILDREN, PARENT_GONE, Role, Token
-from bkctl.history.undo.decide import Decision, Row, Write
+from bkctl.history.undo.decide import Row, RowDecision, Write
 from bkctl.history.undo.literals import UTC
 
 DEPENDENT = "it can be reverted only together with a row that has a conflict"
@@ -134,19 +134,19 @@ _EXCLUDED_CASCADES = f"""
 """
 
 
-class Outcome(Struct, frozen=True, array_like=True):
+class DecidedRow(Struct, frozen=True, array_like=True):
     """A row that a selected transaction has written, and the decision for this row alone."""
 
     table: str
     before: Row | None
     after: Row | None
     current: Row | None
-    decision: Decision
+    decision: RowDecision
     is_overwritten: bool = False
     time_zone: str = UTC
 
 
-class Verdict(Struct, frozen=True):
+class DependencyResult(Struct, frozen=True):
     """A row's outcome, and what the other rows mean for it.
 
     - `group`: the same number for rows that depend on each other, or 0.
@@ -154,7 +154,7 @@ class Verdict(Struct, frozen=True):
     - `is_donor`: whether another row takes a unique value that this one gives up.
     """
 
-    outcome: Outcome
+    outcome: DecidedRow
     group: int
     blocked: str | None
     is_donor: bool
@@ -167,7 +167,7 @@ class Dependencies:
         self._database = database
         database.executescript(_SCHEMA)
 
-    def add_outcome(self, id: int, since: int, outcome: Outcome) -> None:
+    def add_outcome(self, id: int, since: int, outcome: DecidedRow) -> None:
         """Add a row whose first selected write was committed at `since`."""
         decision = outcome.decision
         # A row that another client has reverted stops only those that are not reverted yet.
@@ -222,7 +222,7 @@ class Dependencies:
         """Return the tables that are not reverted although a selected cascade has changed them."""
         return [name for (name,) in self._database.execute(_EXCLUDED_CASCADES)]
 
-    def resolve(self) -> Iterator[Verdict]:
+    def resolve(self) -> Iterator[DependencyResult]:
         """Yield the verdict on each row. The rows of a group follow each other."""
         run = self._database.execute
         self._database.executescript(_TIE_HANDOVERS)
@@ -239,7 +239,7 @@ class Dependencies:
             "ORDER BY part, id"
         )
         for outcome, part, blocked, is_donor in rows:
-            yield Verdict(_OUTCOME.decode(outcome), part or 0, blocked, bool(is_donor))
+            yield DependencyResult(_OUTCOME.decode(outcome), part or 0, blocked, bool(is_donor))
 
     def _number_groups(self) -> None:
         run = self._database.execute
@@ -256,4 +256,4 @@ class Dependencies:
         )
 
 
-_ENCODER, _OUTCOME = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(Outcome)
+_ENCODER, _OUTCOME = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(DecidedRow)

@@ -25,7 +25,7 @@ _VERSION, _HANDLE, _PARTITION = 0x7D, 0x7F, 0x7E
 _PLAIN_VALUE, _ID_SIZE = 9, 8
 
 
-class IndexEntries:
+class ChangedIndexEntries:
     """The entries that were written or deleted in a history. Each index is read on first use."""
 
     def __init__(self, history: History, database: sqlite3.Connection) -> None:

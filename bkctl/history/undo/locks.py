@@ -37,7 +37,7 @@ class LockedError(StatementRejectedError):
         self.step, self.is_lasting = step, error.code == _TIMEOUT
 
 
-class Locks:
+class UndoLocks:
     """The locks of one transaction. Its methods raise LockedError if they do not get one.
 
     `guards` is the number of different guards so far, which are kept in the scratch `database`.

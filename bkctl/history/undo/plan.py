@@ -26,16 +26,16 @@ from bkctl.history.undo.aftereffects import RELOADS
 from bkctl.history.undo.column_changes import CONVERTED, NOT_FILLED, ColumnChanges
 from bkctl.history.undo.constraints import Constraints, Reference, Token
 from bkctl.history.undo.counters import Counters
-from bkctl.history.undo.decide import MAYBE_MOVED, ROW_DELETED, Author, Decision, Row, RowHistory
-from bkctl.history.undo.dependencies import Dependencies, Outcome, Verdict
-from bkctl.history.undo.index_entries import IndexEntries
+from bkctl.history.undo.decide import MAYBE_MOVED, ROW_DELETED, Author, Row, RowDecision, RowHistory
+from bkctl.history.undo.dependencies import DecidedRow, Dependencies, DependencyResult
+from bkctl.history.undo.index_entries import ChangedIndexEntries
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.marks import marked_transactions
 from bkctl.history.undo.parent_locks import ParentLocks
 from bkctl.history.undo.row_ids import has_substitutes
-from bkctl.history.undo.safeguards import Candidate, Safeguards
+from bkctl.history.undo.safeguards import CandidateRow, Safeguards
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
-from bkctl.history.undo.steps import Action, Conflict, LaterWrite, Plan, Step
+from bkctl.history.undo.steps import Action, Conflict, LaterWrite, Step, UndoPlan
 from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
 from bkctl.history.undo.table_writes import RowWrite, TableWrites
 from bkctl.history.undo.whereabouts import Whereabouts
@@ -54,7 +54,7 @@ def plan_undo(
     history: History,
     wanted: TableFilter | None,
     request: UndoRequest,
-    plan: Plan,
+    plan: UndoPlan,
     live: LiveTables | None = None,
 ) -> None:
     """Add the statements and conflicts for the `wanted` tables to `plan`.
@@ -90,10 +90,10 @@ class _Planner:
         history: History,
         tables: Sequence[PhysicalTable],
         request: UndoRequest,
-        plan: Plan,
+        plan: UndoPlan,
         live: LiveTables | None,
     ) -> None:
-        self._live, self._entries = live, IndexEntries(history, plan.database)
+        self._live, self._entries = live, ChangedIndexEntries(history, plan.database)
         self._history, self._request, self._plan = history, request, plan
         self._tables = {name.lower(): parts for name, parts in by_name(tables).items()}
         self._references: dict[str, list[Reference]] = defaultdict(list)
@@ -185,7 +185,7 @@ class _Planner:
             is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
             moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
         safeguards = Safeguards(live[0], sql, constraints, self._entries, self._live)
-        is_selected, waiting = False, list[Candidate]()
+        is_selected, waiting = False, list[CandidateRow]()
         for _, own in groupby(writes.by_row(), attrgetter("identity")):
             id, row, is_exchanged = self._read_row(
                 writes, constraints, own, is_reverted=is_reverted
@@ -196,7 +196,7 @@ class _Planner:
                     writes, constraints, id, [row.current] * 4, is_exchanged=is_exchanged
                 )
                 continue
-            waiting.append(Candidate(id, row.since, self._decide(writes, row), is_exchanged))
+            waiting.append(CandidateRow(id, row.since, self._decide(writes, row), is_exchanged))
             if safeguards.is_batch_full(waiting):
                 self._add_outcomes(writes, constraints, safeguards.check(waiting))
                 waiting = []
@@ -277,11 +277,11 @@ class _Planner:
             is_exchanged |= bool(ties)
         return id, row, is_exchanged
 
-    def _decide(self, writes: TableWrites, row: RowHistory) -> Outcome:
+    def _decide(self, writes: TableWrites, row: RowHistory) -> DecidedRow:
         keys = [key_of(each) for each in (row.before, row.after, row.current) if each]
         overwrites = self._request.overwrites and row.can_overwrite
         if keys and writes.is_reverted(keys):
-            decision = Decision(row.current)
+            decision = RowDecision(row.current)
         else:
             decision = row.decide(overwrites=overwrites)
         if decision.wanted and writes.sql.generated:
@@ -289,10 +289,10 @@ class _Planner:
             decision = replace(decision, wanted=wanted)
         decision = self._column_changes[writes.sql.name].checked(decision, row.current)
         overwrites &= decision.reason not in ("", CONVERTED)
-        return Outcome(writes.sql.name, row.before, row.after, row.current, decision, overwrites)
+        return DecidedRow(writes.sql.name, row.before, row.after, row.current, decision, overwrites)
 
     def _add_outcomes(
-        self, writes: TableWrites, constraints: Constraints, rows: Iterable[Candidate]
+        self, writes: TableWrites, constraints: Constraints, rows: Iterable[CandidateRow]
     ) -> None:
         for row in rows:
             outcome = row.outcome
@@ -322,7 +322,7 @@ class _Planner:
             )
         self._dependencies.add_tokens(id, constraints.tokens(states, is_moved=writes.has_moves))
 
-    def _steps(self, verdict: Verdict) -> Iterator[Step]:
+    def _steps(self, verdict: DependencyResult) -> Iterator[Step]:
         """Yield a row's statements, and record its conflict."""
         outcome, plan = verdict.outcome, self._plan
         sql, decision, current = self._statements[outcome.table], outcome.decision, outcome.current
@@ -378,7 +378,7 @@ class _Planner:
                 )
 
     def _add_conflict(
-        self, outcome: Outcome, reason: str, columns: Iterable[int], *, is_overwritten: bool
+        self, outcome: DecidedRow, reason: str, columns: Iterable[int], *, is_overwritten: bool
     ) -> None:
         """List a row under its current key, and under the one that it had before."""
         before, after, current = outcome.before, outcome.after, outcome.current

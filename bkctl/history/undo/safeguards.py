@@ -11,9 +11,9 @@ from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.aftereffects import Expiry
 from bkctl.history.undo.constraints import Constraints, Role
 from bkctl.history.undo.counters import Counters
-from bkctl.history.undo.decide import Decision, Row
-from bkctl.history.undo.dependencies import Outcome
-from bkctl.history.undo.index_entries import NOW, IndexEntries
+from bkctl.history.undo.decide import Row, RowDecision
+from bkctl.history.undo.dependencies import DecidedRow
+from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.row_ids import row_id_of
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
@@ -28,12 +28,12 @@ NO_TIME_ZONE = (
 _BATCH_ROWS, _LARGE_ROW = 200, 1 << 16
 
 
-class Candidate(Struct, frozen=True):
+class CandidateRow(Struct, frozen=True):
     """A row whose first selected write was committed at `since`, and the decision for it."""
 
     id: int
     since: int
-    outcome: Outcome
+    outcome: DecidedRow
     is_exchanged: bool
 
 
@@ -45,7 +45,7 @@ class Safeguards:
         table: PhysicalTable,
         sql: TableStatements,
         constraints: Constraints,
-        entries: IndexEntries,
+        entries: ChangedIndexEntries,
         live: LiveTables | None,
     ) -> None:
         self._sql, self._counters, self._expiry = sql, Counters(table, live), Expiry(table, live)
@@ -57,7 +57,7 @@ class Safeguards:
         )
         self.remaining: set[str] = set()
 
-    def is_batch_full(self, rows: Sequence[Candidate]) -> bool:
+    def is_batch_full(self, rows: Sequence[CandidateRow]) -> bool:
         """Return whether to check these rows now. Only the queries for time zones need batches."""
         if not self._sql.expressions.has_zoned_values or len(rows) == _BATCH_ROWS:
             return True
@@ -65,7 +65,7 @@ class Safeguards:
         images = (outcome.before, outcome.after, outcome.current)
         return sum(len(value) for row in images for value in row or ()) > _LARGE_ROW
 
-    def check(self, rows: Sequence[Candidate]) -> Iterator[Candidate]:
+    def check(self, rows: Sequence[CandidateRow]) -> Iterator[CandidateRow]:
         """Yield each row with its time zone, or with the reason to leave it alone."""
         if not self._has_risks:
             yield from rows
@@ -84,7 +84,7 @@ class Safeguards:
                 self._look_ahead(outcome)
                 yield replace(row, outcome=replace(outcome, time_zone=zone)) if zone else row
 
-    def _assigned(self, row: Candidate) -> set[str] | None:
+    def _assigned(self, row: CandidateRow) -> set[str] | None:
         """Return the columns that an UPDATE sets, or None if the row may be deleted or inserted."""
         current, wanted = row.outcome.current, row.outcome.decision.wanted
         if not current or not wanted or not self._sql.can_update(current, wanted):
@@ -96,7 +96,7 @@ class Safeguards:
         places = self._sql.places.items()
         return {name for name, n in places if current[n] != wanted[n] or n in self._sql.automatic}
 
-    def _zone_condition(self, row: Candidate) -> str:
+    def _zone_condition(self, row: CandidateRow) -> str:
         outcome, wanted = row.outcome, row.outcome.decision.wanted
         if wanted == outcome.current or not self._sql.expressions.has_zoned_values:
             return ""
@@ -113,7 +113,7 @@ class Safeguards:
             return None
         return Image(key_of(row), condition_of(row), self._sql.by_name(row), ts)
 
-    def _describe_harm(self, row: Candidate) -> str:
+    def _describe_harm(self, row: CandidateRow) -> str:
         wanted = row.outcome.decision.wanted
         if wanted is None or wanted == row.outcome.current or not self._counters.has_column:
             return ""
@@ -123,14 +123,14 @@ class Safeguards:
         row_id = None if self._sql.is_clustered else row_id_of(key_of(wanted))
         return self._counters.describe_harm(values, row_id)
 
-    def _left_alone(self, outcome: Outcome, reason: str) -> Outcome:
+    def _left_alone(self, outcome: DecidedRow, reason: str) -> DecidedRow:
         current, wanted = outcome.current, outcome.decision.wanted
         everything = range(len(self._sql.columns))
         columns = {n for n in everything if not (current and wanted) or current[n] != wanted[n]}
-        decision = Decision(current, reason, sorted(columns.union(outcome.decision.conflicting)))
+        decision = RowDecision(current, reason, sorted(columns.union(outcome.decision.conflicting)))
         return replace(outcome, decision=decision, is_overwritten=False)
 
-    def _look_ahead(self, outcome: Outcome) -> None:
+    def _look_ahead(self, outcome: DecidedRow) -> None:
         """Record what stays wrong, also if an earlier undo has already reverted the row."""
         if outcome.decision.reason and outcome.decision.wanted == outcome.current:
             return

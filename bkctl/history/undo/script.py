@@ -12,7 +12,7 @@ from itertools import groupby
 
 from bkctl.codec.controls import CONTROL, escape_controls
 from bkctl.history.undo.marks import MARK
-from bkctl.history.undo.steps import RESET_SETTINGS, SESSION_SETTINGS, Plan, Step
+from bkctl.history.undo.steps import RESET_SETTINGS, SESSION_SETTINGS, Step, UndoPlan
 
 # After some errors, ROW_COUNT() is 1.
 _COUNT = "SET @skipped = @skipped + (ROW_COUNT() != 1 OR @@error_count > 0)"
@@ -23,7 +23,7 @@ _REPORT = (
 )
 
 
-def script(plan: Plan, *, is_atomic: bool) -> Iterator[str]:
+def script(plan: UndoPlan, *, is_atomic: bool) -> Iterator[str]:
     """Yield the statements of a plan's script. With `is_atomic`, it is a single transaction."""
     reloads = dict.fromkeys(plan.reloads.values())
     if next(plan.groups(), None) is None:

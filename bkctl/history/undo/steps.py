@@ -104,7 +104,7 @@ class Step(Struct, frozen=True, array_like=True):
         return f"SET {', '.join(self.settings)}" if self.settings else ""
 
 
-class Group(Struct, frozen=True):
+class StatementGroup(Struct, frozen=True):
     """Statements that are committed together or not at all; `size` does not count guards."""
 
     id: int
@@ -112,7 +112,7 @@ class Group(Struct, frozen=True):
     has_checks: bool
 
 
-class Plan:
+class UndoPlan:
     """The statements that have not run yet, the conflicts, and row counts by table and outcome."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
@@ -171,7 +171,7 @@ class Plan:
         """Add a row that is reverted although other columns of it were written later."""
         self.database.execute("INSERT INTO later_writes VALUES (?)", (_ENCODER.encode(write),))
 
-    def remove(self, groups: Iterable[Group]) -> None:
+    def remove(self, groups: Iterable[StatementGroup]) -> None:
         """Remove groups that need not run again."""
         self.database.executemany("DELETE FROM groups WHERE id = ?", [(one.id,) for one in groups])
 
@@ -183,17 +183,17 @@ class Plan:
             for outcome in ("delete", "update", "insert", "overwritten"):
                 counts[outcome] = 0
 
-    def batches(self, *, backward: bool = False) -> Iterator[list[Group]]:
+    def batches(self, *, backward: bool = False) -> Iterator[list[StatementGroup]]:
         """Yield the groups in lists that suit one transaction."""
         order = "< ? ORDER BY id DESC" if backward else "> ? ORDER BY id"
         last = 1 << 62 if backward else 0
         while True:
-            batch, steps, total = list[Group](), 0, 0
+            batch, steps, total = list[StatementGroup](), 0, 0
             rows = self.database.execute(f"SELECT * FROM groups WHERE id {order}", (last,))
             for id, size, has_checks, used in rows:
                 if batch and id >> _NUMBER_BITS != last >> _NUMBER_BITS:
                     break
-                batch.append(Group(id, size, bool(has_checks)))
+                batch.append(StatementGroup(id, size, bool(has_checks)))
                 last, steps, total = id, steps + size, total + used
                 if steps >= _PAGE_STEPS or total >= _PAGE_BYTES:
                     break
@@ -202,9 +202,11 @@ class Plan:
                 return
             yield batch
 
-    def pages(self, groups: Iterable[Group]) -> Iterator[list[tuple[Group, Step]]]:
+    def pages(
+        self, groups: Iterable[StatementGroup]
+    ) -> Iterator[list[tuple[StatementGroup, Step]]]:
         """Yield the statements of some groups in the order in which they must run, in parts."""
-        page, size = list[tuple[Group, Step]](), 0
+        page, size = list[tuple[StatementGroup, Step]](), 0
         query = "SELECT step FROM steps WHERE number = ? ORDER BY action, rowid"
         for group in groups:
             for (stored,) in self.database.execute(query, (group.id % (1 << _NUMBER_BITS),)):
@@ -216,11 +218,11 @@ class Plan:
         if page:
             yield page
 
-    def groups(self) -> Iterator[Group]:
+    def groups(self) -> Iterator[StatementGroup]:
         """Yield all groups in the order in which they must run."""
         return (group for batch in self.batches() for group in batch)
 
-    def steps(self, groups: Iterable[Group] | None = None) -> Iterator[Step]:
+    def steps(self, groups: Iterable[StatementGroup] | None = None) -> Iterator[Step]:
         """Yield the statements of some groups, or of all, in the order in which they must run."""
         pages = self.pages(self.groups() if groups is None else groups)
         return (step for page in pages for _, step in page)

@@ -15,7 +15,7 @@ from bkctl.clients.sql import SqlTransaction, StatementRejectedError
 from bkctl.codec.strings import ByteStrings
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.expressions import UNKNOWN_VALUE, Expressions, Literals
-from bkctl.history.undo.index_entries import NOW, IndexEntries
+from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
 from bkctl.history.undo.literals import NULL, UTC, for_any_zone, for_utc, literals
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.tidb.row.cells import SLACK
@@ -56,7 +56,7 @@ class ZoneEvidence:
     """Describes what must hold in the time zone in which a row of a table is reverted."""
 
     def __init__(
-        self, table: PhysicalTable, expressions: Expressions, entries: IndexEntries
+        self, table: PhysicalTable, expressions: Expressions, entries: ChangedIndexEntries
     ) -> None:
         self._table, self._expressions, self._entries = table, expressions, entries
         self._info, self._model = table.definitions[-1].info, table.definitions[-1].model

@@ -27,7 +27,7 @@ from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
 from bkctl.storage.base import NotFoundError, RandomReader, Storage, map_concurrently
 from bkctl.verify.files.file import Finding
-from bkctl.verify.files.metadata import Description, check_metadata
+from bkctl.verify.files.metadata import CheckedMetadata, check_metadata
 
 _CHUNK = 1 << 20
 _SETTING = "copy_of"
@@ -202,7 +202,7 @@ class BackupCopy:
             yield data
 
 
-def _blocking_findings(description: Description) -> Iterator[Finding]:
+def _blocking_findings(description: CheckedMetadata) -> Iterator[Finding]:
     """Yield the problems in a backup's metadata check that affect files to be copied."""
     meta, stored = description.meta, description.stored
     if meta is None or stored is None:
@@ -213,7 +213,7 @@ def _blocking_findings(description: Description) -> Iterator[Finding]:
     yield from (finding for finding in description.findings if finding.file in own)
 
 
-def _files_to_copy(description: Description) -> Iterator[WantedFile]:
+def _files_to_copy(description: CheckedMetadata) -> Iterator[WantedFile]:
     """Yield every file that backupmeta refers to: data, statistics and index files."""
     meta, stored = description.meta, description.stored
     assert meta is not None

@@ -18,7 +18,7 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.maintain.fetch.download import plan_parts
 from bkctl.maintain.merge.plan import LayeredFile, plan_ranges
 from bkctl.regions.plan import BackupRange
-from bkctl.regions.region_map import Skipped
+from bkctl.regions.region_map import SkippedRegion
 from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
@@ -73,7 +73,7 @@ class MergeChain(Struct, frozen=True):
     ranges: tuple[BackupRange, ...]
     findings: tuple[Finding, ...]
     gaps: tuple[KeyRange, ...] = ()
-    skipped: tuple[Skipped, ...] = ()
+    skipped: tuple[SkippedRegion, ...] = ()
     api_version: int = 0
     complete_keys: KeySet = NO_KEYS
     holes: tuple[str, ...] = ()
@@ -188,7 +188,7 @@ def read_chain(
     )
 
 
-def _skipped(reports: Sequence[Report], settled: KeySet) -> tuple[Skipped, ...]:
+def _skipped(reports: Sequence[Report], settled: KeySet) -> tuple[SkippedRegion, ...]:
     """Return the Regions that a backup chain is missing because a backup skipped them.
 
     A skipped Region is not returned if a later backup made up for it. `reports` has the report.json

@@ -44,7 +44,7 @@ from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.context import RunContext
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import finished_span
 from bkctl.source.model.scope import Scope
 from bkctl.source.scan.chain import PlannedChain
@@ -155,7 +155,7 @@ def merge(
         backup_dir = BackupDir(storage, name)
         chain = _keep_original_splitting(chain, backup_dir)
         finished = _claim_or_resume(request, storage, backup_dir, chain)
-        output = Output(
+        output = ScanOutput(
             storage,
             request.storage,
             name,
@@ -278,7 +278,7 @@ def _chain_hash(chain: MergeChain) -> str:
 def _run(
     request: MergeRequest,
     chain: MergeChain,
-    output: Output,
+    output: ScanOutput,
     finished: list[FinishedRange],
     context: RunContext,
 ) -> RunResult:

@@ -19,7 +19,7 @@ from bkctl.store.db.open_database import open_database
 _MOST_LISTED, _LEAST_LISTED = 1000, 1
 
 
-class Count(Struct):
+class KnownKeyCount(Struct):
     """What a store has in one key range.
 
     - `known`: the number of keys with a readable value or a deletion.
@@ -45,18 +45,18 @@ class CountKeys(Struct, frozen=True):
     raw_family: str
 
 
-def count_keys(request: CountKeys) -> Iterator[Count]:
+def count_keys(request: CountKeys) -> Iterator[KnownKeyCount]:
     """Yield the count of each range, up to its first corrupt record."""
     with closing(open_database(request.db_dir, request.source)) as database:
         for lower, upper in request.spans:
-            count = Count()
+            count = KnownKeyCount()
             with suppress(CorruptionError):
                 _add_keys(count, database, lower, upper, request)
             yield count
 
 
 def _add_keys(
-    count: Count, database: Database, lower: bytes, upper: bytes, request: CountKeys
+    count: KnownKeyCount, database: Database, lower: bytes, upper: bytes, request: CountKeys
 ) -> None:
     if request.raw_family:
         scan = database.scan_columns(request.raw_family, lower, upper)

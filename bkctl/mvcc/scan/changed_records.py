@@ -27,7 +27,7 @@ from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts, encode_ts
 from bkctl.mvcc.format.version_batch import VersionKeys, WriteRecords
 from bkctl.mvcc.format.write import DELETE, PUT
-from bkctl.mvcc.scan.changed_values import RecordSource, ValueComparison
+from bkctl.mvcc.scan.changed_values import ChainRecordSource, ValueComparison
 from bkctl.mvcc.scan.raw_scan import is_deletion
 
 MIN_BATCH_RECORDS = 4096
@@ -39,7 +39,7 @@ VisibleBatches = Iterator[tuple[ByteStrings, ByteStrings]]
 """Batches of the keys and records that are visible in a store's snapshot, in key order."""
 
 
-class Form(Struct, frozen=True):
+class RecordCallbacks(Struct, frozen=True):
     """Callbacks that let one comparison handle both transactional and RawKV records.
 
     - `is_put`: takes a batch of stored records, and returns for each whether it is a put.
@@ -52,12 +52,14 @@ class Form(Struct, frozen=True):
     numbers: Callable[[KeySum, ByteStrings, ByteStrings], U64]
 
 
-WRITES = Form(
+WRITES = RecordCallbacks(
     lambda values: values.data.take(values.starts) == PUT,
     lambda ts: bytes([DELETE]) + encode_uvarint(ts),
     lambda sums, keys, values: sums.record_numbers(keys, WriteRecords.read(values)),
 )
-RAW_PAIRS = Form(lambda values: ~is_deletion(values), lambda ts: b"\x02", KeySum.pair_numbers)
+RAW_PAIRS = RecordCallbacks(
+    lambda values: ~is_deletion(values), lambda ts: b"\x02", KeySum.pair_numbers
+)
 """The record format of RawKV API V2."""
 
 
@@ -67,8 +69,8 @@ class ChangedRecords:
     def __init__(
         self,
         visible: VisibleBatches,
-        chain: RecordSource,
-        form: Form,
+        chain: ChainRecordSource,
+        form: RecordCallbacks,
         visible_keys: KeySum,
         long_values: ValueComparison | None = None,
     ) -> None:
@@ -213,7 +215,9 @@ class _StoreSide:
     `reached` is the last user key that has been read.
     """
 
-    def __init__(self, visible: VisibleBatches, form: Form, visible_keys: KeySum) -> None:
+    def __init__(
+        self, visible: VisibleBatches, form: RecordCallbacks, visible_keys: KeySum
+    ) -> None:
         self._visible, self._form, self._sum = visible, form, visible_keys
         self._keys = _Keys.none()
         self._values = ByteStrings.of(())
@@ -244,7 +248,9 @@ class _ChainSide:
     It holds both visible and deleted keys. `reached` is the last user key that has been read.
     """
 
-    def __init__(self, records: RecordSource, form: Form, visible_keys: KeySum) -> None:
+    def __init__(
+        self, records: ChainRecordSource, form: RecordCallbacks, visible_keys: KeySum
+    ) -> None:
         self._records, self._form, self._sum = records, form, visible_keys
         self._keys = _Keys.none()
         self._deleted: list[bytes] = []

@@ -49,8 +49,8 @@ from bkctl.mvcc.scan.changed_files import (
 from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords
 from bkctl.mvcc.scan.changed_segments import Segment, with_ends
 from bkctl.mvcc.scan.changed_values import (
+    ChainRecordSource,
     Doubt,
-    RecordSource,
     ValueComparison,
     find_doubt,
     may_have_backdated_values,
@@ -125,7 +125,7 @@ class _Credit(Struct):
         self.score = min(_MOST_CREDIT, self.score + amount)
 
 
-class Chain(Struct):
+class EarlierBackups(Struct):
     """The earlier backups with which a store is compared, which end at `end_ts`.
 
     `scan` starts a scan of their write records in a data key range, and `scan_values` one of their
@@ -134,8 +134,8 @@ class Chain(Struct):
     """
 
     end_ts: int
-    scan: Callable[[bytes, bytes], RecordSource]
-    scan_values: Callable[[bytes, bytes], RecordSource]
+    scan: Callable[[bytes, bytes], ChainRecordSource]
+    scan_values: Callable[[bytes, bytes], ChainRecordSource]
     credit: _Credit = field(default_factory=_Credit)
     history_credit: _Credit = field(default_factory=_Credit)
 
@@ -149,7 +149,7 @@ class ChangedScanner(EntryScanner):
     def __init__(
         self,
         recorder: Recorder,
-        chain: Chain,
+        chain: EarlierBackups,
         earlier: tuple[Segment, ...],
         upper: bytes,
         progress: Callable[[], None],
@@ -184,7 +184,11 @@ class _SegmentChanges:
     """Finds the changed records of each segment, and collects the segments for the next backup."""
 
     def __init__(
-        self, recorder: Recorder, chain: Chain, progress: Callable[[], None], mark: StoreMark | None
+        self,
+        recorder: Recorder,
+        chain: EarlierBackups,
+        progress: Callable[[], None],
+        mark: StoreMark | None,
     ) -> None:
         self._recorder, self._chain, self._progress = recorder, chain, progress
         self._mark = mark
@@ -364,7 +368,7 @@ class ChangedRawScanner:
         lower: bytes,
         upper: bytes,
         layout: RawLayout,
-        chain: RecordSource,
+        chain: ChainRecordSource,
     ) -> None:
         """Prepare to scan the RawKV keys in `[lower, upper)` for changes since the previous backup.
 

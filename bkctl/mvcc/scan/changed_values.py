@@ -41,7 +41,7 @@ from bkctl.store.scan.decoded_blocks import KIND_BITS
 _KIND_MASK, _DELETION = np.uint64((1 << KIND_BITS) - 1), 0
 
 
-class RecordSource(Protocol):
+class ChainRecordSource(Protocol):
     """A scan that returns all key versions in a backup chain, in batches and in key order."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
@@ -100,11 +100,11 @@ class ValueComparison:
     """Compares a store's default CF values with those of a backup chain, in key order."""
 
     def __init__(
-        self, store: LongValues, open_chain: Callable[[bytes], RecordSource], doubt: Doubt
+        self, store: LongValues, open_chain: Callable[[bytes], ChainRecordSource], doubt: Doubt
     ) -> None:
         """Compare the values that `doubt` selects; `open_chain` scans from a data key on."""
         self._store, self._open_chain, self._doubt = store, open_chain, doubt
-        self._chain: RecordSource | None = None
+        self._chain: ChainRecordSource | None = None
         self._keys = self._values = ByteStrings.of(())
 
     def differing(self, keys: ByteStrings, writes: ByteStrings) -> I64:

@@ -16,7 +16,7 @@ from bkctl.mvcc.format.keys import TS_SIZE, decode_ts, versioned_key
 from bkctl.mvcc.format.lock import BlockingLock, parse_lock
 from bkctl.mvcc.format.write import parse_write
 from bkctl.store.datadir.layout import StoreLayout, locate
-from bkctl.store.datadir.store_tail import StoreMark, mark_store, read_appended
+from bkctl.store.datadir.store_tail import FileSetMark, mark_store, read_appended
 from bkctl.store.format.wal_batch import key_writes
 from bkctl.store.open_store import SourceOptions
 
@@ -51,7 +51,7 @@ class LockNews(Struct, frozen=True):
     is_running: bool = True
 
 
-class Watch(Protocol):
+class StoreLockWatch(Protocol):
     """A watch on a local or remote store."""
 
     def look(self, query: LockQuery) -> LockNews:
@@ -64,7 +64,7 @@ class Watch(Protocol):
 class LockWatch:
     """A watch on a local store, which needs no snapshot to stay open."""
 
-    def __init__(self, options: SourceOptions, mark: StoreMark) -> None:
+    def __init__(self, options: SourceOptions, mark: FileSetMark) -> None:
         """Watch from `mark`, which was taken before the snapshot that has the locks."""
         self._options, self._mark, self._seen = options, mark, mark
         self._looked_at: float | None = None

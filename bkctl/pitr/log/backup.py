@@ -15,11 +15,11 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose, format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.pitr.log.compactions import Compactions, Hole
+from bkctl.pitr.log.compactions import Compactions, LostLogRecords
 from bkctl.pitr.log.damage import Bounds, DamageCheck, LogSalvage
-from bkctl.pitr.log.file_times import Times
+from bkctl.pitr.log.file_times import TimestampRange
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.pitr.log.metadata import Part, list_metadata
+from bkctl.pitr.log.metadata import LogPart, list_metadata
 from bkctl.pitr.log.migrations import read_migrations
 from bkctl.pitr.log.part_index import PartIndex
 from bkctl.pitr.log.part_reader import DamagedLogError, PartReader
@@ -200,14 +200,14 @@ class LogBackup:
         check = DamageCheck(self.where, reader, listed, self.salvage, work_dir)
         return check
 
-    def _parts(self, check: DamageCheck, bounds: Bounds, *, is_write: bool) -> Iterator[Part]:
+    def _parts(self, check: DamageCheck, bounds: Bounds, *, is_write: bool) -> Iterator[LogPart]:
         return check.intact(self._index.select(*astuple(bounds), is_write=is_write))
 
-    def _writes(self, check: DamageCheck, bounds: Bounds) -> Iterator[Part]:
+    def _writes(self, check: DamageCheck, bounds: Bounds) -> Iterator[LogPart]:
         check.pass_metadata(self._index.corrupt(bounds.min_ts, bounds.max_ts), self.unlisted)
-        times = Times(bounds.min_ts, bounds.max_ts)
+        times = TimestampRange(bounds.min_ts, bounds.max_ts)
         unknown = (each for each in self.restores if each.problem and each.times.overlaps(times))
-        holes = [Hole(each.name, each.problem, each.times) for each in unknown]
+        holes = [LostLogRecords(each.name, each.problem, each.times) for each in unknown]
         check.pass_holes(self._index.holes(times.first, times.last) + holes, bounds, self.range)
         unlisted = self.unlisted.between(bounds.min_ts, bounds.max_ts)
         recovered = list(check.recovered(unlisted, bounds))

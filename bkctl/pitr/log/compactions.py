@@ -22,8 +22,8 @@ from bkctl.codec.proto.log_backup_pb2 import (
     LogFileSubcompactions,
 )
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.pitr.log.file_times import ALL_TIMES, Times, span_of, times_of
-from bkctl.pitr.log.metadata import Part, is_log_path, is_valid, read_parts, read_whole
+from bkctl.pitr.log.file_times import ALL_TIMES, TimestampRange, span_of, times_of
+from bkctl.pitr.log.metadata import LogPart, is_log_path, is_valid, read_parts, read_whole
 from bkctl.pitr.log.migrations import Compaction, Edit, Migrations
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
@@ -36,7 +36,7 @@ _HASH_IN_NAME = re.compile(r"/[0-9A-F]{16}_[0-9A-F]{16}_([0-9A-F]{16})_[\d_]+\.c
 _FILES_AT_A_TIME, _SAMPLES = 32, 16
 
 
-class Hole(Struct, frozen=True):
+class LostLogRecords(Struct, frozen=True):
     """Records of `times` are lost, because of what `problem` says about the file `name`.
 
     They may be of any table, and also of the schemas if `has_schemas`.
@@ -44,7 +44,7 @@ class Hole(Struct, frozen=True):
 
     name: str
     problem: str
-    times: Times
+    times: TimestampRange
     has_schemas: bool = False
 
     def describe(self, log: LogRange) -> str:
@@ -75,13 +75,13 @@ class Compactions:
         self._deletable = {path for each in migrations.edits for path in each.files}
         self._unchecked, self._unopened = list(migrations.edits), list(migrations.compactions)
         self._begun = {BASE}
-        self._unread: dict[str, Times] = {}
+        self._unread: dict[str, TimestampRange] = {}
         self._complete: list[Compaction] = []
         self._replaced: set[str] = set()
-        self._holes: list[Hole] = []
+        self._holes: list[LostLogRecords] = []
         self._folders: dict[str, Collection[str]] = {}
 
-    def new_parts(self, times: Times) -> Iterator[Part]:
+    def new_parts(self, times: TimestampRange) -> Iterator[LogPart]:
         """Yield the SST files that a read of `times` needs, except those of earlier calls."""
         edits = [each for each in self._unchecked if each.times.overlaps(times)]
         self._unchecked = [each for each in self._unchecked if not each.times.overlaps(times)]
@@ -106,7 +106,7 @@ class Compactions:
         """Return whether the SST files of `new_parts` stand in for the data file `path`."""
         return path in self._replaced and not self._exists(path)
 
-    def holes(self, times: Times) -> list[Hole]:
+    def holes(self, times: TimestampRange) -> list[LostLogRecords]:
         """Return what is lost in `times`. Call `new_parts` first."""
         return [each for each in (*self._holes, *self._lost_base) if each.times.overlaps(times)]
 
@@ -121,7 +121,7 @@ class Compactions:
     def _was_executed(self, edit: Edit) -> bool:
         return edit.meta not in self._metadata or not all(map(self._exists, edit.files))
 
-    def _is_needed(self, compaction: Compaction, times: Times) -> bool:
+    def _is_needed(self, compaction: Compaction, times: TimestampRange) -> bool:
         return compaction.migration in self._begun and compaction.times.overlaps(times)
 
     def _open(self, compaction: Compaction) -> None:
@@ -130,9 +130,9 @@ class Compactions:
         if not problem:
             self._complete.append(compaction)
         elif compaction.migration == BASE:
-            self._holes.append(Hole(compaction.folder or BASE, problem, compaction.times))
+            self._holes.append(LostLogRecords(compaction.folder or BASE, problem, compaction.times))
 
-    def _hole_of(self, edit: Edit) -> Hole | None:
+    def _hole_of(self, edit: Edit) -> LostLogRecords | None:
         """Return what an executed edit has removed without a replacement or another trace."""
         if any(each.times.overlaps(edit.times) for each in self._complete):
             return None
@@ -143,17 +143,17 @@ class Compactions:
         compactions = self._migrations.compactions
         is_compacted = any(each.migration == edit.migration for each in compactions)
         problem = f"has removed data of {edit.meta}, and no complete compaction has its records"
-        return Hole(edit.migration, problem, edit.times, has_schemas=not is_compacted)
+        return LostLogRecords(edit.migration, problem, edit.times, has_schemas=not is_compacted)
 
     def _read(self, name: str) -> list[LogFileSubcompaction]:
         try:
             return read_subcompactions(self._backup_dir, name)
         except CorruptionError:
-            self._holes.append(Hole(name, "is corrupt", self._unread[name]))
+            self._holes.append(LostLogRecords(name, "is corrupt", self._unread[name]))
             return []
 
     @cached_property
-    def _lost_base(self) -> list[Hole]:
+    def _lost_base(self) -> list[LostLogRecords]:
         """The evidence that BASE is lost: a compaction without a migration and without sources.
 
         A running or interrupted compaction has no migration either, but its sources exist.
@@ -169,7 +169,11 @@ class Compactions:
             if any(map(self._lacks_sources, names[:: len(names) // _SAMPLES + 1])):
                 problem = f"is missing, although br has deleted the sources of {folder}"
                 # It may also have had a truncation point.
-                holes.append(Hole(BASE, problem, Times(0, span_of(map(times_of, names)).last)))
+                holes.append(
+                    LostLogRecords(
+                        BASE, problem, TimestampRange(0, span_of(map(times_of, names)).last)
+                    )
+                )
         return holes
 
     def _lacks_sources(self, name: str) -> bool:
@@ -219,7 +223,9 @@ def read_subcompactions(backup_dir: BackupDir, name: str) -> list[LogFileSubcomp
     """Return the content of a `.cmeta` file; raise CorruptionError if it is corrupt."""
     where = f"{backup_dir.where}: {name}"
     found = list(parsed(LogFileSubcompactions, read_whole(backup_dir, name), where).subcompactions)
-    times = span_of(Times(each.meta.input_min_ts, each.meta.input_max_ts) for each in found)
+    times = span_of(
+        TimestampRange(each.meta.input_min_ts, each.meta.input_max_ts) for each in found
+    )
     is_intact = times_of(name) in (times, ALL_TIMES) and all(
         each.sst_outputs and all(part.is_sst and is_valid(part) for part in sst_parts(each))
         for each in found
@@ -229,7 +235,7 @@ def read_subcompactions(backup_dir: BackupDir, name: str) -> list[LogFileSubcomp
     return found
 
 
-def sst_parts(subcompaction: LogFileSubcompaction) -> Iterator[Part]:
+def sst_parts(subcompaction: LogFileSubcompaction) -> Iterator[LogPart]:
     """Describe the SST files of a subcompaction as parts.
 
     TiKV 8.5 does not store whether the sources add or remove versions. A removal has an empty
@@ -248,4 +254,4 @@ def sst_parts(subcompaction: LogFileSubcompaction) -> Iterator[Part]:
             table_id=meta.table_id,
             length=file.size,
         )
-        yield Part(file.name, file.size, info)
+        yield LogPart(file.name, file.size, info)

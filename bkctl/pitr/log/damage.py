@@ -16,9 +16,9 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT
-from bkctl.pitr.log.compactions import Hole
+from bkctl.pitr.log.compactions import LostLogRecords
 from bkctl.pitr.log.file_times import times_of
-from bkctl.pitr.log.metadata import Part
+from bkctl.pitr.log.metadata import LogPart
 from bkctl.pitr.log.part_reader import DamagedLogError, PartReader
 from bkctl.pitr.log.sorting import sort_batches
 from bkctl.pitr.log.unlisted import DataFile, UnlistedFile, UnlistedFiles
@@ -44,7 +44,7 @@ class Bounds(Struct, frozen=True):
     start: bytes
     end: bytes
 
-    def of_part(self, part: Part) -> Bounds | None:
+    def of_part(self, part: LogPart) -> Bounds | None:
         """Return the overlap with a part, if there is one."""
         info = part.info
         end = info.end_key + b"\0" if info.end_key else self.end
@@ -55,7 +55,7 @@ class Bounds(Struct, frozen=True):
         keys = _keys_of_file(file)
         return self._within(file.min_ts, file.max_ts, encode(keys.start_key), encode(keys.end_key))
 
-    def entries(self, reader: PartReader, parts: Iterable[Part]) -> Iterator[list[bytes]]:
+    def entries(self, reader: PartReader, parts: Iterable[LogPart]) -> Iterator[list[bytes]]:
         """Yield the records of `parts` that are within the bounds."""
         bounds = self.min_ts, self.max_ts, self.start, self.end
         for part, records in reader.read(parts):
@@ -77,7 +77,7 @@ class Missing(Struct, frozen=True):
     ts: int
     what: str
     keys: KeyRange
-    part: Part | None = None
+    part: LogPart | None = None
 
 
 class DamageCheck:
@@ -117,7 +117,7 @@ class DamageCheck:
                 )
                 yield Missing(file.path, own.min_ts, f"{_UNLISTED} {what}", _keys_of_file(file))
 
-    def recovered(self, files: Iterable[UnlistedFile], bounds: Bounds) -> Iterator[Part]:
+    def recovered(self, files: Iterable[UnlistedFile], bounds: Bounds) -> Iterator[LogPart]:
         """Yield the parts of `files` that a salvage adds. Without one, raise DamagedLogError."""
         for each in self.missing(files, bounds):
             problem = f"the log file {each.path} {each.what}"
@@ -142,7 +142,7 @@ class DamageCheck:
                 reason = f"{name} is corrupt, and none of its data files was found"
                 self._salvage.add(KeyRange(b"", b""), reason)
 
-    def pass_holes(self, holes: Iterable[Hole], bounds: Bounds, log: LogRange) -> None:
+    def pass_holes(self, holes: Iterable[LostLogRecords], bounds: Bounds, log: LogRange) -> None:
         """Record the keys of `holes` in a salvage. Without one, raise DamagedLogError."""
         for hole in holes:
             for start, end in [(META, META_END)] * hole.has_schemas + [(TABLE, b"u")]:
@@ -153,7 +153,7 @@ class DamageCheck:
                     raise DamagedLogError(f"{self._where}: {hole.name} {what}", hole.name, what)
                 self._salvage.add(KeyRange(start, end), f"{hole.name} {hole.problem}")
 
-    def intact(self, parts: Iterable[Part]) -> Iterator[Part]:
+    def intact(self, parts: Iterable[LogPart]) -> Iterator[LogPart]:
         """Yield `parts`. A salvage reads them first, and omits the corrupt ones."""
         if self._salvage is None:
             yield from parts
@@ -169,7 +169,7 @@ class DamageCheck:
                 else:
                     self._salvage.warnings[str(error)] = None
 
-    def _error(self, parts: list[Part]) -> DamagedLogError | None:
+    def _error(self, parts: list[LogPart]) -> DamagedLogError | None:
         try:
             deque(self._reader.read(parts), maxlen=0)
         except DamagedLogError as e:
@@ -208,7 +208,7 @@ def _read_unchecked(path: str) -> str:
     return f"no .meta file lists the log file {path}, so it was read without a checksum"
 
 
-def _keys_of(part: Part) -> KeyRange:
+def _keys_of(part: LogPart) -> KeyRange:
     first, last = part.info.start_key[:-TS_SIZE], part.info.end_key[:-TS_SIZE]
     try:
         return KeyRange(decode(first), decode(last) + b"\0")

@@ -33,48 +33,50 @@ _HOUR_MS = 3_600_000
 _USUAL_LAG = compose(24 * _HOUR_MS)
 
 
-class Times(Struct, frozen=True, gc=False):
+class TimestampRange(Struct, frozen=True, gc=False):
     """The timestamps from `first` to `last`, both inclusive."""
 
     first: int
     last: int
 
-    def overlaps(self, other: Times) -> bool:
+    def overlaps(self, other: TimestampRange) -> bool:
         """Return whether a timestamp is in both ranges."""
         return self.first <= other.last and other.first <= self.last
 
-    def __and__(self, other: Times) -> Times:
-        return Times(max(self.first, other.first), min(self.last, other.last))
+    def __and__(self, other: TimestampRange) -> TimestampRange:
+        return TimestampRange(max(self.first, other.first), min(self.last, other.last))
 
 
-ALL_TIMES = Times(0, MAX_TS)
+ALL_TIMES = TimestampRange(0, MAX_TS)
 
 
-def span_of(ranges: Iterable[Times]) -> Times:
+def span_of(ranges: Iterable[TimestampRange]) -> TimestampRange:
     """Return the smallest range that contains `ranges`, or ALL_TIMES if there are none."""
     listed = list(ranges) or [ALL_TIMES]
-    return Times(min(each.first for each in listed), max(each.last for each in listed))
+    return TimestampRange(min(each.first for each in listed), max(each.last for each in listed))
 
 
-def times_of(name: str) -> Times:
+def times_of(name: str) -> TimestampRange:
     """Return the range of the timestamps in a file's keys, or ALL_TIMES if the name lacks it."""
     times = ALL_TIMES
     if match := next(filter(None, (pattern.search(name) for pattern in _BOUNDED)), None):
-        times = Times(int(match[1], 16), int(match[2], 16))
+        times = TimestampRange(int(match[1], 16), int(match[2], 16))
     elif match := _DATA.search(name):
         try:
             hour = datetime.strptime(match[1], "%Y%m%d/%H").replace(tzinfo=timezone.utc)
         except ValueError:
             return ALL_TIMES
-        times = Times(int(match[2]), compose(int(hour.timestamp()) * 1000 + _HOUR_MS, 0) - 1)
+        times = TimestampRange(
+            int(match[2]), compose(int(hour.timestamp()) * 1000 + _HOUR_MS, 0) - 1
+        )
     return times if times.first <= times.last else ALL_TIMES
 
 
-def likely_times_of(name: str) -> Times | None:
+def likely_times_of(name: str) -> TimestampRange | None:
     """Return the range that a `.meta` file keeps to unless its task stalled, if it has an old name.
 
     Only the names of the data files can show that no other `.meta` file is needed.
     """
     if (match := _RESOLVED.search(name)) is None:
         return None
-    return Times(int(match[1]) - _USUAL_LAG, int(match[1]) + _USUAL_LAG)
+    return TimestampRange(int(match[1]) - _USUAL_LAG, int(match[1]) + _USUAL_LAG)

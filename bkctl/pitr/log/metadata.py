@@ -19,7 +19,7 @@ from bkctl.storage.base import Storage
 _PUT = 1
 
 
-class Part(Struct, frozen=True):
+class LogPart(Struct, frozen=True):
     """A part of the data file `path`, whose size is `file_size`, or 0 if that is unknown.
 
     A compaction's SST file is one part. If `keys` is set, only these encoded keys of it are read.
@@ -57,7 +57,7 @@ def list_metadata(storage: Storage, backup_dir: BackupDir) -> list[str]:
     return sorted(name for name in names if name.endswith(".meta"))
 
 
-def read_parts(backup_dir: BackupDir, name: str) -> list[Part]:
+def read_parts(backup_dir: BackupDir, name: str) -> list[LogPart]:
     """Return the parts that the `.meta` file `name` lists.
 
     Raise CorruptionError if the file is corrupt, and UsageError if its version is unknown.
@@ -70,9 +70,9 @@ def read_parts(backup_dir: BackupDir, name: str) -> list[Part]:
             f"{where}: the log backup metadata has version {metadata.meta_version + 1}, but bkctl "
             "supports versions 1 and 2; upgrade bkctl"
         )
-    parts = [Part(info.path, info.length, info) for info in metadata.files]
+    parts = [LogPart(info.path, info.length, info) for info in metadata.files]
     for group in metadata.file_groups:
-        parts += (Part(group.path, group.length, info) for info in group.parts)
+        parts += (LogPart(group.path, group.length, info) for info in group.parts)
     # TiKV writes the version last, so a file that is cut between two fields lacks it.
     if not data or (not metadata.meta_version and not metadata.files):
         raise CorruptionError(f"{where}: the file is truncated")
@@ -86,7 +86,7 @@ def is_log_path(path: str) -> bool:
     return path.startswith(f"{LOG_DATA_FOLDER}/") and not {"", ".", ".."} & set(path.split("/"))
 
 
-def is_valid(part: Part) -> bool:
+def is_valid(part: LogPart) -> bool:
     """Return whether TiKV can have written the description of a part."""
     info = part.info
     return (

@@ -14,7 +14,7 @@ from msgspec import Struct
 from bkctl.codec.proto.log_backup_pb2 import LogFileCompaction, MetaEdit, Migration
 from bkctl.errors import UsageError
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.pitr.log.file_times import Times, span_of, times_of
+from bkctl.pitr.log.file_times import TimestampRange, span_of, times_of
 from bkctl.pitr.log.metadata import read_whole
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.proto_fields import parsed
@@ -33,7 +33,7 @@ class Compaction(Struct, frozen=True):
 
     migration: str
     folder: str
-    times: Times
+    times: TimestampRange
     hash: int
     size: int
 
@@ -44,7 +44,7 @@ class Edit(Struct, frozen=True):
     migration: str
     meta: str
     files: tuple[str, ...]
-    times: Times
+    times: TimestampRange
 
 
 class Migrations(Struct, frozen=True):
@@ -98,9 +98,9 @@ def _read(backup_dir: BackupDir, name: str) -> Migrations:
 
 
 def _compaction(migration: str, stored: LogFileCompaction) -> Compaction:
-    times = Times(stored.input_min_ts, stored.input_max_ts)
-    if times == Times(0, 0):
-        times = Times(stored.compaction_from_ts, stored.compaction_until_ts or MAX_TS)
+    times = TimestampRange(stored.input_min_ts, stored.input_max_ts)
+    if times == TimestampRange(0, 0):
+        times = TimestampRange(stored.compaction_from_ts, stored.compaction_until_ts or MAX_TS)
     size = stored.generated_cmeta_files_total_size
     return Compaction(migration, stored.artifacts.rstrip("/"), times, stored.artifacts_hash, size)
 

@@ -15,9 +15,9 @@ from collections.abc import Iterable, Iterator
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.pitr.log.compactions import Compactions, Hole
-from bkctl.pitr.log.file_times import Times, likely_times_of, times_of
-from bkctl.pitr.log.metadata import Part, read_parts
+from bkctl.pitr.log.compactions import Compactions, LostLogRecords
+from bkctl.pitr.log.file_times import TimestampRange, likely_times_of, times_of
+from bkctl.pitr.log.metadata import LogPart, read_parts
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.base import map_concurrently
 
@@ -48,8 +48,8 @@ class PartIndex:
 
     def __init__(self, backup_dir: BackupDir, names: list[str], compactions: Compactions) -> None:
         self._backup_dir, self._compactions = backup_dir, compactions
-        self._unread: dict[str, Times] = {}
-        self._compacted_times: Times | None = None
+        self._unread: dict[str, TimestampRange] = {}
+        self._compacted_times: TimestampRange | None = None
         self.has_guesses = False
         self._read_names: set[str] = set()
         self._corrupt: dict[str, CorruptionError] = {}
@@ -74,15 +74,15 @@ class PartIndex:
             self._unread = {name: times_of(name) for name in self._unread}
             self._read_times, self.has_guesses = (MAX_TS, 0), False
 
-    def holes(self, min_ts: int, max_ts: int) -> list[Hole]:
+    def holes(self, min_ts: int, max_ts: int) -> list[LostLogRecords]:
         """Return the records of these times that migrations have removed without a replacement."""
-        self._load_compacted(Times(min_ts, max_ts))
-        return self._compactions.holes(Times(min_ts, max_ts))
+        self._load_compacted(TimestampRange(min_ts, max_ts))
+        return self._compactions.holes(TimestampRange(min_ts, max_ts))
 
     def corrupt(self, min_ts: int, max_ts: int) -> dict[str, CorruptionError]:
         """Return the errors of the `.meta` files of these times, whose parts `select` omits."""
         self.load(min_ts, max_ts)
-        times = Times(min_ts, max_ts)
+        times = TimestampRange(min_ts, max_ts)
         return {name: e for name, e in self._corrupt.items() if times_of(name).overlaps(times)}
 
     def has_file(self, path: str) -> bool:
@@ -99,14 +99,14 @@ class PartIndex:
 
     def select(
         self, min_ts: int, max_ts: int, start: bytes, end: bytes, *, is_write: bool
-    ) -> Iterator[Part]:
+    ) -> Iterator[LogPart]:
         """Yield the parts of one column family that may have keys in a range of keys and times.
 
         `start` and `end` are encoded keys, and `end` is exclusive. Both times are inclusive.
         """
         with _index_errors():
             self.load(min_ts, max_ts)
-            self._load_compacted(Times(min_ts, max_ts))
+            self._load_compacted(TimestampRange(min_ts, max_ts))
             bounds = {
                 "first_prefix": start[:_TABLE_PREFIX],
                 "last_prefix": end[:_TABLE_PREFIX],
@@ -118,13 +118,13 @@ class PartIndex:
             }
             for path, file_size, info in self._db.execute(_SELECT, bounds):
                 if not self._compactions.replaces(path):
-                    yield Part(path, int(file_size), DataFileInfo.FromString(info), (start, end))
+                    yield LogPart(path, int(file_size), DataFileInfo.FromString(info), (start, end))
 
     def load(self, min_ts: int, max_ts: int) -> None:
         """Read the `.meta` files that may end at or after `min_ts`, and begin by `max_ts`."""
         if self._read_times[0] <= min_ts and max_ts <= self._read_times[1]:
             return
-        wanted = Times(min_ts, max_ts)
+        wanted = TimestampRange(min_ts, max_ts)
         names = [name for name, times in self._unread.items() if times.overlaps(wanted)]
         for first in range(0, len(names), _FILES_AT_A_TIME):
             batch = names[first : first + _FILES_AT_A_TIME]
@@ -148,13 +148,13 @@ class PartIndex:
             min_ts, max_ts = min(min_ts, low), max(max_ts, high)
         self._read_times = (min_ts, max_ts)
 
-    def _load_compacted(self, times: Times) -> None:
+    def _load_compacted(self, times: TimestampRange) -> None:
         if self._compacted_times is None or self._compacted_times & times != times:
             with _index_errors(), self._db:
                 self._db.executemany(_INSERT, map(_row, self._compactions.new_parts(times)))
             self._compacted_times = times
 
-    def _parts_in(self, name: str) -> list[Part]:
+    def _parts_in(self, name: str) -> list[LogPart]:
         try:
             return read_parts(self._backup_dir, name)
         except CorruptionError as e:
@@ -162,7 +162,7 @@ class PartIndex:
             return []
 
 
-def _row(part: Part) -> tuple[object, ...]:
+def _row(part: LogPart) -> tuple[object, ...]:
     info = part.info
     first, last = info.start_key, info.end_key or b"\xff" * 32
     prefix = first[:_TABLE_PREFIX] if first[:_TABLE_PREFIX] == last[:_TABLE_PREFIX] else b""

@@ -23,7 +23,7 @@ import zstandard
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.pitr.log.keys import LogKeys
-from bkctl.pitr.log.metadata import Part
+from bkctl.pitr.log.metadata import LogPart
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.base import NotFoundError, map_concurrently
 
@@ -54,12 +54,12 @@ class PartReader:
         self._backup_dir, self._keys = backup_dir, keys
         self._zstd = zstandard.ZstdDecompressor()
 
-    def read(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Records]]:
+    def read(self, parts: Iterable[LogPart]) -> Iterator[tuple[LogPart, Records]]:
         """Yield the records of `parts` in batches. Trust them only after the iterator ends."""
         for is_sst, of_kind in groupby(parts, lambda part: part.is_sst):
             yield from (self._read_ssts if is_sst else self._read_logs)(of_kind)
 
-    def _read_ssts(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Records]]:
+    def _read_ssts(self, parts: Iterable[LogPart]) -> Iterator[tuple[LogPart, Records]]:
         from bkctl.pitr.log.sst_records import sst_records
 
         for part in parts:
@@ -67,7 +67,7 @@ class PartReader:
                 for records in sst_records(part, file):
                     yield part, records
 
-    def _read_logs(self, parts: Iterable[Part]) -> Iterator[tuple[Part, Records]]:
+    def _read_logs(self, parts: Iterable[LogPart]) -> Iterator[tuple[LogPart, Records]]:
         for batch in _batches(parts):
             files = [list(each) for _, each in groupby(batch, lambda part: part.path)]
             fetched = map_concurrently(self._fetch, files) if files[1:] else map(self._fetch, files)
@@ -77,12 +77,12 @@ class PartReader:
                         for records in self._decode(part, read_at):
                             yield part, records
 
-    def check_stored(self, part: Part) -> None:
+    def check_stored(self, part: LogPart) -> None:
         """Check the SHA-256 of an encrypted part's stored bytes, which needs no key."""
         with self._naming(part), self._open(part, None) as read_at:
             _check_stored(part, read_at)
 
-    def _fetch(self, parts: list[Part]) -> list[bytes | None]:
+    def _fetch(self, parts: list[LogPart]) -> list[bytes | None]:
         """Return the stored bytes of the small ones among the parts of one file."""
         with self._naming(parts[0]), self._backup_dir.open_file(parts[0].path) as file:
             return [
@@ -93,14 +93,14 @@ class PartReader:
             ]
 
     @contextlib.contextmanager
-    def _open(self, part: Part, stored: bytes | None) -> Iterator[_ReadAt]:
+    def _open(self, part: LogPart, stored: bytes | None) -> Iterator[_ReadAt]:
         if stored is not None:
             yield lambda at, size: stored[at : at + size]
             return
         with self._backup_dir.open_file(part.path) as file:
             yield lambda at, size: file.read_at(part.info.range_offset + at, size)
 
-    def _decode(self, part: Part, read_at: _ReadAt) -> Iterator[Records]:
+    def _decode(self, part: LogPart, read_at: _ReadAt) -> Iterator[Records]:
         info, where = part.info, self._backup_dir.where
         if info.compression_type not in (_UNCOMPRESSED, _ZSTD):
             name = {1: "LZ4", 2: "Snappy"}.get(info.compression_type, info.compression_type)
@@ -128,7 +128,7 @@ class PartReader:
             ) from None
 
     @contextlib.contextmanager
-    def _naming(self, part: Part) -> Iterator[None]:
+    def _naming(self, part: LogPart) -> Iterator[None]:
         try:
             yield
         except (NotFoundError, CorruptionError) as e:
@@ -142,7 +142,7 @@ class PartReader:
 class _Stored:
     """A stream of a part's decrypted bytes."""
 
-    def __init__(self, part: Part, read_at: _ReadAt, cipher: Cipher | None) -> None:
+    def __init__(self, part: LogPart, read_at: _ReadAt, cipher: Cipher | None) -> None:
         self._read_at, self._at, self._size = read_at, 0, part.stored_size
         self._context = None if cipher is None else cipher.at(part.info.encryption.iv, 0)
 
@@ -155,7 +155,7 @@ class _Stored:
         return data if self._context is None else self._context.update(data)
 
 
-def _check_stored(part: Part, read_at: _ReadAt) -> None:
+def _check_stored(part: LogPart, read_at: _ReadAt) -> None:
     digest = hashlib.sha256()
     for chunk in iter(partial(_Stored(part, read_at, None).read, _CHUNK), b""):
         digest.update(chunk)
@@ -163,8 +163,8 @@ def _check_stored(part: Part, read_at: _ReadAt) -> None:
         raise CorruptionError("the SHA-256 of the encrypted bytes does not match the metadata")
 
 
-def _batches(parts: Iterable[Part]) -> Iterator[list[Part]]:
-    batch: list[Part] = []
+def _batches(parts: Iterable[LogPart]) -> Iterator[list[LogPart]]:
+    batch: list[LogPart] = []
     size = 0
     for part in parts:
         batch.append(part)
@@ -176,7 +176,7 @@ def _batches(parts: Iterable[Part]) -> Iterator[list[Part]]:
         yield batch
 
 
-def _checked_records(part: Part, read: Callable[[int], bytes]) -> Iterator[Records]:
+def _checked_records(part: LogPart, read: Callable[[int], bytes]) -> Iterator[Records]:
     info, digest = part.info, hashlib.sha256()
     rest, size, count = b"", 0, 0
     # Growing the chunk with an unfinished record keeps the copying linear.

@@ -15,7 +15,7 @@ from msgspec import Struct
 from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.pitr.log.file_times import Times
+from bkctl.pitr.log.file_times import TimestampRange
 from bkctl.pitr.log.metadata import is_log_path, read_whole
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
@@ -35,7 +35,7 @@ class Restore(Struct, frozen=True):
     """
 
     name: str
-    times: Times
+    times: TimestampRange
     table_ids: frozenset[int] = frozenset()
     problem: str = ""
 
@@ -52,7 +52,7 @@ def read_restores(storage: Storage, backup_dir: BackupDir, named: Iterable[str])
     runs: dict[bytes, dict[str, IngestedSSTs]] = defaultdict(dict)
     for name in sorted(names):
         if not is_log_path(name) or storage.stat(backup_dir.object_name(name)) is None:
-            found.append(Restore(name, Times(_start(name), MAX_TS), problem="is missing"))
+            found.append(Restore(name, TimestampRange(_start(name), MAX_TS), problem="is missing"))
             continue
         try:
             run = parsed(IngestedSSTs, read_whole(backup_dir, name), name)
@@ -62,14 +62,14 @@ def read_restores(storage: Storage, backup_dir: BackupDir, named: Iterable[str])
         if run.backup_uuid:
             runs[run.backup_uuid][name] = run
         else:
-            found.append(Restore(name, Times(_start(name), MAX_TS), problem="is corrupt"))
+            found.append(Restore(name, TimestampRange(_start(name), MAX_TS), problem="is corrupt"))
     return found + [_combine(each) for each in runs.values()]
 
 
 def _combine(runs: dict[str, IngestedSSTs]) -> Restore:
     end = max((run.as_if_ts for run in runs.values() if run.finished), default=0) or MAX_TS
     ids = frozenset(table.upstream for run in runs.values() for table in run.rewritten_tables)
-    return Restore(min(runs), Times(min(end, *map(_start, runs)), end), ids)
+    return Restore(min(runs), TimestampRange(min(end, *map(_start, runs)), end), ids)
 
 
 def _start(name: str) -> int:

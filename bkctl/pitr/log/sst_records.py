@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import DATA_PREFIX
-from bkctl.pitr.log.metadata import Part
+from bkctl.pitr.log.metadata import LogPart
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import RandomReader
 
@@ -18,7 +18,7 @@ _CHUNK = 1 << 20
 _LEAST_KEY = 18
 
 
-def sst_records(part: Part, file: RandomReader) -> Iterator[list[tuple[bytes, bytes]]]:
+def sst_records(part: LogPart, file: RandomReader) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yield the records of `part.keys`, or else all, in batches; raise CorruptionError if corrupt.
 
     Each block has a checksum. The file's SHA-256 is checked only if all records are wanted.

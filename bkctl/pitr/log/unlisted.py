@@ -31,7 +31,7 @@ from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import PUT, parse_write
-from bkctl.pitr.log.metadata import Part
+from bkctl.pitr.log.metadata import LogPart
 from bkctl.pitr.log.part_index import PartIndex
 from bkctl.pitr.log.part_reader import split_records
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -73,7 +73,7 @@ class UnlistedFile(Struct, frozen=True):
     """A data file without metadata. `parts` are all that add versions only if it `is_readable`."""
 
     file: DataFile
-    parts: tuple[Part, ...]
+    parts: tuple[LogPart, ...]
     is_readable: bool
 
 
@@ -190,7 +190,7 @@ class UnlistedFiles:
             with self._backup_dir.open_file(file.path) as reader:
                 for info in _describe_parts(reader):
                     if info.cf:
-                        parts.append(Part(file.path, file.size, info))
+                        parts.append(LogPart(file.path, file.size, info))
         except NotFoundError:
             return None  # A truncation has removed it.
         except (CorruptionError, zstandard.ZstdError):

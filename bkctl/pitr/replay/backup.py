@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.pitr.log.backup import LogBackup
-from bkctl.pitr.replay.gaps import Base, Gap, GapFinder
+from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
 from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.pitr.replay.temporary_backup import finalize_temporary
@@ -91,7 +91,7 @@ class ReplayRequest(Struct, frozen=True):
     check: Callable[[], None] = lambda: None
 
 
-class Replay(Struct, frozen=True):
+class ReplayedBackup(Struct, frozen=True):
     """The backup `name` in `storage`, which has the selected keys at the selected time.
 
     - `gaps`: the selected keys that it does not cover, apart from gaps of the base backup.
@@ -101,7 +101,7 @@ class Replay(Struct, frozen=True):
 
     storage: StorageSpec
     name: str
-    gaps: tuple[Gap, ...] = ()
+    gaps: tuple[LogGap, ...] = ()
     empty_indexes: frozenset[tuple[int, int]] = frozenset()
     passed_over: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
@@ -126,7 +126,7 @@ def select_keys(
 @contextmanager
 def replaying(
     request: ReplayRequest, log: LogBackup, cluster: Witness | None = None
-) -> Iterator[Replay]:
+) -> Iterator[ReplayedBackup]:
     """Write the temporary backup, which exists until the `with` block ends.
 
     `cluster` is the log's running cluster, which helps to find gaps.
@@ -208,7 +208,7 @@ class _Replayer:
         self._schemas = schemas_after(base, br_tables, log)
         tables = list(self._schemas.all_tables(keep_unreadable=not self._is_of_br))
         self._finder = GapFinder(
-            log, Base(storage, base, values, lambda _: tables, br_tables), cluster
+            log, LogBaseChain(storage, base, values, lambda _: tables, br_tables), cluster
         )
         self._in_base = base.coverage.complete_keys
         self._new = self._finder.new_keys(self._in_base) - self._in_base
@@ -231,7 +231,7 @@ class _Replayer:
         is_in_base = len(absent) < len(table.physical_ids)
         return keys_of_ids(absent if is_in_base else ()) - self._new
 
-    def write(self, folder: Path) -> Replay:
+    def write(self, folder: Path) -> ReplayedBackup:
         """Create the backup in the new directory `folder`."""
         request, base = self._request, self._base
         scope = self._scope()
@@ -276,7 +276,7 @@ class _Replayer:
             )
         with temp_file_errors(folder.parent):
             self._finalize(folder, files.files, covered, uncovered, selected)
-        return Replay(
+        return ReplayedBackup(
             replace(request.storage, overlay=str(folder)),
             folder.name,
             tuple(gaps),
@@ -290,7 +290,7 @@ class _Replayer:
             return ALL_KEYS
         return keys_of_ids(each for table in self._tables for each in table.physical_ids)
 
-    def _gaps(self, selected: KeySet) -> Iterator[Gap]:
+    def _gaps(self, selected: KeySet) -> Iterator[LogGap]:
         known = self._in_base | self._new
         for table in self._tables:
             if not table.problem:
@@ -299,7 +299,7 @@ class _Replayer:
             yield from self._finder.indexes()
         for table in self._tables:
             if unknown := self._older_than_base(table):
-                yield Gap(
+                yield LogGap(
                     unknown,
                     f"{describe_tables([scoped_table(table)])} has rows from before the base "
                     f"backup {self._base.backups[-1]} that are not in that backup",
@@ -308,7 +308,9 @@ class _Replayer:
         for keys in unlogged.ranges:
             if next(self._base.pairs(keys.start_key, keys.end_key), None):
                 own = KeySet((keys,))
-                yield Gap(own, f"keys {own} do not belong to TiDB, so the log does not have them")
+                yield LogGap(
+                    own, f"keys {own} do not belong to TiDB, so the log does not have them"
+                )
 
     def _finalize(
         self,
@@ -355,7 +357,7 @@ class _Replayer:
         )
 
 
-def _keys_of(gaps: Iterable[Gap]) -> KeySet:
+def _keys_of(gaps: Iterable[LogGap]) -> KeySet:
     return KeySet.of(keys for gap in gaps for keys in gap.keys.ranges)
 
 

@@ -25,8 +25,8 @@ from bkctl.codec.tso import compose, format_ts
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.schemas import base_records, finished_jobs
-from bkctl.pitr.replay.row_audit import RowAuditor, Subject, Verdict
-from bkctl.pitr.replay.table_events import Shape, TableEvents, Tables, decode_json
+from bkctl.pitr.replay.row_audit import AuditedTable, AuditResult, RowAuditor
+from bkctl.pitr.replay.table_events import TableEvents, Tables, TableShape, decode_json
 from bkctl.pitr.replay.task_scope import TaskScope
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness, later_backup
@@ -51,7 +51,7 @@ _BY_BR = "/*from(br)*/"
 _LOOK_AHEAD = compose(24 * 3_600_000, 0)
 
 
-class Gap(Struct, frozen=True):
+class LogGap(Struct, frozen=True):
     """Keys that are not known at the selected time, and why.
 
     If they are the entries of an index, `index` has the IDs of its table and of the index.
@@ -76,7 +76,7 @@ class Load(Struct, frozen=True):
         return cls(ts, f"{loader} loaded it after the base backup", loader, overwrites)
 
 
-class Base(Struct, frozen=True, dict=True):
+class LogBaseChain(Struct, frozen=True, dict=True):
     """The backup chain that a log continues, and its repository.
 
     `tables` returns the tables at a time after it. `br_tables` are its own if br took it.
@@ -162,7 +162,7 @@ class GapFinder:
     `cluster` is the running cluster of the log. `warnings` names evidence that was unreadable.
     """
 
-    def __init__(self, log: LogWindow, base: Base, cluster: Witness | None = None) -> None:
+    def __init__(self, log: LogWindow, base: LogBaseChain, cluster: Witness | None = None) -> None:
         self._log, self._base, self._br_tables = log, base, base.br_tables
         self._cluster = cluster
         self.warnings: list[str] = []
@@ -213,7 +213,7 @@ class GapFinder:
         }
         return keys_of_ids(allocated | ((ids & (created | added)) - begun_before))
 
-    def indexes(self) -> Iterator[Gap]:
+    def indexes(self) -> Iterator[LogGap]:
         """Yield the indexes that have entries in neither the base backup nor the log."""
         ingested, unsaved = self._ingested_indexes(), self._indexes_unfinished_at_base()
         is_filtered = self._looking_ahead(lambda: self._scope.is_filtered)
@@ -236,7 +236,7 @@ class GapFinder:
                     is_inferred = True
                 else:
                     continue
-                gap = Gap(
+                gap = LogGap(
                     KeySet.of(KeyRange(part.prefix, part.end) for part in parts),
                     f"index `{index.idx_name.text}` of {_describe(table)} {why}, so the log does "
                     "not have all of its entries",
@@ -336,16 +336,16 @@ class GapFinder:
         """Return the IDs that share a verdict with this one: the partitions of its table."""
         return self._looking_ahead(lambda: self._subject(physical_id, MAX_TS).ids)
 
-    def verdict(self, physical_id: int, known: KeySet, wanted: KeySet = ALL_KEYS) -> Verdict:
+    def verdict(self, physical_id: int, known: KeySet, wanted: KeySet = ALL_KEYS) -> AuditResult:
         """Return what all evidence says about ingested rows in a table or partition.
 
         `known` are the keys that the base has or that are newer, and `wanted` those that matter.
         """
         return self._looking_ahead(lambda: self._verdict(physical_id, known, wanted))
 
-    def _verdict(self, physical_id: int, known: KeySet, wanted: KeySet) -> Verdict:
+    def _verdict(self, physical_id: int, known: KeySet, wanted: KeySet) -> AuditResult:
         if any(each.id == physical_id for each in self._events.system_tables.values()):
-            return Verdict()
+            return AuditResult()
         log, ids = self._log, self.audited_with(physical_id)
         rows = KeySet.of(KeyRange(part.prefix, part.end) for part in map(TablePart, ids))
         loads = [load for each in ids for load in self._loads.get(each, ())]
@@ -373,18 +373,18 @@ class GapFinder:
             proven_until=0 if overwritten else min(verdict.proven_until, *(e.ts for e in loads)),
         )
 
-    def rows(self, table: TableInfo, known: KeySet, wanted: KeySet) -> Iterator[Gap]:
+    def rows(self, table: TableInfo, known: KeySet, wanted: KeySet) -> Iterator[LogGap]:
         """Yield the parts of a table whose `wanted` rows are in neither the base nor the log."""
         ids = [each.id for each in table.partitions] or [table.id]
         ids = [each for each in ids if keys_of_ids([each]) & wanted & known]
         audited: set[int] = set()
         for each in (
-            ids if ids and decode_json(table.stored, Shape, table.full_name).row_ids else ()
+            ids if ids and decode_json(table.stored, TableShape, table.full_name).row_ids else ()
         ):
             keys = keys_of_ids([each])
             if reason := self.unobserved(each):
                 reason = f"the log may lack writes to {_describe(table)}, because {reason}"
-                yield from self._unless_salvaged(Gap(keys, reason))
+                yield from self._unless_salvaged(LogGap(keys, reason))
             elif loads := self.loads(each):
                 yield _ingested(table, table.physical_ids, loads[0].loader, loads[0].evidence)
                 return
@@ -393,7 +393,7 @@ class GapFinder:
                 if evidence := self.verdict(each, known, wanted).evidence:
                     yield from self._unless_salvaged(_ingested(table, group, "", evidence))
 
-    def _unless_salvaged(self, gap: Gap) -> Iterator[Gap]:
+    def _unless_salvaged(self, gap: LogGap) -> Iterator[LogGap]:
         """Yield a gap, or mark its keys as uncertain if skipped damage can explain it."""
         salvage = self._log.log.salvage
         if salvage is None or not salvage.losses:
@@ -453,29 +453,29 @@ class GapFinder:
                 later = times[0] if self._scope.is_complete else self._log.end_ts
                 yield Load(max(before, default=later), evidence, overwrites=True)
 
-    def _subject(self, physical_id: int, last_ts: int) -> Subject:
+    def _subject(self, physical_id: int, last_ts: int) -> AuditedTable:
         """Return the table that has an ID, with its events up to `last_ts`."""
         events, owner = self._events, self._events.owner(physical_id)
         shapes = [] if owner is None else events.shapes(owner)
         if owner is None or not shapes:
-            return Subject((physical_id,), [(0, Shape(physical_id))])
+            return AuditedTable((physical_id,), [(0, TableShape(physical_id))])
         if self._scope.is_filtered:
             shapes = [(ts, replace(shape, index_info=None)) for ts, shape in shapes]
         # Rows that came from another table say nothing about the other partitions.
         ids = tuple(each for each in shapes[-1][1].row_ids if each not in self._exchanged_in)
         if physical_id not in ids:
-            return Subject((physical_id,), shapes)
+            return AuditedTable((physical_id,), shapes)
         is_created = any(each.job.creates_tables for each in self._jobs_by_table.get(owner, ()))
         # A table that appears without being created was a partition, or was recovered.
         if (shapes[0][0] and not is_created) or any(s.row_ids != ids for _, s in shapes):
-            return Subject(ids, shapes)
+            return AuditedTable(ids, shapes)
         jobs = self._jobs_by_table.get(owner, ())
         allocations = (
             each
             for each in events.allocations(owner)
             if each.ts <= last_ts and not any(j.job.start_ts <= each.ts <= j.end_ts for j in jobs)
         )
-        return Subject(
+        return AuditedTable(
             ids,
             shapes,
             next(allocations, None),
@@ -529,7 +529,7 @@ class GapFinder:
                 yield record.ids, Load.by("bkctl restore --as-new", record.ts, overwrites=True)
 
 
-def _ingested(table: TableInfo, ids: Iterable[int], loader: str, evidence: str) -> Gap:
+def _ingested(table: TableInfo, ids: Iterable[int], loader: str, evidence: str) -> LogGap:
     reason = (
         f"{_describe(table)} has rows that are in neither the base backup nor the log: {evidence}"
     )
@@ -538,7 +538,7 @@ def _ingested(table: TableInfo, ids: Iterable[int], loader: str, evidence: str) 
             f"{loader} loaded {_describe(table)} after the base backup, and the log does not have "
             "ingested rows"
         )
-    return Gap(keys_of_ids({table.id, *ids}), reason)
+    return LogGap(keys_of_ids({table.id, *ids}), reason)
 
 
 def _describe(table: TableInfo) -> str:

@@ -28,7 +28,7 @@ from msgspec.structs import astuple
 from bkctl.codec.tso import format_ts
 from bkctl.errors import StorageError
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.pitr.replay.table_events import Allocation, Shape, Statistics
+from bkctl.pitr.replay.table_events import Allocation, Statistics, TableShape
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
@@ -51,7 +51,7 @@ _SCHEMA = """
 _ADD = "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT (ts, kind) DO UPDATE SET count = count + ?3"
 
 
-class Subject(Struct, frozen=True):
+class AuditedTable(Struct, frozen=True):
     """The partitions `ids` of a table, or the table itself, with its definitions over time.
 
     `allocation` is the first change of an ID counter that no DDL job made. It and `statistics` are
@@ -60,13 +60,13 @@ class Subject(Struct, frozen=True):
     """
 
     ids: tuple[int, ...]
-    shapes: Sequence[tuple[int, Shape]]
+    shapes: Sequence[tuple[int, TableShape]]
     allocation: Allocation | None = None
     statistics: Callable[[], Sequence[Statistics]] = tuple
     copied_until: int = 0
 
 
-class Verdict(Struct, frozen=True):
+class AuditResult(Struct, frozen=True):
     """What the logged writes of a table show.
 
     - `evidence`: why the table has rows that the log does not have, or "".
@@ -107,8 +107,8 @@ class RowAuditor:
         return count
 
     def audit(
-        self, log: LogWindow, subject: Subject, base_rows: int | None, keys: KeySet, at: int
-    ) -> Verdict:
+        self, log: LogWindow, subject: AuditedTable, base_rows: int | None, keys: KeySet, at: int
+    ) -> AuditResult:
         """Examine the writes to the rows among `keys`, for signs that concern the time `at`.
 
         `base_rows` is the result of `count_base_rows`. Unless it is None, `keys` has all rows.
@@ -117,7 +117,7 @@ class RowAuditor:
         del indexes[_MOST_INDEXES:]
         has_writes = (log.log.has_keys(log.start_ts, log.end_ts, *astuple(k)) for k in keys.ranges)
         if base_rows is None and not (indexes and any(has_writes)):
-            return Verdict()
+            return AuditResult()
         self._audits += 1
         try:
             self._db.execute("DELETE FROM counts")
@@ -137,7 +137,7 @@ class RowAuditor:
         return judge.verdict(lambda ts: bool(self._db.execute(query, (audit, ts)).fetchone()))
 
     def _count_rows(
-        self, log: LogWindow, subject: Subject, keys: KeySet
+        self, log: LogWindow, subject: AuditedTable, keys: KeySet
     ) -> tuple[tuple[int, int] | None, bool]:
         """Return the time range of the inserts, and whether one ran during the first allocation."""
         first, last, is_allocating = MAX_TS, 0, False
@@ -165,7 +165,7 @@ class RowAuditor:
                         is_allocating |= each.start_ts < allocated_at <= ts
         return ((first - 1, last) if last else None), is_allocating
 
-    def _count_entries(self, log: LogWindow, subject: Subject, indexes: Sequence[int]) -> None:
+    def _count_entries(self, log: LogWindow, subject: AuditedTable, indexes: Sequence[int]) -> None:
         for index in indexes:
             for part in (TablePart(each, index) for each in subject.ids):
                 for each in log.versions(part.prefix, part.end):
@@ -192,7 +192,7 @@ class _Judge:
 
     def __init__(
         self,
-        subject: Subject,
+        subject: AuditedTable,
         indexes: Sequence[int],
         base_rows: int | None,
         at: int,
@@ -264,14 +264,14 @@ class _Judge:
             if self._is_proven:
                 self._proven_until, self._is_proven = ts, False
 
-    def verdict(self, is_indexed: Callable[[int], bool]) -> Verdict:
+    def verdict(self, is_indexed: Callable[[int], bool]) -> AuditResult:
         """Return the result after the last commit."""
         evidence = self._evidence or self._counted_rows() or self._raised_counter()
         evidence = evidence or self._unknown_removals()
         proven_until = MAX_TS if self._is_proven else self._proven_until
         if evidence:
             proven_until = 0 if self._overwritten_until else min(proven_until, self._empty_at)
-        return Verdict(evidence, self._overwritten_until, proven_until, is_indexed)
+        return AuditResult(evidence, self._overwritten_until, proven_until, is_indexed)
 
     def _unknown_removals(self) -> str:
         """Return how the log removes more than transactions are likely to have added, or ""."""

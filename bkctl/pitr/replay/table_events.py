@@ -51,7 +51,7 @@ class _Index(Struct, frozen=True):
     full_text_index: object = None
 
 
-class Shape(Struct, frozen=True):
+class TableShape(Struct, frozen=True):
     """The fields of a TableInfo that determine which keys a write changes."""
 
     id: int
@@ -114,7 +114,7 @@ class _Logged(Struct):
     """The logged definitions and first counter values of a table, and the keys that hold them."""
 
     keys: set[bytes] = set()
-    shapes: list[tuple[int, Shape]] = []
+    shapes: list[tuple[int, TableShape]] = []
     counters: dict[tuple[bytes, bytes], list[tuple[int, int]]] = {}
 
 
@@ -160,7 +160,7 @@ class TableEvents:
         table = self._given.get(physical_id)
         return None if table is None else table.id
 
-    def shapes(self, table_id: int) -> list[tuple[int, Shape]]:
+    def shapes(self, table_id: int) -> list[tuple[int, TableShape]]:
         """Return a table's definitions with their times, in order. That of the base has time 0."""
         logged = self._logged.get(table_id)
         if logged is None or not logged.keys:
@@ -225,8 +225,8 @@ class TableEvents:
     def _in_base(self, key: bytes) -> Iterator[bytes]:
         return (value for _, value in self._base(key, key + b"\0"))
 
-    def _shape(self, stored: bytes) -> Shape:
-        return decode_json(stored, Shape, self._log.log.where)
+    def _shape(self, stored: bytes) -> TableShape:
+        return decode_json(stored, TableShape, self._log.log.where)
 
 
 def decode_json(data: bytes, kind: type[_T], where: str) -> _T:

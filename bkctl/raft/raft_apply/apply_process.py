@@ -53,8 +53,8 @@ from bkctl.raft.raft_apply.requests import (
     NeedsLog,
     NoteGap,
     PinLog,
-    ReadAhead,
     ReadLog,
+    ReadLogAhead,
     ReadRecords,
     RenewPin,
     TellDamage,
@@ -83,7 +83,7 @@ _BATCH = 1024
 _COPY_BYTES = 64 << 20
 
 
-_Preparation = PinLog | RenewPin | ReadAhead | LoseLog | NoteGap
+_Preparation = PinLog | RenewPin | ReadLogAhead | LoseLog | NoteGap
 _Loan = TellEnds | LendEntries | BorrowEntries
 _Request = _Preparation | _Loan | NeedsLog | ReadRecords | ReadLog | TellDamage | ApplyLog | Finish
 
@@ -159,7 +159,7 @@ class Applying:
             self._pinned = self._pin(request, self._at_rest)
         elif isinstance(request, RenewPin):
             self._renew_pin(request.pin)
-        elif isinstance(request, ReadAhead):
+        elif isinstance(request, ReadLogAhead):
             self._read_ahead(request.pin)
         elif isinstance(request, LoseLog):
             self._at_rest = _open_keys(request.at_rest)

@@ -24,8 +24,8 @@ from bkctl.raft.raft_apply.requests import (
     NeedsLog,
     NoteGap,
     PinLog,
-    ReadAhead,
     ReadLog,
+    ReadLogAhead,
     ReadRecords,
     RenewPin,
     TellDamage,
@@ -119,7 +119,7 @@ class RaftReplayer(Replayer):
             # A rescue decides later whether it can use the log of a stopped store.
             self._pin_log(self.place, view, is_early=False)
         if self._pin is not None:
-            self._ask(ReadAhead(self._pin))
+            self._ask(ReadLogAhead(self._pin))
 
     def pinned(self, view: StoreSnapshot) -> None:
         self._damage, self._scratch = view.damage, view.folder

@@ -13,7 +13,7 @@ from msgspec import Struct, field
 
 from bkctl.raft.raft_log.locate import EnginePlace, RocksPlace
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
-from bkctl.store.datadir.read_policy import UNRESTRICTED, StoreReads
+from bkctl.store.datadir.read_policy import UNRESTRICTED, PolicyReader
 
 if TYPE_CHECKING:
     from bkctl.raft.raft_log.excerpt import Excerpt, LogEnd
@@ -40,7 +40,7 @@ class PinLog(Struct, frozen=True):
     point_in_time: bool
     at_rest: AtRestPlace | None = None
     salvages: bool = False
-    reads: StoreReads = UNRESTRICTED
+    reads: PolicyReader = UNRESTRICTED
     is_early: bool = False
 
     @property
@@ -55,7 +55,7 @@ class RenewPin(Struct, frozen=True):
     pin: PinLog
 
 
-class ReadAhead(Struct, frozen=True):
+class ReadLogAhead(Struct, frozen=True):
     """A request to start reading the log that `pin` names, while the parent copies the WAL."""
 
     pin: PinLog

@@ -29,7 +29,7 @@ _BEGIN, _MIDDLE, _END = 0, 1, 2
 _Tables = dict[int, RegionTable]
 
 
-class Replay:
+class BatchReplay:
     """Rebuilds the index of a Raft Engine log by replaying its log batches in order.
 
     The batches of the rewrite queue must be replayed before those of the append queue.

@@ -18,7 +18,7 @@ from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.raft.raft_log.append_summary import AppendSummary
 from bkctl.raft.raft_log.batch_blocks import BatchBlocks
-from bkctl.raft.raft_log.batch_replay import Replay
+from bkctl.raft.raft_log.batch_replay import BatchReplay
 from bkctl.raft.raft_log.directory import LogFiles
 from bkctl.raft.raft_log.file_scan import Walk
 from bkctl.raft.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
@@ -184,7 +184,7 @@ class PinnedRaftEngine:
         for attempt in range(_ATTEMPTS):
             # A running store may have compacted entries that the KV store snapshot still needs. For
             # a stopped store, TiKV treats compacted entries as lost, even if they are on disk.
-            replay = Replay(
+            replay = BatchReplay(
                 keep_from,
                 keeps_compacted=rescues or self._copy_to is not None,
                 keep_others=0 if rescues else None,
@@ -251,7 +251,7 @@ class PinnedRaftEngine:
 
     def _index(
         self,
-        replay: Replay,
+        replay: BatchReplay,
         keep_from: Mapping[int, int],
         applied_terms: Mapping[int, int],
     ) -> RaftEngineLog | None:
@@ -337,7 +337,7 @@ class _AppendScan:
         return {slot: (file, signature) for file, (slot, signature, _) in found}
 
 
-def _replay_rewrite_file(replay: Replay, walk: Walk, file: LogFile, slot: int) -> None:
+def _replay_rewrite_file(replay: BatchReplay, walk: Walk, file: LogFile, slot: int) -> None:
     for offset, items in walk:
         try:
             replay.rewrite(items, pack_place(slot, offset))

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from bkctl.errors import CancelledError
 from bkctl.process import heartbeat
 from bkctl.process.files.page_cache import read_sparing
-from bkctl.store.datadir.read_policy import UNRESTRICTED, StoreReads
+from bkctl.store.datadir.read_policy import UNRESTRICTED, PolicyReader
 
 # Smaller reads are counted together, because each wait for the limit costs several system calls.
 _MIN_CHARGE = 64 << 10
@@ -18,7 +18,7 @@ _MIN_CHARGE = 64 << 10
 class LogReads:
     """Reads with the policy of `store`, but can defer the waits for its read limit."""
 
-    def __init__(self, store: StoreReads = UNRESTRICTED) -> None:
+    def __init__(self, store: PolicyReader = UNRESTRICTED) -> None:
         self.store = store
         self._uncharged = self._deferred = 0
         self._is_hurrying = False

@@ -18,7 +18,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.raft.raft_log.batch import HEADER, read_header
 from bkctl.raft.raft_log.batch_blocks import BatchBlocks
-from bkctl.raft.raft_log.batch_replay import Replay
+from bkctl.raft.raft_log.batch_replay import BatchReplay
 from bkctl.raft.raft_log.batch_search import checksum, find_batch
 from bkctl.raft.raft_log.engine import PinnedRaftEngine, RaftEngineLog
 from bkctl.raft.raft_log.file_scan import FoundBatch, Walk
@@ -93,7 +93,7 @@ def _replay_around_gaps(
     files: Sequence[LogFile], keep_from: Mapping[int, int]
 ) -> tuple[_Tables, _Tables, list[int]]:
     """Return the log before the first gap, the log after the last, and each file's signature."""
-    replay = Replay(keep_from, keep_others=0)
+    replay = BatchReplay(keep_from, keep_others=0)
     before: _Tables | None = None
     signatures = [0] * len(files)
     for slot, file in enumerate(files):
@@ -108,7 +108,7 @@ def _replay_around_gaps(
                     found = None  # the batch does not continue the log, so others are missing
             if found is None:
                 before = replay.finish() if before is None else before
-                replay = Replay(keep_from, keep_others=0)
+                replay = BatchReplay(keep_from, keep_others=0)
     return before or {}, replay.finish(), signatures
 
 

@@ -41,7 +41,7 @@ _PATHS = {
 }
 
 
-class Place(Struct, frozen=True):
+class StoreLocation(Struct, frozen=True):
     """An entry of the `--cluster` file: where a TiKV store's directories are on certain machines.
 
     The entry applies to the Dask workers whose name or host matches the glob pattern `worker`.
@@ -66,7 +66,7 @@ class ClusterStore(Struct, frozen=True):
     """
 
     id: int
-    places: tuple[Place, ...]
+    places: tuple[StoreLocation, ...]
     name: str = ""
     host: str = ""
     address: str = ""
@@ -104,7 +104,7 @@ def read_cluster(path: Path) -> tuple[ClusterStore, ...]:
     UsageError if it is invalid.
     """
     document = _load(path)
-    places: dict[int, list[Place]] = {}
+    places: dict[int, list[StoreLocation]] = {}
     for key, value in document.items():
         if key == "stores" and isinstance(value, dict):
             for name, entry in value.items():
@@ -167,7 +167,7 @@ def _id(value: object, where: str) -> int:
     return int(text)
 
 
-def _place(fields: object, where: str) -> Place:
+def _place(fields: object, where: str) -> StoreLocation:
     if not isinstance(fields, dict):
         raise UsageError(
             f"{where} must be a path, or a TOML table with the key 'path'; correct this entry "
@@ -201,4 +201,4 @@ def _place(fields: object, where: str) -> Place:
             f"{where}: the key 'path' (the store's data directory) is missing; add it to this "
             "entry of the --cluster file"
         )
-    return Place(worker, paths)
+    return StoreLocation(worker, paths)

@@ -29,7 +29,7 @@ from bkctl.store.datadir.column_families import require_families
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
-from bkctl.store.snapshot.space_guard import Needs, Release
+from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 
 _CLOSING_SECONDS = 30.0
 _P = ParamSpec("_P")
@@ -268,7 +268,7 @@ class RemoteSource:
             # The run's outcome is already decided, and must still be reported.
             return 0
 
-    def keep_only(self, needs: Needs) -> Release | None:
+    def keep_only(self, needs: Needs) -> ReleaseCause | None:
         """Pass `needs` on to the agent of a running store, and return its answer if it has one."""
         if not self.is_live or self._is_lost:
             return None

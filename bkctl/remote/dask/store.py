@@ -33,7 +33,7 @@ from bkctl.storage.url import RELAY
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
-from bkctl.store.snapshot.space_guard import Needs, Release
+from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 from bkctl.store.titan.manifest import BlobFileMeta
 
 if TYPE_CHECKING:
@@ -187,7 +187,7 @@ class WorkerStore:
     def held_back_bytes(self) -> int:
         return self._source.held_back_bytes()
 
-    def keep_only(self, needs: Needs) -> Release | None:
+    def keep_only(self, needs: Needs) -> ReleaseCause | None:
         return self._source.keep_only(needs)
 
     def watch_locks(self) -> None:

@@ -25,7 +25,7 @@ from bkctl.remote.dask.scheduler import import_dask
 from bkctl.remote.topology.credentials import create_credentials, dask_security
 from bkctl.remote.topology.host_functions import FUNCTIONS
 from bkctl.remote.topology.host_shell import EXIT_SECONDS, REPLY_SECONDS, HostShell
-from bkctl.remote.topology.installation import Installer, Plan
+from bkctl.remote.topology.installation import Installer, InstallPlan
 from bkctl.remote.topology.protocol import LOOPBACK, Credentials, Greeting, WorkerSettings
 from bkctl.remote.topology.ssh import HostDownError, SshClient
 from bkctl.remote.topology.topology_file import Host
@@ -74,7 +74,7 @@ class _Session:
     connection: asyncssh.SSHClientConnection | None = None
     shell: HostShell | None = None
     failure: BkctlError | None = None
-    _plan: Plan | None = None
+    _plan: InstallPlan | None = None
 
     def __init__(self, host: Host, request: DeploymentRequest) -> None:
         self.host, self._request = host, request

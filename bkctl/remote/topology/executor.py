@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, SourceError, WorkerDiedError, missing_library
-from bkctl.remote.dask.cluster_file import ClusterStore, Place
+from bkctl.remote.dask.cluster_file import ClusterStore, StoreLocation
 from bkctl.remote.dask.executor import DaskExecutor
 from bkctl.remote.dask.host_pool import HostPool
 from bkctl.remote.dask.open_stores import Readers, StoreFailedError
@@ -248,6 +248,6 @@ def _storage_environment(storages: Sequence[StorageSpec]) -> dict[str, str]:
 
 
 def _store(number: int, host: Host, instance: Instance) -> ClusterStore:
-    place = Place("*", {"path": instance.data_dir})
+    place = StoreLocation("*", {"path": instance.data_dir})
     name = f"TiKV {instance.address}"
     return ClusterStore(number, (place,), name, host.name, instance.advertised_address)

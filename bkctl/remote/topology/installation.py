@@ -33,7 +33,7 @@ _TIKV_RESERVE = 5 << 30
 _TIKV_RESERVE_SHARE = 0.05
 
 
-class Plan(Struct, frozen=True):
+class InstallPlan(Struct, frozen=True):
     """The file for a host, and the ID of the SSH user there."""
 
     file: SingleFile
@@ -64,7 +64,7 @@ class Installer:
     def _files(self) -> dict[str, SingleFile]:
         return find_single_files()
 
-    async def plan(self, host: Host, shell: HostShell, lack: str) -> Plan:
+    async def plan(self, host: Host, shell: HostShell, lack: str) -> InstallPlan:
         """Select the file for `host` without changing anything there.
 
         Raise UsageError if no file runs there. `lack` says why the host needs one.
@@ -91,10 +91,10 @@ class Installer:
                 "stores to another machine and use --db"
             )
         else:
-            return Plan(file, user_id)
+            return InstallPlan(file, user_id)
         raise UsageError(f"host {host}: {lack}, and {problem}")
 
-    async def install(self, host: Host, shell: HostShell, plan: Plan) -> None:
+    async def install(self, host: Host, shell: HostShell, plan: InstallPlan) -> None:
         """Make an intact, unpacked copy the one that `shell` starts, and remove old copies.
 
         Raise UsageError if no directory on the host can hold it.

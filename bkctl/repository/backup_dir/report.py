@@ -66,7 +66,7 @@ from msgspec import Meta, Struct, structs
 from bkctl.codec.json_struct import Count, Hex, read_struct
 from bkctl.codec.stream import ByteStream, read_bytes
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.regions.region_map import Skipped
+from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.report_fields import (
     Crc,
     Number,
@@ -77,7 +77,7 @@ from bkctl.repository.backup_dir.report_fields import (
 )
 from bkctl.repository.backup_dir.report_replica import ReplicaNote as ReplicaNote
 from bkctl.repository.backup_dir.report_throughput import Pace
-from bkctl.repository.backupmeta.key_set import Content, CoveredKeys, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import ContentDigest, CoveredKeys, KeySet, UncoveredKeys
 from bkctl.repository.backupmeta.key_set import KeyRange as KeyRange
 from bkctl.store.format.version_state import Lineage
 
@@ -183,7 +183,7 @@ class Report(Struct, frozen=True):
     size: Count = 0
     seconds: Number = 0.0
     errors: tuple[RangeError, ...] = ()
-    skipped: tuple[Skipped, ...] = ()
+    skipped: tuple[SkippedRegion, ...] = ()
     gaps: tuple[KeyRange, ...] = ()
     storage: str = ""
     started_at: Time = 0.0
@@ -205,7 +205,7 @@ class Report(Struct, frozen=True):
     minority: tuple[Count, ...] = ()
     parts: tuple[PartNote, ...] = ()
     lineages: tuple[StoreLineage, ...] = ()
-    contents: tuple[Content, ...] = ()
+    contents: tuple[ContentDigest, ...] = ()
     lost: tuple[UncoveredKeys, ...] = ()
     pace: Pace | None = None
     sequences: tuple[StoreSequence, ...] = ()

@@ -40,7 +40,7 @@ class CoveredKeys(Struct, frozen=True, omit_defaults=True):
     is_compared: bool = field(default=False, name="compared")
 
 
-class Content(Struct, frozen=True, gc=False):
+class ContentDigest(Struct, frozen=True, gc=False):
     """A digest of the data in one key range, used to detect whether the range has changed.
 
     For RawKV data, the digest is a hash of the key-value pairs (`bkctl.mvcc.entries.raw_digest`).

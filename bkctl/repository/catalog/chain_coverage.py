@@ -33,7 +33,7 @@ from bkctl.repository.backupmeta.br_compat import REPLAYED_TABLES, is_by_br_of_t
 from bkctl.repository.backupmeta.key_set import (
     ALL_KEYS,
     NO_KEYS,
-    Content,
+    ContentDigest,
     CoveredKeys,
     KeyRange,
     KeySet,
@@ -67,7 +67,7 @@ class ChainLink(Struct, frozen=True):
     window: KeySet
     uncovered: tuple[UncoveredKeys, ...] = ()
     lineages: tuple[StoreLineage, ...] = ()
-    contents: tuple[Content, ...] = ()
+    contents: tuple[ContentDigest, ...] = ()
     is_of_tables: bool = False
     possibly_new: tuple[tuple[KeySet, KeySet], ...] = ()
     selected: KeySet | None = None
@@ -88,7 +88,7 @@ class ChainLink(Struct, frozen=True):
         return KeySet.of(each.keys for each in self.covered if not each.start_ts)
 
 
-class Hole(Struct, frozen=True):
+class ChainHole(Struct, frozen=True):
     """A set of keys that a backup chain cannot restore, because one backup left them out.
 
     - `lacking`: the name of the backup that left the keys out.
@@ -123,7 +123,7 @@ class ChainCoverage(Struct, frozen=True):
 
     complete_keys: KeySet
     usable: tuple[KeySet, ...]
-    holes: tuple[Hole, ...]
+    holes: tuple[ChainHole, ...]
     uncovered: KeySet
     through: RecoveryPoints = NOT_COMPLETE
     scope: KeySet = ALL_KEYS
@@ -262,7 +262,7 @@ class ChainSoFar(Struct, frozen=True):
     last: ChainLink | None = None
     complete_keys: KeySet = NO_KEYS
     known: KeySet = NO_KEYS
-    all_holes: tuple[Hole, ...] = ()
+    all_holes: tuple[ChainHole, ...] = ()
     through: RecoveryPoints = NOT_COMPLETE
 
     def with_link(self, link: ChainLink) -> ChainSoFar:
@@ -313,7 +313,7 @@ class ChainSoFar(Struct, frozen=True):
         return replace(link, covered=covered)
 
     @property
-    def holes(self) -> tuple[Hole, ...]:
+    def holes(self) -> tuple[ChainHole, ...]:
         """The keys that one backup of the chain left out, and that no later backup has in full."""
         return tuple(
             replace(each, keys=left)
@@ -350,12 +350,12 @@ def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
     )
 
 
-def _create_hole(keys: KeySet, omitting_backup: ChainLink, other: ChainLink) -> Hole:
+def _create_hole(keys: KeySet, omitting_backup: ChainLink, other: ChainLink) -> ChainHole:
     for each in omitting_backup.uncovered:
         if KeySet((each.keys,)) & keys:
             what = f"region {each.region_id}" if each.region_id else _format_keys(each.keys)
-            return Hole(keys, omitting_backup.name, other.name, f"{what} ({each.reason})")
-    return Hole(keys, omitting_backup.name, other.name, _format_keys(keys.ranges[0]))
+            return ChainHole(keys, omitting_backup.name, other.name, f"{what} ({each.reason})")
+    return ChainHole(keys, omitting_backup.name, other.name, _format_keys(keys.ranges[0]))
 
 
 def _format_keys(keys: KeyRange) -> str:

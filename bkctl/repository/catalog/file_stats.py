@@ -41,7 +41,7 @@ class FileOrigin(Struct, frozen=True):
     cf: str
 
 
-class Totals(Struct, frozen=True):
+class FileTotals(Struct, frozen=True):
     """The summed statistics of a set of backup files.
 
     `total_kvs` counts key-value pairs, `total_bytes` is their uncompressed size, and `size` is the
@@ -53,9 +53,9 @@ class Totals(Struct, frozen=True):
     total_bytes: int = 0
     size: int = 0
 
-    def plus(self, file: BackupFile) -> Totals:
+    def plus(self, file: BackupFile) -> FileTotals:
         """Return these totals with `file` added."""
-        return Totals(
+        return FileTotals(
             self.files + 1,
             self.total_kvs + file.total_kvs,
             self.total_bytes + file.total_bytes,
@@ -67,7 +67,7 @@ class FamilyTotals(Struct, frozen=True):
     """The number, record count and size of a backup's files in one column family."""
 
     cf: str
-    totals: Totals
+    totals: FileTotals
 
 
 class RegionTotals(Struct, frozen=True):
@@ -80,7 +80,7 @@ class RegionTotals(Struct, frozen=True):
     region_id: int
     epoch_version: int
     keys: KeyRange
-    totals: Totals
+    totals: FileTotals
 
 
 def parse_origin(file_name: str) -> FileOrigin | None:
@@ -104,10 +104,10 @@ def file_column_family(file: BackupFile) -> str:
 
 def total_by_family(files: Iterable[BackupFile]) -> list[FamilyTotals]:
     """Sum the counts and sizes of backup files per column family, sorted by its name."""
-    by_family: dict[str, Totals] = {}
+    by_family: dict[str, FileTotals] = {}
     for file in files:
         cf = file_column_family(file)
-        by_family[cf] = by_family.get(cf, Totals()).plus(file)
+        by_family[cf] = by_family.get(cf, FileTotals()).plus(file)
     return [FamilyTotals(cf, totals) for cf, totals in sorted(by_family.items())]
 
 
@@ -127,7 +127,7 @@ def total_by_region(files: Iterable[BackupFile]) -> list[RegionTotals]:
         by_region[place] = RegionTotals(
             *place,
             keys if known is None else _joined(known.keys, keys),
-            (Totals() if known is None else known.totals).plus(file),
+            (FileTotals() if known is None else known.totals).plus(file),
         )
     return sorted(by_region.values(), key=lambda region: (region.keys.start_key, region.region_id))
 

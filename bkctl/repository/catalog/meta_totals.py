@@ -22,7 +22,7 @@ from bkctl.repository.backupmeta.br_compat import (
 from bkctl.repository.backupmeta.meta import PARTIAL_RESULT
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.backupmeta.schema_message import SchemaEntry
-from bkctl.repository.catalog.file_stats import Totals, parse_origin
+from bkctl.repository.catalog.file_stats import FileTotals, parse_origin
 
 _MAX_FAMILIES = 64
 _BUCKETS = 256
@@ -50,7 +50,7 @@ class MetaTotals(Struct, frozen=True):
     end_version: int
     is_raw_kv: bool
     backup_size: int
-    totals: Totals
+    totals: FileTotals
     families: tuple[str, ...]
     window: KeyRange | None
     store_id: int | None
@@ -88,7 +88,7 @@ def read_meta_totals(backup_dir: BackupDir) -> MetaTotals:
         end_version=head.end_version,
         is_raw_kv=head.is_raw_kv,
         backup_size=head.backup_size,
-        totals=Totals(sums.files, sums.total_kvs, sums.total_bytes, sums.size),
+        totals=FileTotals(sums.files, sums.total_kvs, sums.total_bytes, sums.size),
         families=tuple(sorted(sums.families)),
         window=sums.window if sums.raw_ranges == 1 else None,
         # br backs up a cluster, even if the leaders of a few tables are all on one store.

@@ -27,7 +27,7 @@ from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.file_batches import Records, decode_pairs
-from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches, newest_pairs
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, newest_pairs
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
 from bkctl.storage.base import NotFoundError
@@ -43,10 +43,12 @@ _BATCH_BYTES, _CHAIN_BYTES = 1 << 20, 8 << 20
 _Pairs = Iterator[tuple[bytes, bytes]]
 
 
-class Versions(Protocol):
+class VersionReader(Protocol):
     """The interface for reading the values and deletions that one backup contains, in key order."""
 
-    def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
+    def versions(
+        self, start: bytes, end: bytes, *, ahead: bool = True
+    ) -> Iterator[BackedUpVersion]:
         """Yield the versions of the raw user keys in [start, end), in key order.
 
         An empty `end` is unbounded. `ahead` enables read-ahead, for scans. Raise CorruptionError if
@@ -78,7 +80,7 @@ class Encoding(Struct, frozen=True):
 
 def open_versions(
     backup_dir: BackupDir, files: Iterable[BackupFile], encoding: Encoding, cipher: Cipher | None
-) -> Versions:
+) -> VersionReader:
     """Return a reader of a backup's `files`; raise UsageError for RawKV data of several CFs."""
     named = [each if each.cf else replace(each, cf=file_column_family(each)) for each in files]
     if not encoding.is_raw_kv:
@@ -148,7 +150,9 @@ class BackupSnapshot:
         """
         return pairs_of_chain([(self, ALL_KEYS)], start, end)
 
-    def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
+    def versions(
+        self, start: bytes, end: bytes, *, ahead: bool = True
+    ) -> Iterator[BackedUpVersion]:
         for file in self._writes.between(start, end):
             yield from self._read_file_versions(file, start, end, ahead=ahead)
 
@@ -194,7 +198,7 @@ class BackupSnapshot:
 
     def _read_file_versions(
         self, file: BackupFile, start: bytes, end: bytes, *, ahead: bool
-    ) -> Iterator[Version]:
+    ) -> Iterator[BackedUpVersion]:
         first = DATA_PREFIX + encode(start)
         with contextlib.ExitStack() as opened:
             default_cf_values: _Pairs | None = None
@@ -204,16 +208,18 @@ class BackupSnapshot:
                     return
                 record = parse_write(stored)
                 if record.write_type != PUT:
-                    yield Version(raw_key, None, commit_ts)
+                    yield BackedUpVersion(raw_key, None, commit_ts)
                     continue
                 if record.short_value is not None:
-                    yield Version(raw_key, record.short_value, commit_ts)
+                    yield BackedUpVersion(raw_key, record.short_value, commit_ts)
                     continue
                 wanted = data_key[:-TS_SIZE] + encode_ts(record.start_ts)
                 if default_cf_values is None:
                     default = self._default_of(file)
                     default_cf_values = self._writes.entries(default, wanted, opened, ahead=ahead)
-                yield Version(raw_key, _find(default_cf_values, wanted, file.name), commit_ts)
+                yield BackedUpVersion(
+                    raw_key, _find(default_cf_values, wanted, file.name), commit_ts
+                )
 
 
 class RawSnapshot:
@@ -236,7 +242,9 @@ class RawSnapshot:
         self._expired_by = expired_by(end_ts, api_version)
         self._is_plain = has_plain_keys(True, api_version)
 
-    def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
+    def versions(
+        self, start: bytes, end: bytes, *, ahead: bool = True
+    ) -> Iterator[BackedUpVersion]:
         first = DATA_PREFIX + (start if self._is_plain else encode(start))
         for file in self._files.between(start, end):
             with contextlib.ExitStack() as opened:
@@ -254,7 +262,7 @@ class RawSnapshot:
     def files_in(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
         return self._files.between(start, end)
 
-    def _version(self, file: BackupFile, raw_key: bytes, ts: int, stored: bytes) -> Version:
+    def _version(self, file: BackupFile, raw_key: bytes, ts: int, stored: bytes) -> BackedUpVersion:
         try:
             found = parse_raw_value(stored, self._api_version)
         except CorruptionError as e:
@@ -262,13 +270,15 @@ class RawSnapshot:
                 f"{file.name}: cannot decode the RawKV value of key {raw_key.hex().upper()}: {e}"
             ) from None
         if found.is_deleted:
-            return Version(raw_key, None, ts)
+            return BackedUpVersion(raw_key, None, ts)
         if found.has_expired(self._expired_by):
-            return Version(raw_key, None, ts, has_expired=True)
-        return Version(raw_key, found.value, ts, expiry=found.expiry)
+            return BackedUpVersion(raw_key, None, ts, has_expired=True)
+        return BackedUpVersion(raw_key, found.value, ts, expiry=found.expiry)
 
 
-def pairs_of_chain(layers: Sequence[tuple[Versions, KeySet]], start: bytes, end: bytes) -> _Pairs:
+def pairs_of_chain(
+    layers: Sequence[tuple[VersionReader, KeySet]], start: bytes, end: bytes
+) -> _Pairs:
     """Yield the key-value pairs in [start, end) that restoring a backup chain would produce.
 
     `layers` are the backups, oldest first, each with the set of keys to read from it.
@@ -278,12 +288,12 @@ def pairs_of_chain(layers: Sequence[tuple[Versions, KeySet]], start: bytes, end:
 
 
 def batches_of_chain(
-    layers: Sequence[tuple[Versions, KeySet]], start: bytes, end: bytes
+    layers: Sequence[tuple[VersionReader, KeySet]], start: bytes, end: bytes
 ) -> Iterator[PairBatch]:
     """Yield the pairs of `pairs_of_chain` in non-empty batches."""
     plain_bytes = min(_BATCH_BYTES, _CHAIN_BYTES // len(layers))
 
-    def read(number: int, backup: Versions, usable: KeySet) -> Iterator[PairBatch]:
+    def read(number: int, backup: VersionReader, usable: KeySet) -> Iterator[PairBatch]:
         last_key = None
         for keys in usable.within(KeyRange(start, end)).ranges:
             for batch in backup.batches(keys.start_key, keys.end_key, plain_bytes):
@@ -297,8 +307,8 @@ def batches_of_chain(
 
 
 def versions_of_chain(
-    layers: Iterable[tuple[Versions, KeySet]], start: bytes, end: bytes
-) -> Iterator[tuple[int, Version]]:
+    layers: Iterable[tuple[VersionReader, KeySet]], start: bytes, end: bytes
+) -> Iterator[tuple[int, BackedUpVersion]]:
     """Yield (backup index, version) for the newest version of each key in a backup chain.
 
     `layers` are the backups, oldest first, each with the set of keys to read from it.
@@ -316,8 +326,8 @@ def versions_of_chain(
 
 
 def _numbered(
-    backup: Versions, usable: KeySet, number: int
-) -> Iterator[tuple[bytes, int, Version]]:
+    backup: VersionReader, usable: KeySet, number: int
+) -> Iterator[tuple[bytes, int, BackedUpVersion]]:
     """Yield (key, `number`, version) for each of the backup's keys that is in the set `usable`.
 
     The caller merges these tuples from several backups. For equal keys, the backup with the lower
@@ -329,8 +339,8 @@ def _numbered(
 
 
 def version_in_chain(
-    layers: Sequence[tuple[Versions, KeySet]], raw_key: bytes
-) -> tuple[int, Version] | None:
+    layers: Sequence[tuple[VersionReader, KeySet]], raw_key: bytes
+) -> tuple[int, BackedUpVersion] | None:
     """Look up the newest version of a key in a backup chain.
 
     Return the index of the backup that has it and the version, or None if no backup has the key.

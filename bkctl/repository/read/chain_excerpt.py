@@ -17,7 +17,12 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.listing import RootBackupDir
 from bkctl.repository.catalog.loaded_chain import LoadedChain
-from bkctl.repository.read.backup_reader import Encoding, Versions, batches_of_chain, open_versions
+from bkctl.repository.read.backup_reader import (
+    Encoding,
+    VersionReader,
+    batches_of_chain,
+    open_versions,
+)
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.repository.read.repaired_chain import RepairedDir, Replacement
 from bkctl.storage.base import NotFoundError, Storage
@@ -45,7 +50,7 @@ class ExcerptLayer(Struct, frozen=True):
         stored = (RootBackupDir if self.is_at_root else BackupDir)(storage, self.name)
         return RepairedDir(stored, self.replacements)
 
-    def open(self, storage: Storage, cipher: Cipher | None) -> Versions:
+    def open(self, storage: Storage, cipher: Cipher | None) -> VersionReader:
         """Return a reader of the files."""
         return open_versions(self.directory(storage), self.files, self.encoding, cipher)
 
@@ -81,7 +86,7 @@ class Excerpts:
         self._chain, self._cipher = chain, cipher
 
     @cached_property
-    def _contents(self) -> list[tuple[Encoding, Versions]]:
+    def _contents(self) -> list[tuple[Encoding, VersionReader]]:
         backups = self._chain.backups
         encodings = (Encoding.of(each.meta, backups[-1].meta.end_version) for each in backups)
         return [

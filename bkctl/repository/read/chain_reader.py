@@ -45,7 +45,7 @@ from bkctl.repository.catalog.listing import (
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_backup, load_chain
 from bkctl.repository.read.backup_reader import (
     Encoding,
-    Versions,
+    VersionReader,
     batches_of_chain,
     open_versions,
     pairs_of_chain,
@@ -53,7 +53,7 @@ from bkctl.repository.read.backup_reader import (
     versions_of_chain,
 )
 from bkctl.repository.read.lost_keys import Loss, losses_within
-from bkctl.repository.read.pair_batches import PairBatch, Version
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.repository.read.repaired_chain import RepairedChain
 from bkctl.repository.read.table_key_ranges import tables_at_end
 from bkctl.repository.read.table_lookup import ChainTables
@@ -232,7 +232,7 @@ class ChainReader:
 
     def _schemas(self) -> SchemaReader:
         keys = KeySet((KeyRange(SCHEMAS, SCHEMAS_END),))
-        layers: list[tuple[Versions, KeySet]] = []
+        layers: list[tuple[VersionReader, KeySet]] = []
         # Computing the coverage takes storage requests, so skip it if there are no meta keys.
         if not self.newest[1].is_raw_kv and any(keys.meets(each.keys) for each in self.files):
             is_lone = len(self._layers) == 1 and not isinstance(self.chain, RepairedChain)
@@ -251,7 +251,7 @@ class ChainReader:
                 return KeySet.of(keys for hole in self.coverage.holes for keys in hole.keys.ranges)
             return KeySet.of([KeyRange(start, end)]) - self.coverage.complete_keys
 
-    def _answer(self, number: int, version: Version) -> Answer:
+    def _answer(self, number: int, version: BackedUpVersion) -> Answer:
         state = KeyState.FOUND
         if version.value is None:
             state = KeyState.EXPIRED if version.has_expired else KeyState.DELETED
@@ -294,7 +294,7 @@ class ChainReader:
         report = self._layers[0].report if self.is_partial else None
         return [] if report is None else losses_within((*report.lost, *report.uncertain), keys)
 
-    def _usable_layers(self) -> list[tuple[Versions, KeySet]]:
+    def _usable_layers(self) -> list[tuple[VersionReader, KeySet]]:
         return list(zip(self._contents, self.coverage.usable, strict=True))
 
     @property

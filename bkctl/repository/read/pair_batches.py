@@ -15,7 +15,7 @@ from bkctl.errors import BkctlError
 _MOST_PAIRS, _MOST_BYTES = 4096, 1 << 20
 
 
-class Version(Struct, frozen=True):
+class BackedUpVersion(Struct, frozen=True):
     """The state of one key as recorded in a backup.
 
     - `key`: the raw user key.
@@ -37,7 +37,7 @@ class PairBatch(Struct, frozen=True):
 
     - `keys`, `values`: the raw user keys and their values.
     - `is_deleted`: the key was deleted or has expired, and its value is meaningless.
-    - `commit_ts`, `expiry`: as in `Version`.
+    - `commit_ts`, `expiry`: as in `BackedUpVersion`.
     - `backups`: the position in its chain of the backup that each pair comes from.
     """
 
@@ -68,7 +68,7 @@ class PairBatch(Struct, frozen=True):
         )
 
     @classmethod
-    def of(cls, versions: Sequence[Version]) -> PairBatch:
+    def of(cls, versions: Sequence[BackedUpVersion]) -> PairBatch:
         """Copy versions into a batch."""
         return cls(
             ByteStrings.of([each.key for each in versions]),
@@ -87,11 +87,11 @@ class PairBatch(Struct, frozen=True):
         """The total size of the keys and values in bytes."""
         return int(self.keys.lengths.sum() + self.values.lengths.sum())
 
-    def versions(self) -> list[Version]:
+    def versions(self) -> list[BackedUpVersion]:
         """Return a copy of each pair. An expired key is returned as deleted."""
         columns = self.keys, self.values, self.is_deleted, self.commit_ts, self.expiry
         return [
-            Version(key, None if is_deleted else value, commit_ts, expiry=expiry)
+            BackedUpVersion(key, None if is_deleted else value, commit_ts, expiry=expiry)
             for key, value, is_deleted, commit_ts, expiry in zip(
                 *(each.tolist() for each in columns), strict=True
             )
@@ -135,9 +135,11 @@ class PairBatch(Struct, frozen=True):
         ).take(order)
 
 
-def in_batches(versions: Iterable[Version], most_bytes: int = _MOST_BYTES) -> Iterator[PairBatch]:
+def in_batches(
+    versions: Iterable[BackedUpVersion], most_bytes: int = _MOST_BYTES
+) -> Iterator[PairBatch]:
     """Group versions into growing batches. Those read before an error are still yielded."""
-    group: list[Version] = []
+    group: list[BackedUpVersion] = []
     size, most = 0, 128
     try:
         for each in versions:

@@ -12,7 +12,7 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.repository.read.chain_reader import Answer, ChainReader
-from bkctl.repository.read.pair_batches import PairBatch, Version
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, RECORD_SIZE, TablePart, row_of, table_of
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class RowReader:
         if answer.value is None:
             self._table_of(answer.key)  # for the table's name
             return Entry(answer)
-        (found,) = self.read([PairBatch.of([Version(answer.key, answer.value)])])
+        (found,) = self.read([PairBatch.of([BackedUpVersion(answer.key, answer.value)])])
         return Entry(answer, found.table, next(found.rows()))
 
     def _read_run(self, run: PairBatch) -> Iterator[DecodedPairs]:

@@ -18,8 +18,8 @@ from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import possible_bases, why_not_restorable
 from bkctl.repository.retention.prune import (
-    Decision,
     DirectoryKind,
+    PruneDecision,
     PrunePlan,
     check_is_repository,
     classify_finished,
@@ -144,7 +144,7 @@ def _refusal(chains: Chains, dependents: Sequence[BackupSummary], names: Iterabl
     )
 
 
-def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> Decision:
+def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> PruneDecision:
     removal = list_removal(storage, backup.name)
     objects = removal.present
     if protected_because := deletion_blocker(storage, objects, now):

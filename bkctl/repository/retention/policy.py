@@ -73,7 +73,7 @@ WasDropped = Callable[[ScopedTable, BackupSummary], bool]
 """Determines whether a table that is missing in a backup had been dropped by then."""
 
 
-class Verdict(Struct, frozen=True):
+class RetentionDecision(Struct, frozen=True):
     """The decision whether the retention policy keeps one backup.
 
     `reasons` lists why the backup is kept. If it is empty, the backup is deleted. `warning` is set
@@ -158,7 +158,7 @@ def judge(
     *,
     now: float = math.inf,
     was_dropped: WasDropped = lambda table, backup: False,
-) -> list[Verdict]:
+) -> list[RetentionDecision]:
     """Decide which finished backups the retention policy keeps; return the verdicts oldest first.
 
     - `chains`: the repository's backups and their dependencies.
@@ -211,7 +211,9 @@ def judge(
             reasons.setdefault(base.name, []).append(f"{backup.name} depends on it")
             warnings.pop(base.name, None)
     return [
-        Verdict(backup, tuple(reasons.get(backup.name, ())), warnings.get(backup.name, ""))
+        RetentionDecision(
+            backup, tuple(reasons.get(backup.name, ())), warnings.get(backup.name, "")
+        )
         for backup in finished
     ]
 

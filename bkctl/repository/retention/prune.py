@@ -35,7 +35,7 @@ from bkctl.repository.catalog.missing_files import with_file_check
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.retention.dropped_tables import DropHistory
 from bkctl.repository.retention.object_lock import deletion_blocker
-from bkctl.repository.retention.policy import RetentionPolicy, Verdict, judge
+from bkctl.repository.retention.policy import RetentionDecision, RetentionPolicy, judge
 from bkctl.storage.base import DeniedError, ObjectInfo, Storage
 
 _PART_LOCK = re.compile(rf"/{PARTS_FOLDER}/store-[0-9]+\.lock$")
@@ -52,7 +52,7 @@ class DirectoryKind(str, Enum):
     OTHER = "other"
 
 
-class Decision(Struct, frozen=True):
+class PruneDecision(Struct, frozen=True):
     """The decision of a prune to keep or delete one backup directory, with the reasons.
 
     `objects` and `size` are the number and the bytes of the backup's files. `other_files` counts
@@ -82,15 +82,15 @@ class PrunePlan(Struct, frozen=True):
     """
 
     url: str
-    decisions: tuple[Decision, ...]
+    decisions: tuple[PruneDecision, ...]
     warnings: tuple[str, ...] = ()
 
     @property
-    def removals(self) -> tuple[Decision, ...]:
+    def removals(self) -> tuple[PruneDecision, ...]:
         """The decisions for the backups that are to be deleted, in the order of deletion."""
         return tuple(decision for decision in reversed(self.decisions) if not decision.is_kept)
 
-    def of(self, *kinds: DirectoryKind) -> tuple[Decision, ...]:
+    def of(self, *kinds: DirectoryKind) -> tuple[PruneDecision, ...]:
         """Return the plan's decisions about directories of these `kinds`, such
         as corrupt backups.
         """
@@ -139,7 +139,7 @@ def plan_prune(
             return True
         return history.was_dropped(table, backup)
 
-    def judged(chains: Chains, held: Mapping[str, str] | None = None) -> list[Verdict]:
+    def judged(chains: Chains, held: Mapping[str, str] | None = None) -> list[RetentionDecision]:
         if any(each.findings for each in chains.oldest_first):
             # A finding can move a chain to another base, such as the original of a merged backup.
             unchecked = (replace(each, findings=()) for each in chains.oldest_first)
@@ -167,7 +167,7 @@ def plan_prune(
     return PrunePlan(catalog.url, (*backups, *others), (*unreadable, *catalog.access_warnings))
 
 
-class Removal(Struct, frozen=True):
+class BackupRemoval(Struct, frozen=True):
     """The files affected by deleting a backup.
 
     - `own`: the backup's files, which will be deleted.
@@ -177,17 +177,17 @@ class Removal(Struct, frozen=True):
     own: tuple[ObjectInfo, ...]
     present: tuple[ObjectInfo, ...]
 
-    def decide(self, backup: BackupSummary, kind: DirectoryKind, why: str) -> Decision:
+    def decide(self, backup: BackupSummary, kind: DirectoryKind, why: str) -> PruneDecision:
         """Return the prune plan's entry for deleting `backup`, with `why` as the reason."""
         size = sum(info.size for info in self.own)
         others = max(0, len(self.present) - len(self.own))
-        return Decision(backup, kind, False, (why,), len(self.own), size, others)
+        return PruneDecision(backup, kind, False, (why,), len(self.own), size, others)
 
 
-def list_removal(storage: Storage, name: str) -> Removal:
+def list_removal(storage: Storage, name: str) -> BackupRemoval:
     """List the files that deleting a backup would remove, and all files in its directory."""
     backup_dir = BackupDir(storage, name)
-    return Removal(backup_dir.list_deletable_files(), backup_dir.list_files())
+    return BackupRemoval(backup_dir.list_deletable_files(), backup_dir.list_files())
 
 
 def classify_finished(backup: BackupSummary) -> DirectoryKind:
@@ -196,8 +196,8 @@ def classify_finished(backup: BackupSummary) -> DirectoryKind:
 
 
 def _judge_with_file_check(
-    storage: Storage, catalog: Catalog, judged: Callable[[Chains], list[Verdict]]
-) -> tuple[Catalog, list[Verdict]]:
+    storage: Storage, catalog: Catalog, judged: Callable[[Chains], list[RetentionDecision]]
+) -> tuple[Catalog, list[RetentionDecision]]:
     """Apply the retention rules, and check that the backups to keep still have all their files.
 
     A backup with missing files is marked as corrupt, and the rules are applied again. This keeps an
@@ -224,14 +224,14 @@ def check_is_repository(storage: Storage) -> None:
         )
 
 
-def _decide(verdict: Verdict, removal: Removal | None) -> Decision:
+def _decide(verdict: RetentionDecision, removal: BackupRemoval | None) -> PruneDecision:
     backup, facts = verdict.backup, verdict.backup.facts
     if removal is not None and not verdict.is_kept:
         return removal.decide(backup, classify_finished(backup), "no rule keeps it")
     warning = verdict.warning
     if backup.state is BackupState.ENCRYPTED:
         warning = f"backup {backup.name} cannot be pruned: it is {backup.remark}"
-    return Decision(
+    return PruneDecision(
         backup,
         classify_finished(backup),
         True,
@@ -248,7 +248,7 @@ def _judge_unfinished(
     leftovers_after: int,
     now: float,
     store_id: int | None,
-) -> Decision:
+) -> PruneDecision:
     objects = BackupDir(storage, backup.name).list_files()
     kind, is_kept, why = classify_unfinished(backup)
     if kind is not DirectoryKind.OTHER and store_id is not None and not backup.is_of(store_id):
@@ -267,7 +267,9 @@ def _judge_unfinished(
         is_kept, why = True, held
     if not is_kept:
         return list_removal(storage, backup.name).decide(backup, kind, why)
-    return Decision(backup, kind, is_kept, (why,), len(objects), sum(info.size for info in objects))
+    return PruneDecision(
+        backup, kind, is_kept, (why,), len(objects), sum(info.size for info in objects)
+    )
 
 
 def is_store_backup_running(objects: Iterable[ObjectInfo], now: float) -> bool:
@@ -296,7 +298,7 @@ def classify_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str
 
 def execute_plan(
     storage: Storage, plan: PrunePlan, check: Callable[[], None]
-) -> Iterator[Decision]:
+) -> Iterator[PruneDecision]:
     """Execute a prune plan, yielding each decision after its directory has been deleted.
 
     `check` is called before each deletion and raises if the run must stop. Temporary files and

@@ -77,7 +77,7 @@ class Numbers(Struct, array_like=True):
             place += 2
 
 
-class Subject(Struct, frozen=True):
+class CheckpointSubject(Struct, frozen=True):
     """What a checkpoint is about: the target cluster, and a description of the restore."""
 
     cluster_id: int
@@ -85,7 +85,7 @@ class Subject(Struct, frozen=True):
 
 
 class _Stored(Struct, frozen=True, omit_defaults=True):
-    subject: Subject
+    subject: CheckpointSubject
     state: msgspec.Raw
     lease: int = 0
 
@@ -104,7 +104,7 @@ class Checkpoint(Generic[_State]):
         self,
         storage: Storage,
         name: str,
-        subject: Subject,
+        subject: CheckpointSubject,
         lock: RepositoryLock | None,
         on_failure: Callable[[StorageError], None] | None = None,
     ) -> None:
@@ -217,7 +217,7 @@ class Checkpoint(Generic[_State]):
                             yield subject.description
 
 
-def _pack(subject: Subject, state: object, lease: int) -> bytes:
+def _pack(subject: CheckpointSubject, state: object, lease: int) -> bytes:
     line = msgspec.json.encode(_Stored(subject, msgspec.Raw(msgspec.json.encode(state)), lease))
     return b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode())
 
@@ -228,7 +228,7 @@ def _unpack(content: bytes) -> _Stored:
         # A crash may have truncated the last line.
         for found in re.finditer(rb"(?m)^(\d+) [0-9a-f]*\n", content):
             files.add(int(found[1]))
-        return _Stored(Subject(0, ""), msgspec.Raw(msgspec.json.encode(files)))
+        return _Stored(CheckpointSubject(0, ""), msgspec.Raw(msgspec.json.encode(files)))
     line, _, checksum = content.partition(b"\n")
     if checksum.strip() != hashlib.sha256(line).hexdigest().encode():
         raise ValueError("the checksum does not match")
@@ -239,7 +239,7 @@ def _unpack(content: bytes) -> _Stored:
 def open_checkpoint(
     place: StorageSpec | None,
     digest: str,
-    subject: Subject,
+    subject: CheckpointSubject,
     kind: type[_State],
     warn: Callable[[str], None] | None,
     *,
@@ -317,7 +317,7 @@ class RestoreCheckpoint:
         warn: Callable[[str], None] | None,
     ) -> None:
         """Prepare a context manager. `warn` is None for a dry run, which only reads."""
-        subject = Subject(cluster_id, f"{selection_of(request.what, plan)} with --pd")
+        subject = CheckpointSubject(cluster_id, f"{selection_of(request.what, plan)} with --pd")
         place, digest = request.checkpoint_storage, _digest(cluster_id, plan)
         self._opening = open_checkpoint(
             place, digest, subject, Numbers, warn, resumes=request.resume

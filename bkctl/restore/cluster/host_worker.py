@@ -44,7 +44,7 @@ class Target(Struct, frozen=True):
     deadline: float
 
 
-class Host(Struct, frozen=True):
+class HostContext(Struct, frozen=True):
     """What a job has on its host. `folder` is empty, and is removed after the job."""
 
     storage: Storage
@@ -61,7 +61,7 @@ class HostJob(Struct, frozen=True):
     storage: StorageSpec
     target: Target
     lease: int
-    work: Callable[[Host, Any], Any]
+    work: Callable[[HostContext, Any], Any]
     argument: Any
     work_dir: Path | None = None
 
@@ -77,7 +77,11 @@ def run_host_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], 
         # Requests to the storage and to the cluster have their own time limits.
         with folder, heartbeat.waiting():
             loader = _loader(job.target, job.lease, job.work_dir)
-            emit(job.work(Host(_storage.get(job.storage), loader, Path(folder.name)), job.argument))
+            emit(
+                job.work(
+                    HostContext(_storage.get(job.storage), loader, Path(folder.name)), job.argument
+                )
+            )
     except BkctlError as e:
         emit(Refused.of(e))
     except (OSError, MemoryError) as e:

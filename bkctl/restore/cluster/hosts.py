@@ -16,7 +16,13 @@ from bkctl.process.pool import Emitted, JobLost
 from bkctl.remote.dask.messages import Refused
 from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.restore.cluster.fencing import Fence
-from bkctl.restore.cluster.host_worker import Host, HostJob, Target, check_target, run_host_job
+from bkctl.restore.cluster.host_worker import (
+    HostContext,
+    HostJob,
+    Target,
+    check_target,
+    run_host_job,
+)
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
@@ -58,7 +64,7 @@ class HostWork:
         )
 
     def run(
-        self, work: Callable[[Host, _A], _R], jobs: Iterable[tuple[bytes, _A]]
+        self, work: Callable[[HostContext, _A], _R], jobs: Iterable[tuple[bytes, _A]]
     ) -> Generator[tuple[_A, _R], None, None]:
         """Call a picklable function on the hosts, and yield each argument with its result.
 
@@ -73,7 +79,7 @@ class HostWork:
             self._fence.expire("the lost host's workers")
 
     def _run(
-        self, work: Callable[[Host, _A], _R], jobs: Iterator[tuple[bytes, _A]], lease: int
+        self, work: Callable[[HostContext, _A], _R], jobs: Iterator[tuple[bytes, _A]], lease: int
     ) -> Iterator[tuple[_A, _R]]:
         pool, storage, target = self._pool, self._request.what.storage, self.target
         addresses = {store.id: store.address for store in self._stores.pd.stores()}

@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from bkctl.maintain.fetch.download import FileFetcher, PlannedFile, ReadyFile
 from bkctl.process import heartbeat
-from bkctl.restore.cluster.host_worker import Host
+from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
@@ -49,7 +49,7 @@ def load_here(
     groups: Iterable[Group],
     on_loaded: OnLoaded,
     what: RestoreRequest,
-    host: Host,
+    host: HostContext,
     validator: SstValidator,
 ) -> tuple[Finding, ...]:
     """Load files through this machine. Stop at corrupt ones, and return the findings about them."""
@@ -102,7 +102,7 @@ class _Files(Struct, frozen=True):
     cipher: Cipher | None
 
 
-def _load_on_host(host: Host, job: _Files) -> Finding | None:
+def _load_on_host(host: HostContext, job: _Files) -> Finding | None:
     fetcher = FileFetcher(host.storage, None, host.folder, verify=job.verify, cipher=job.cipher)
     for group in job.groups:
         heartbeat.beat()

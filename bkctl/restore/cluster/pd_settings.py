@@ -60,7 +60,7 @@ class SettingKind(str, Enum):
     TTL = "ttl"
 
 
-class Status(str, Enum):
+class SettingStatus(str, Enum):
     """The outcome of restoring a TiDB setting; `enabled` and `disabled` apply only to TTL."""
 
     PLANNED = "planned"
@@ -81,7 +81,7 @@ class Setting(Struct, frozen=True):
 
     kind: SettingKind
     name: str
-    status: Status
+    status: SettingStatus
     reason: str = ""
     sql: tuple[str, ...] = ()
 
@@ -97,7 +97,7 @@ class SettingsReport(Struct, frozen=True):
     settings: tuple[Setting, ...]
     problems: tuple[str, ...]
 
-    def select(self, status: Status, kind: SettingKind | None = None) -> list[Setting]:
+    def select(self, status: SettingStatus, kind: SettingKind | None = None) -> list[Setting]:
         """Return the TiDB settings whose restore outcome is `status`, optionally of one `kind`."""
         return [
             each for each in self.settings if each.status is status and kind in (None, each.kind)
@@ -148,7 +148,7 @@ class SettingsRestore:
         problems += [
             f"the resource group {each.name} is not restored: {each.reason}"
             for each in settings
-            if each.status is Status.SKIPPED
+            if each.status is SettingStatus.SKIPPED
         ]
         for policy_id, uses in found.policy_uses.items():
             if policy_id in found.policies:
@@ -164,11 +164,15 @@ class SettingsRestore:
             (SettingKind.TABLE_ATTRIBUTES, found.attributes),
             (SettingKind.AUTO_INCREMENT, found.auto_increments),
         ):
-            settings += [Setting(kind, each.name, Status.MANUAL, sql=each.sql) for each in listed]
+            settings += [
+                Setting(kind, each.name, SettingStatus.MANUAL, sql=each.sql) for each in listed
+            ]
         settings += [
-            Setting(SettingKind.TTL, table.name, Status.DISABLED, sql=(table.enable_statement,))
+            Setting(
+                SettingKind.TTL, table.name, SettingStatus.DISABLED, sql=(table.enable_statement,)
+            )
             if self._disables_ttl
-            else Setting(SettingKind.TTL, table.name, Status.ENABLED)
+            else Setting(SettingKind.TTL, table.name, SettingStatus.ENABLED)
             for table in found.ttl_tables
         ]
         return SettingsReport(tuple(settings), tuple(problems))
@@ -221,28 +225,28 @@ class SettingsRestore:
         return self._config.has_resource_manager()
 
     def _restore_group(self, group: ResourceGroup, dry_run: bool) -> Setting:
-        setting = Setting(SettingKind.RESOURCE_GROUP, group.name.text, Status.PLANNED)
+        setting = Setting(SettingKind.RESOURCE_GROUP, group.name.text, SettingStatus.PLANNED)
         try:
             if not self._has_resource_manager:
-                return replace(setting, status=Status.SKIPPED, reason=_NO_RESOURCE_MANAGER)
+                return replace(setting, status=SettingStatus.SKIPPED, reason=_NO_RESOURCE_MANAGER)
             if dry_run:
                 return setting
             self._config.put_resource_group(group.to_pd_document())
         except UsageError as e:
-            return replace(setting, status=Status.FAILED, reason=str(e))
-        return replace(setting, status=Status.RESTORED)
+            return replace(setting, status=SettingStatus.FAILED, reason=str(e))
+        return replace(setting, status=SettingStatus.RESTORED)
 
     def _restore_policy(
         self, policy: PlacementPolicy, uses: Sequence[PolicyUse], dry_run: bool
     ) -> Setting:
-        def by_sql(status: Status, reason: str) -> Setting:
+        def by_sql(status: SettingStatus, reason: str) -> Setting:
             sql = (policy.alter_statement(),)
             return Setting(SettingKind.PLACEMENT_POLICY, policy.name.text, status, reason, sql)
 
         try:
             rules = derive_rules(policy)
             if obstacle := self._find_obstacle(rules):
-                return by_sql(Status.MANUAL, obstacle)
+                return by_sql(SettingStatus.MANUAL, obstacle)
             for first in () if dry_run else range(0, len(uses), _RULE_GROUPS_PER_REQUEST):
                 self._config.put_rule_groups(
                     [
@@ -251,10 +255,10 @@ class SettingsRestore:
                     ]
                 )
         except UnsupportedPolicyError as e:
-            return by_sql(Status.MANUAL, str(e))
+            return by_sql(SettingStatus.MANUAL, str(e))
         except UsageError as e:
-            return by_sql(Status.FAILED, str(e))
-        status = Status.PLANNED if dry_run else Status.RESTORED
+            return by_sql(SettingStatus.FAILED, str(e))
+        status = SettingStatus.PLANNED if dry_run else SettingStatus.RESTORED
         return Setting(SettingKind.PLACEMENT_POLICY, policy.name.text, status)
 
     def _find_obstacle(self, rules: Sequence[Rule]) -> str:

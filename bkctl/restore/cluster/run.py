@@ -41,13 +41,18 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
 from bkctl.restore.cluster.fencing import Fence
-from bkctl.restore.cluster.host_worker import Host
+from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader, loader_for
 from bkctl.restore.cluster.load import in_groups, load_here, load_on_hosts
-from bkctl.restore.cluster.pd_settings import SettingsReport, SettingsRestore, Status, read_settings
+from bkctl.restore.cluster.pd_settings import (
+    SettingsReport,
+    SettingsRestore,
+    SettingStatus,
+    read_settings,
+)
 from bkctl.restore.cluster.preflight import (
     Layout,
     Reader,
@@ -106,7 +111,7 @@ class ClusterResult(Struct, frozen=True):
     @property
     def has_failed_settings(self) -> bool:
         """Whether PD did not accept a resource group or a placement rule."""
-        return self.settings is not None and bool(self.settings.select(Status.FAILED))
+        return self.settings is not None and bool(self.settings.select(SettingStatus.FAILED))
 
 
 def plan_into_cluster(request: ClusterRequest, warn: Warn) -> ClusterResult:
@@ -365,7 +370,7 @@ class _ClusterRestore:
         what = self._request.what
         if self._hosts is not None:
             return load_on_hosts(todo, on_loaded, what, self._hosts)
-        here = Host(self._storage, self._loader(folder, journal.stored.guard), folder)
+        here = HostContext(self._storage, self._loader(folder, journal.stored.guard), folder)
         return load_here(todo, on_loaded, what, here, inspection)
 
     def read_back(self, result: ClusterResult) -> ClusterResult:

@@ -24,7 +24,7 @@ from bkctl.process import heartbeat
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.pair_batches import PairBatch, unexpired
-from bkctl.restore.cluster.host_worker import Host
+from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.restore.plan import RestorePlan, RestoreRequest
@@ -116,7 +116,7 @@ class _Comparison(Struct, frozen=True):
         return found.pairs, None if found == expected else RangeDifference(keys, expected, found)
 
 
-def _compare_on_host(host: Host, comparisons: Sequence[_Comparison]) -> list[Compared]:
+def _compare_on_host(host: HostContext, comparisons: Sequence[_Comparison]) -> list[Compared]:
     return [each.run(host.loader.stores.pd, host.storage) for each in comparisons]
 
 

@@ -35,7 +35,7 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
-from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches, unexpired
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
 from bkctl.restore.cluster.ingest import loader_for
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
@@ -407,12 +407,12 @@ def _ignore_signal(signum: int, frame: object) -> None:
     """Ignore a signal, so that it cannot interrupt a commit or rollback."""
 
 
-def _take_one_transaction(changes: Iterator[PairBatch]) -> tuple[list[Version], bool]:
+def _take_one_transaction(changes: Iterator[PairBatch]) -> tuple[list[BackedUpVersion], bool]:
     """Read batches of changes from the iterator until they exceed the limits of one transaction.
 
     Return copies of the changes read, and whether the iterator ended within the limits.
     """
-    taken: list[Version] = []
+    taken: list[BackedUpVersion] = []
     size = 0
     for batch in changes:
         versions = batch.versions()

@@ -61,7 +61,7 @@ def _is_unchanged(each: ChosenTable, record: TableProgress, found: Table) -> boo
     return definition_digest(found, changing) == record.definition
 
 
-class Inspector:
+class ResumeInspector:
     """Finds out whether the work on an unfinished table or sequence can be continued."""
 
     def __init__(

@@ -13,7 +13,7 @@ from bkctl.process import heartbeat
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.restore.cluster.host_worker import Host
+from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, write_records
 from bkctl.storage.base import Storage
 from bkctl.storage.url import OpenedStorage, StorageSpec
@@ -93,7 +93,7 @@ def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[],
         emit(SliceFailed(what, isinstance(e, CorruptionError)))
 
 
-def load_slices(host: Host, slices: Sequence[Slice]) -> list[SliceMade]:
+def load_slices(host: HostContext, slices: Sequence[Slice]) -> list[SliceMade]:
     """Rewrite and ingest slices on a host, each at a new commit timestamp."""
     tso = host.loader.stores.pd.tso
     return [

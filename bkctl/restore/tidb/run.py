@@ -29,7 +29,7 @@ from bkctl.errors import UsageError
 from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
 from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
-from bkctl.restore.cluster.checkpoint import Subject, open_checkpoint
+from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.preflight import check_layout, choose_split_keys
@@ -53,7 +53,7 @@ from bkctl.restore.tidb.progress import (
 from bkctl.restore.tidb.publish_tables import publish
 from bkctl.restore.tidb.read_tables import read_tables
 from bkctl.restore.tidb.recorded_load import UnloadedTable, load_remaining
-from bkctl.restore.tidb.resume import Inspector, adopt_objects
+from bkctl.restore.tidb.resume import ResumeInspector, adopt_objects
 from bkctl.restore.tidb.rewrite_pool import RewritePool
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
@@ -130,7 +130,7 @@ class _TableRestore:
             open_checkpoint(
                 into.checkpoint_storage,
                 digest,
-                Subject(self._pd.cluster_id, description),
+                CheckpointSubject(self._pd.cluster_id, description),
                 Progress,
                 warn,
                 resumes=into.resume,
@@ -236,7 +236,9 @@ class _TableRestore:
         Only with `resume` is a table dropped that someone has changed.
         """
         tables, resumes = self._tables, self._request.into.resume
-        inspector = Inspector(tables, self._stores, self._digests, self._slicing, resumes=resumes)
+        inspector = ResumeInspector(
+            tables, self._stores, self._digests, self._slicing, resumes=resumes
+        )
         self._continues = True
         for each in tables.unpublished:
             name, record = tables.temporary_name(each), self._records[each.new_name]

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import Content, KeyRange
+from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange
 from bkctl.source.dispatch.coalesce_ranges import JoinedRange
 
 
 def cut_by_contents(
-    ranges: Iterable[BackupRange], contents: Sequence[Content]
+    ranges: Iterable[BackupRange], contents: Sequence[ContentDigest]
 ) -> Iterator[BackupRange]:
     """Split and merge key ranges to match those for which the base backup has digests.
 
@@ -38,7 +38,7 @@ def cut_by_contents(
             yield from _clip_ranges(run, at, end)
 
 
-def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[BackupRange]:
+def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[ContentDigest]) -> list[BackupRange]:
     """Align the key ranges to back up with the ranges for which the base backup has digests.
 
     A digest in `sums` can be compared only with a range that has exactly the same bounds, so ranges
@@ -59,7 +59,7 @@ def _encoded(raw_key: bytes) -> bytes:
     return encode(raw_key) if raw_key else b""
 
 
-def _start_key(content: Content) -> bytes:
+def _start_key(content: ContentDigest) -> bytes:
     return content.keys.start_key
 
 
@@ -94,7 +94,9 @@ def _clip_ranges(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterat
         )
 
 
-def _join_under_digest(members: tuple[BackupRange, ...], content: Content) -> Iterable[BackupRange]:
+def _join_under_digest(
+    members: tuple[BackupRange, ...], content: ContentDigest
+) -> Iterable[BackupRange]:
     """Merge adjacent key ranges into one, to compare it with the base backup's digest `content`.
 
     The digest covers the keys of all `members` together. If the members are read at different Raft

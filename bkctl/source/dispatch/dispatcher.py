@@ -26,7 +26,7 @@ from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import Content, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange, KeySet, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
 from bkctl.source.dispatch.executor import Runner, Workers
@@ -146,7 +146,7 @@ class RunResult(Struct):
     in_full: list[KeyRange] = field(default_factory=list)
     base_damage: str = ""
     lost: list[UncoveredKeys] = field(default_factory=list)
-    contents: list[Content] = field(default_factory=list)
+    contents: list[ContentDigest] = field(default_factory=list)
     newest_ts: int = 0
     repairs: list[str] = field(default_factory=list)
     held_back_bytes: int = 0
@@ -299,7 +299,7 @@ class BackupRun:
             self._result.unchanged.append(keys)
         if range_event.content:
             keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
-            self._result.contents.append(Content(keys, range_event.content))
+            self._result.contents.append(ContentDigest(keys, range_event.content))
         self._result.decided_locks += range_event.decided_locks
         if range_event.omitted is not None:
             self._note_omitted(range_event.omitted, backup_range)

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from bkctl.errors import SourceError
-from bkctl.mvcc.scan.lock_watch import Watch
+from bkctl.mvcc.scan.lock_watch import StoreLockWatch
 from bkctl.process.pool import PoolEvent
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.stores import Stores
@@ -128,7 +128,7 @@ class Executor(Workers, Protocol):
         are applied.
         """
 
-    def watch_locks(self, source: OpenStore) -> Watch:
+    def watch_locks(self, source: OpenStore) -> StoreLockWatch:
         """Start to watch for the end of the transaction locks that are in a store snapshot."""
 
     def find_changes(

@@ -13,7 +13,7 @@ from bkctl.errors import CorruptionError, LowSpaceError
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_data_key, versioned_key
 from bkctl.mvcc.format.lock import parse_lock
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from bkctl.store.snapshot.space_guard import Needs, Release
+from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
@@ -54,7 +54,7 @@ class UnfinishedRanges:
         self._left = [_keys(r for r in ranges if r.view == view) for view in range(len(sources))]
         self._ended: list[BackupRange] = []
         self._primaries: list[tuple[int, KeyRange, KeyRange]] = []
-        self._releases: dict[int, Release] = {}
+        self._releases: dict[int, ReleaseCause] = {}
         self._update_at = 0.0
         self._is_live = any(source.is_live for source in sources)
         if resolves_at is not None and self._is_live and not keeps_all:
@@ -83,7 +83,7 @@ class UnfinishedRanges:
         """Note that a range has finished or failed, and is not read from these snapshots again."""
         self._ended.append(brange)
 
-    def release_of(self, view: int) -> Release | None:
+    def release_of(self, view: int) -> ReleaseCause | None:
         """Return why a store's ranges could not be read any more at the last update, if so.
 
         If the run's own files fill one store's volume, that ends the ranges of every store.

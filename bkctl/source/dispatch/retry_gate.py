@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from bkctl.mvcc.format.lock import BlockingLock
-from bkctl.mvcc.scan.lock_watch import LockQuery, Watch
+from bkctl.mvcc.scan.lock_watch import LockQuery, StoreLockWatch
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.dispatch.resolve_locks import Ask
@@ -29,7 +29,7 @@ class RetryGate:
 
     def __init__(
         self,
-        watches: Sequence[Watch],
+        watches: Sequence[StoreLockWatch],
         query: LockQuery,
         clock: Callable[[], float],
         *,

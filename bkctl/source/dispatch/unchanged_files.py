@@ -22,7 +22,7 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.raft.open_store import OpenStore
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.regions.region_map import Skipped
+from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import Source
@@ -45,7 +45,7 @@ class Changes(Struct, frozen=True):
     """
 
     ranges: tuple[BackupRange, ...]
-    skipped: tuple[Skipped, ...]
+    skipped: tuple[SkippedRegion, ...]
     unchanged: tuple[BackupRange, ...]
     unread: tuple[LiveFile, ...]
 
@@ -76,7 +76,7 @@ def find_changes(
     written = _union_of_key_ranges(changed)
     locked = _union_of_key_ranges(file for file in files if file.family == _LOCK)
     read: list[BackupRange] = []
-    skipped: list[Skipped] = []
+    skipped: list[SkippedRegion] = []
     unchanged: list[BackupRange] = []
     for brange in ranges:
         keys = _data_key_range(brange)
@@ -84,7 +84,7 @@ def find_changes(
             read.append(brange)
         else:
             unchanged.append(brange)
-            skipped.append(Skipped(brange.region.id, f"{UNCHANGED} {format_ts(start_ts)}"))
+            skipped.append(SkippedRegion(brange.region.id, f"{UNCHANGED} {format_ts(start_ts)}"))
     return Changes(tuple(read), tuple(skipped), tuple(unchanged), tuple(unread))
 
 

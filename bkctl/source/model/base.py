@@ -6,12 +6,12 @@ from msgspec import Struct
 
 from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backup_dir.report import StoreLineage
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, Content, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, ContentDigest, KeySet
 from bkctl.repository.catalog.loaded_chain import LoadedChain
 from bkctl.store.format.ingest_history import StoreMark
 
 
-class Base(Struct, frozen=True):
+class BaseBackup(Struct, frozen=True):
     """The earlier backup (the base) that an incremental backup continues from.
 
     - `start_ts`: the base's end timestamp, at which the new backup starts.
@@ -37,9 +37,9 @@ class Base(Struct, frozen=True):
     through: RecoveryPoints = NOT_COMPLETE
     chain: LoadedChain | None = None
     lineages: tuple[StoreLineage, ...] = ()
-    sums: tuple[Content, ...] = ()
+    sums: tuple[ContentDigest, ...] = ()
     comparison_reason: str = ""
-    contents: tuple[Content, ...] = ()
+    contents: tuple[ContentDigest, ...] = ()
     reached: int = 0
     sha256: bytes = b""
     warnings: tuple[str, ...] = ()
@@ -59,4 +59,4 @@ class Base(Struct, frozen=True):
         return NO_KEYS if self.name else ALL_KEYS
 
 
-NO_BASE = Base(0, "", "")
+NO_BASE = BaseBackup(0, "", "")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
-from bkctl.source.model.base import NO_BASE, Base
+from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.range_progress import span_of, subtract_spans
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class Reading(Struct, frozen=True, kw_only=True):
     stores: Stores
     store_id: int
     start_time: float
-    base: Base = NO_BASE
+    base: BaseBackup = NO_BASE
     reads_all: bool = False
     knows_gc: bool = False
     may_omit: bool = False

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from bkctl.storage.url import StorageSpec
 
 
-class Output(Struct, frozen=True):
+class ScanOutput(Struct, frozen=True):
     """The directory `name` of a storage, to which the workers write each range's files.
 
     - `spec`: how a worker opens `storage`.

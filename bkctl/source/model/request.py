@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.raft.regions import RecordSource
-from bkctl.regions.region_map import RegionMap, Skipped
+from bkctl.raft.regions import RegionRecordSource
+from bkctl.regions.region_map import RegionMap, SkippedRegion
 from bkctl.repository.backupmeta.key_set import UncoveredKeys
 from bkctl.repository.catalog.checks import OpenFinding
 from bkctl.source.dispatch.lock_retry import Timeout
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from bkctl.source.gc_hold import GcHold
     from bkctl.tidb.schema.meta_reader import SchemaReader
 
-RegionMapLoader = Callable[[RecordSource], tuple[RegionMap, list[Skipped]]]
+RegionMapLoader = Callable[[RegionRecordSource], tuple[RegionMap, list[SkippedRegion]]]
 WindowReader = Callable[["SchemaReader"], tuple[bytes, bytes]]
 """A function that resolves table names to a start and an exclusive end raw user key."""
 

@@ -19,11 +19,14 @@ from bkctl.source.model.range_progress import keys_span
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
     from bkctl.regions.plan import Plan
-    from bkctl.repository.backupmeta.key_set import Content
+    from bkctl.repository.backupmeta.key_set import ContentDigest
 
 
 def prefer_base_stores(
-    plan: Plan, choices: dict[int, Choice], sources: Sequence[OpenStore], sums: Sequence[Content]
+    plan: Plan,
+    choices: dict[int, Choice],
+    sources: Sequence[OpenStore],
+    sums: Sequence[ContentDigest],
 ) -> tuple[Plan, dict[int, Choice]]:
     """Return the plan and the selected replicas, with Regions moved to the base backup's stores.
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
     from bkctl.raft.regions import ClusterRegions
     from bkctl.raft.stores import Stores
-    from bkctl.regions.region_map import Origin, RegionMap, Skipped
+    from bkctl.regions.region_map import Origin, RegionMap, SkippedRegion
     from bkctl.store.format.manifest import LiveFile
 
 
@@ -50,7 +50,7 @@ class Regions(Struct, frozen=True):
     """
 
     region_map: RegionMap
-    skipped: tuple[Skipped, ...]
+    skipped: tuple[SkippedRegion, ...]
     chosen: ClusterRegions | None = None
     assignment: Assignment | None = None
     skips_damaged: bool = False

@@ -6,7 +6,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.context import StoreReads
 from bkctl.store.scan.table_cache import Tables
-from bkctl.store.snapshot.probe_process import Inspector
+from bkctl.store.snapshot.probe_process import SnapshotInspector
 
 _LARGE, _SMALL = 64 << 20, 256 << 10
 
@@ -23,7 +23,7 @@ class Estimates:
         self._reads = reads
         self._file_sizes = Sizes(reads.files, reads.blobs)
         self._tables: Tables | None = None
-        self._inspector: Inspector | None = None
+        self._inspector: SnapshotInspector | None = None
 
     def of(self, brange: BackupRange) -> int:
         """Return the approximate size of a key range in bytes."""
@@ -58,6 +58,6 @@ class Estimates:
     def _record_bytes(self, lower: bytes, upper: bytes) -> int:
         """Scan `[lower, upper)`, and return the total size of its keys and values."""
         if self._inspector is None:
-            self._inspector = Inspector()
+            self._inspector = SnapshotInspector()
             self._inspector.open(self._reads.view.db_dir, self._reads.view.source)
         return sum(self._inspector.size(family, lower, upper) for family in ("write", "default"))

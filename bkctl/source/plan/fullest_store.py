@@ -21,7 +21,7 @@ from bkctl.source.model.range_progress import keys_span
 from bkctl.store.snapshot.probe_process import reader_death_error
 
 if TYPE_CHECKING:
-    from bkctl.mvcc.check.known_keys import Count, CountKeys
+    from bkctl.mvcc.check.known_keys import CountKeys, KnownKeyCount
     from bkctl.raft.salvaged_stores import SalvagedStores
     from bkctl.source.model.scope import Scope
     from bkctl.store.open_store import Source
@@ -51,7 +51,7 @@ def rank_stores(
 
 
 def _ranked(
-    piece: KeyRange, counts: Sequence[Count], totals: Sequence[int]
+    piece: KeyRange, counts: Sequence[KnownKeyCount], totals: Sequence[int]
 ) -> list[tuple[KeyRange, list[int]]]:
     """Rank the stores for one piece, in which the best one comes last where it lacks values."""
     merits = [(e.known, e.newest_ts, total) for e, total in zip(counts, totals, strict=True)]
@@ -84,11 +84,11 @@ def _file_bounds(scope: Scope, source: Source, is_cancelled: Callable[[], bool])
 
 def _count(
     scope: Scope, pieces: Sequence[KeyRange], source: Source, is_cancelled: Callable[[], bool]
-) -> list[Count]:
-    from bkctl.mvcc.check.known_keys import Count, CountKeys
+) -> list[KnownKeyCount]:
+    from bkctl.mvcc.check.known_keys import CountKeys, KnownKeyCount
 
     if not set(scope.families) <= set(source.families):
-        return [Count()] * len(pieces)
+        return [KnownKeyCount()] * len(pieces)
     spans = tuple(keys_span(each, scope.has_plain_keys) for each in pieces)
     raw_family = scope.family if scope.is_raw else ""
     helper = Helper(_counter, "salvage", is_cancelled)
@@ -102,7 +102,7 @@ def _count(
         helper.close()
 
 
-def _counter() -> Callable[[CountKeys], Iterator[Count]]:
+def _counter() -> Callable[[CountKeys], Iterator[KnownKeyCount]]:
     from bkctl.mvcc.check.known_keys import count_keys
 
     return count_keys

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from bkctl.errors import GcPassedError
 from bkctl.source.gc_hold import check_gc_safe_point
-from bkctl.source.model.base import NO_BASE, Base
+from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.gc_passed import accept_gc_passed
 from bkctl.source.plan.tidb_safe_point import fallback_safe_point
@@ -35,7 +35,7 @@ class GcCheck(Struct, Generic[_Request], frozen=True):
 
 
 def check_gc(
-    request: _Request, scope: Scope, stores: Stores, base: Base = NO_BASE
+    request: _Request, scope: Scope, stores: Stores, base: BaseBackup = NO_BASE
 ) -> GcCheck[_Request]:
     """Do as `protect_from_gc` does, with the safe point in `stores` if no other is known."""
     stored_point = fallback_safe_point(request, scope, stores)
@@ -52,7 +52,7 @@ def protect_from_gc(
     request: SourceRequest,
     scope: Scope,
     cluster_id: int,
-    base: Base,
+    base: BaseBackup,
     stored_point: int | None = None,
 ) -> str:
     """Check that GC has kept the versions that the backup needs, and hold back GC if requested.

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
     from bkctl.raft.stores import Stores
     from bkctl.regions.plan import BackupRange
-    from bkctl.source.model.base import Base
+    from bkctl.source.model.base import BaseBackup
     from bkctl.source.model.context import Reading, ReadPlan
 
 _GC_LIFE_TIME = 600.0
@@ -188,7 +188,7 @@ def is_clock_behind(job: Reading, newest_commit_ts: int) -> bool:
     return max(written_at) > job.start_time + _GC_LIFE_TIME
 
 
-def is_older_than_base(stores: Stores, base: Base) -> bool:
+def is_older_than_base(stores: Stores, base: BaseBackup) -> bool:
     """Return whether a store is an older copy than the one from which the base backup was taken.
 
     Such a store has had fewer writes than the base backup recorded.

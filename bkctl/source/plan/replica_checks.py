@@ -9,7 +9,7 @@ from msgspec import structs
 
 from bkctl.errors import CorruptionError
 from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
-from bkctl.raft.regions import RecordSource
+from bkctl.raft.regions import RegionRecordSource
 from bkctl.raft.replica_choice import Choice
 from bkctl.regions.check import Mismatch, learners
 from bkctl.regions.plan import BackupRange, Plan
@@ -91,7 +91,7 @@ def _note(replica_status: ReplicaStatus) -> ReplicaNote:
 
 
 def chosen_notes(
-    plan: Plan, choices: Mapping[int, Choice], sources: Sequence[RecordSource]
+    plan: Plan, choices: Mapping[int, Choice], sources: Sequence[RegionRecordSource]
 ) -> tuple[ReplicaNote, ...]:
     """Describe, for the backup report, which replica was selected for each
     planned Region, and why.

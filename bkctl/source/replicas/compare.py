@@ -25,13 +25,13 @@ from bkctl.process.events import DoneRange, Listener, Routine
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet, UncoveredKeys
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.source.model.context import Reading, RunContext
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.replica_check import Difference, ReplicaCheck, name_stores
 from bkctl.source.plan.open_stores import RenewableStores, open_request
 from bkctl.source.plan.replan import build_plan_input, plan_and_check
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
 from bkctl.source.replicas.replica_sets import ReplicaSet, replica_sets
-from bkctl.source.replicas.snapshots import SnapshotComparison, Verdict
+from bkctl.source.replicas.snapshots import RangeComparison, SnapshotComparison
 from bkctl.source.scan.renewal import STALLED, Renewals
 from bkctl.storage.url import StorageSpec, open_storage
 
@@ -130,7 +130,7 @@ class _Rounds:
                 start_time=started_at,
                 keeps_files=narrows,
             )
-            output = Output(stack.enter_context(open_storage(_NOWHERE)), _NOWHERE, "replicas")
+            output = ScanOutput(stack.enter_context(open_storage(_NOWHERE)), _NOWHERE, "replicas")
             staging = stack.enter_context(output.staging(request.source.work_dir))
             comparison = SnapshotComparison(job, regions, context, output, staging)
             sets = partial(replica_sets, stores, regions, is_raw=scope.has_plain_keys)
@@ -166,7 +166,7 @@ class _Rounds:
         is_last: bool,
     ) -> None:
         done: list[KeyRange] = []
-        alone = (Verdict(each) for each in sets if len(each.views) < 2)
+        alone = (RangeComparison(each) for each in sets if len(each.views) < 2)
         narrowed = comparison.narrow([each for each in sets if len(each.views) > 1])
         in_regions = KeySet.of(each.keys for each in sets)
         self._not_compared += (
@@ -194,7 +194,7 @@ class _Rounds:
         winners = tuple({*found.differing} - losers)
         return replace(found, differing=tuple(losers), majority=winners, fullest=0)
 
-    def _record(self, verdict: Verdict, behind: list[int]) -> None:
+    def _record(self, verdict: RangeComparison, behind: list[int]) -> None:
         region_id = verdict.replicas.brange.region.id
         self._differences += map(self._with_earlier_vote, verdict.differences)
         self._dropped += verdict.has_dropped

@@ -27,7 +27,7 @@ from bkctl.mvcc.format.lock import Lock, parse_lock
 from bkctl.mvcc.format.write import DELETE
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
-from bkctl.source.replicas.messages import Chunk, Detail, KeyState, ReplicaSummary
+from bkctl.source.replicas.messages import Chunk, Detail, ReplicaKeyState, ReplicaSummary
 
 if TYPE_CHECKING:
     from bkctl.mvcc.entries.entry_batch import EntrySegment
@@ -172,8 +172,8 @@ def _lock_checksum(lock: Lock) -> int:
 
 def _key_states(
     batches: Iterator[_Batch], lost: list[bytes], locks: Iterator[tuple[bytes, Lock]], suffix: int
-) -> list[KeyState]:
-    found: dict[bytes, KeyState] = {}
+) -> list[ReplicaKeyState]:
+    found: dict[bytes, ReplicaKeyState] = {}
     for batch in batches:
         long_values = iter(batch.long_values.tolist())
         records = [b""] * len(batch.keys) if batch.records is None else batch.records.tolist()
@@ -182,14 +182,14 @@ def _key_states(
         ):
             own, ts = (key[:-suffix], decode_ts(key[-suffix:])) if suffix else (key, 0)
             if record and record[0] == DELETE:
-                found[own] = KeyState(own, newest_ts=ts)
+                found[own] = ReplicaKeyState(own, newest_ts=ts)
             else:
                 checksum = xxh3_64_intdigest(next(long_values) if is_long else value)
-                found[own] = KeyState(own, ts, checksum, newest_ts=ts)
+                found[own] = ReplicaKeyState(own, ts, checksum, newest_ts=ts)
     for key in lost:
-        found[key[:-TS_SIZE]] = KeyState(key[:-TS_SIZE], lost_ts=decode_ts(key[-TS_SIZE:]))
+        found[key[:-TS_SIZE]] = ReplicaKeyState(key[:-TS_SIZE], lost_ts=decode_ts(key[-TS_SIZE:]))
     for key, lock in locks:
-        state = found.get(key, KeyState(key))
+        state = found.get(key, ReplicaKeyState(key))
         found[key] = replace(
             state,
             lock_ts=lock.start_ts,

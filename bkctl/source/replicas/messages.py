@@ -22,7 +22,7 @@ class Chunk(Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
 
 
-class KeyState(Struct, frozen=True, array_like=True, gc=False):
+class ReplicaKeyState(Struct, frozen=True, array_like=True, gc=False):
     """What a replica has for the data key `key`, which has no timestamp.
 
     `commit_ts` and `checksum` are those of the visible version, if there is one. `newest_ts` also
@@ -49,4 +49,4 @@ class ReplicaSummary(Struct, frozen=True, array_like=True):
 
     view: int
     chunks: list[Chunk] = []
-    keys: list[KeyState] = []
+    keys: list[ReplicaKeyState] = []

@@ -18,14 +18,14 @@ from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.key_coverage import Cover
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.replica_check import Difference
 from bkctl.source.plan.build_plan import Regions, plan_store_reads
 from bkctl.source.replicas.dropped_tables import DroppedTables
 from bkctl.source.replicas.messages import Detail, ReplicaSummary
 from bkctl.source.replicas.replica_sets import ReplicaSet, with_same_stores
 from bkctl.source.replicas.task import ReplicaTask
-from bkctl.source.replicas.voting import Tally, differing_spans
+from bkctl.source.replicas.voting import VoteCollector, differing_spans
 from bkctl.source.scan.snapshots import build_task, scan_once
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ _T = TypeVar("_T")
 _RANGES_AT_A_TIME, _SPANS_AT_A_TIME = 64, 8
 
 
-class Verdict(Struct, frozen=True):
+class RangeComparison(Struct, frozen=True):
     """The result for one range.
 
     `unequal` are the stores at another Raft index whose data differs, which proves nothing.
@@ -71,7 +71,7 @@ class SnapshotComparison:
     """
 
     def __init__(
-        self, job: Reading, regions: Regions, context: RunContext, output: Output, staging: Path
+        self, job: Reading, regions: Regions, context: RunContext, output: ScanOutput, staging: Path
     ) -> None:
         self._job, self._context = job, context
         self._store_ids = [source.ident.store_id for source in job.stores.sources]
@@ -100,7 +100,7 @@ class SnapshotComparison:
         if answers.interruption is not None:
             raise answers.interruption
 
-    def narrow(self, sets: Sequence[ReplicaSet]) -> Iterator[Verdict]:
+    def narrow(self, sets: Sequence[ReplicaSet]) -> Iterator[RangeComparison]:
         """Yield the verdict for each range, with the keys that differ."""
         for batch in _batches(sets, _RANGES_AT_A_TIME):
             answers = self._ask(Detail.CHUNKS, [(each.brange, each.views) for each in batch])
@@ -113,7 +113,7 @@ class SnapshotComparison:
 
     def _verdict(
         self, replicas: ReplicaSet, summaries: dict[int, ReplicaSummary], corrupt: dict[int, str]
-    ) -> Verdict:
+    ) -> RangeComparison:
         brange, ids = replicas.brange, self._store_ids
         unreadable = [
             Difference(brange.region.id, replicas.keys, 0, (ids[view],), (), error=message)
@@ -122,9 +122,9 @@ class SnapshotComparison:
         level = tuple(view for view in replicas.level if view in summaries)
         others = tuple(view for view in replicas.others if view in summaries)
         if not level:
-            return Verdict(replicas, tuple(unreadable), others)
+            return RangeComparison(replicas, tuple(unreadable), others)
         chunks = {view: each.chunks for view, each in summaries.items()}
-        tally = Tally(ReplicaSet(brange, level, others), ids, self._dropped.has)
+        tally = VoteCollector(ReplicaSet(brange, level, others), ids, self._dropped.has)
         spans = (
             replace(brange, start_key=start[1:], end_key=end[1:])
             for start, end in differing_spans(chunks, level, brange.data_end_key)
@@ -141,7 +141,7 @@ class SnapshotComparison:
                 tally.add({n: own.keys for n, own in answers.summaries[_keys(each)].items()})
         unequal = (view for view in others if all(chunks[view] != chunks[n] for n in level))
         differences = (*unreadable, *tally.differences())
-        return Verdict(replicas, differences, tuple(unequal), tally.has_dropped)
+        return RangeComparison(replicas, differences, tuple(unequal), tally.has_dropped)
 
     def _ask(self, detail: Detail, wanted: Iterable[tuple[BackupRange, Sequence[int]]]) -> _Answers:
         """Have the workers summarize each range in each of its stores."""

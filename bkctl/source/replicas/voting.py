@@ -11,7 +11,7 @@ from msgspec import Struct, field
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.model.replica_check import Difference, DifferingKey, StoredVersion
-from bkctl.source.replicas.messages import Chunk, KeyState
+from bkctl.source.replicas.messages import Chunk, ReplicaKeyState
 from bkctl.source.replicas.replica_sets import ReplicaSet
 from bkctl.tidb.tablecodec import table_of
 
@@ -55,7 +55,7 @@ class _Run(Struct):
     newest: Counter[int] = field(default_factory=Counter)
 
 
-class Tally:
+class VoteCollector:
     """Collects the differing keys of one range, which must arrive in order.
 
     `has_dropped` says that keys of dropped tables or indexes differ, which is no finding.
@@ -68,7 +68,7 @@ class Tally:
         self._runs: list[_Run] = []
         self.has_dropped = False
 
-    def add(self, listed: Mapping[int, Sequence[KeyState]]) -> None:
+    def add(self, listed: Mapping[int, Sequence[ReplicaKeyState]]) -> None:
         """Compare the stores' lists of the keys in one span."""
         level = self._replicas.level
         sets = [set(listed[view]) for view in level]
@@ -78,7 +78,7 @@ class Tally:
             for view, own in listed.items()
         }
         for key in sorted(unequal):
-            nothing = KeyState(key)
+            nothing = ReplicaKeyState(key)
             own = {view: each.get(key, nothing) for view, each in states.items()}
             if len({own[view].shown for view in level}) == 1:
                 continue
@@ -88,7 +88,7 @@ class Tally:
             else:
                 self._note(raw_key, own)
 
-    def _note(self, raw_key: bytes, states: Mapping[int, KeyState]) -> None:
+    def _note(self, raw_key: bytes, states: Mapping[int, ReplicaKeyState]) -> None:
         level = self._replicas.level
         majority = _majority(states, level)
         differing = frozenset(level) - majority
@@ -129,7 +129,7 @@ class Tally:
             )
 
 
-def _majority(states: Mapping[int, KeyState], level: Sequence[int]) -> frozenset[int]:
+def _majority(states: Mapping[int, ReplicaKeyState], level: Sequence[int]) -> frozenset[int]:
     """Return the stores that agree on a key, if they are more than half of those with a vote.
 
     A replica at another Raft index has a vote only for the newest record among `level`. If it has

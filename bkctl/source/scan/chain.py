@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from bkctl.repository.read.chain_salvage import ChainSalvage
     from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.context import RunContext
-    from bkctl.source.model.output import Output
+    from bkctl.source.model.output import ScanOutput
     from bkctl.storage.url import StorageSpec
 
 _WRITE, _DEFAULT = "write", "default"
@@ -76,7 +76,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
     def size_of(self, brange: BackupRange) -> int:
         return self._sizes.of(brange)
 
-    def scan(self, output: Output, finished: Iterable[Span], context: RunContext) -> RunResult:
+    def scan(self, output: ScanOutput, finished: Iterable[Span], context: RunContext) -> RunResult:
         left = subtract_spans(self.ranges, finished)
         ranges = balance(left, self._live_files, self.jobs, self.piece_size)
         executor, listener = context.workers, context.listener
@@ -96,7 +96,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
             finally:
                 listener.finished()
 
-    def _task(self, output: Output, staging: Path) -> BackupTask:
+    def _task(self, output: ScanOutput, staging: Path) -> BackupTask:
         storage, scope = output.spec, self.scope
         if output.rate_limit is not None:
             limit = RateLimit(output.rate_limit, staging / "rate-limit")

@@ -26,7 +26,7 @@ _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
 _MINORITY, _PARTIAL = 7, 8
 
 
-class Outcome(Struct, frozen=True, kw_only=True):
+class ScanOutcome(Struct, frozen=True, kw_only=True):
     """The result of reading stores; the fields mean what they do in a backup's report."""
 
     lost: tuple[UncoveredKeys, ...] = ()
@@ -40,10 +40,10 @@ class Outcome(Struct, frozen=True, kw_only=True):
     total_bytes: int = 0
 
 
-def outcome_of(job: Reading, read: ReadPlan, result: RunResult) -> Outcome:
+def outcome_of(job: Reading, read: ReadPlan, result: RunResult) -> ScanOutcome:
     """Return the outcome of scanning the plan `read`."""
     lost = disjoint_lost_keys((*read.lost, *result.lost), ALL_KEYS)
-    return Outcome(
+    return ScanOutcome(
         lost=lost,
         uncertain=disjoint_lost_keys(
             (*result.uncertain, *read.uncertain), ALL_KEYS - KeySet.of(e.keys for e in lost)
@@ -63,7 +63,7 @@ def is_refused(job: Reading, read: ReadPlan) -> bool:
     return bool(read.cover.uncovered) and not job.request.allow_gaps
 
 
-def refusal_outcome(job: Reading, read: ReadPlan) -> Outcome:
+def refusal_outcome(job: Reading, read: ReadPlan) -> ScanOutcome:
     """Return the outcome for a plan that `is_refused`."""
     outcome = outcome_of(job, read, RunResult(failures=list(read.refused)))
     return replace(outcome, errors=(*uncovered_to_errors(outcome.uncovered), *outcome.errors))

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from bkctl.source.dispatch.dispatcher import RunResult
     from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.context import Reading, ReadPlan, RunContext
-    from bkctl.source.model.output import Output
+    from bkctl.source.model.output import ScanOutput
     from bkctl.source.model.range_progress import Span
     from bkctl.source.model.scope import Scope
 
@@ -52,7 +52,7 @@ class PlannedSource(Protocol):
     def size_of(self, brange: BackupRange) -> int:
         """Estimate the stored bytes of a key range."""
 
-    def scan(self, output: Output, finished: Iterable[Span], context: RunContext) -> RunResult:
+    def scan(self, output: ScanOutput, finished: Iterable[Span], context: RunContext) -> RunResult:
         """Scan the keys that are not `finished` into `output`; return the files and failures."""
 
 
@@ -69,7 +69,7 @@ class PlannedStores:
     def size_of(self, brange: BackupRange) -> int:
         return self._estimates[brange.view].of(brange)
 
-    def scan(self, output: Output, finished: Iterable[Span], context: RunContext) -> RunResult:
+    def scan(self, output: ScanOutput, finished: Iterable[Span], context: RunContext) -> RunResult:
         return scan_plan(self._job, self._read, output, finished, context)
 
     def close(self) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.scan.lock_watch import LockQuery, Watch
+from bkctl.mvcc.scan.lock_watch import LockQuery, StoreLockWatch
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED, Timeout, wait_for_locks
@@ -144,7 +144,7 @@ def cluster_asker(
 
 
 def open_gate(
-    watches: Sequence[Watch],
+    watches: Sequence[StoreLockWatch],
     request: SourceRequest,
     end_ts: int,
     ask: AskCluster | None,

@@ -14,7 +14,7 @@ from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import (
     Span,
     keys_span,
@@ -44,7 +44,7 @@ _SEGMENTS = 1 << 15
 def scan_plan(
     job: Reading,
     read: ReadPlan,
-    output: Output,
+    output: ScanOutput,
     finished: Iterable[Span],
     context: RunContext,
     *,

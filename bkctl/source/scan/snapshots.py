@@ -21,7 +21,7 @@ from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, Fair
 from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.key_coverage import limited_to
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.worker.messages import BackupTask
 from bkctl.storage.limit import RateLimit
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 
-def build_task(job: Reading, read: ReadPlan, output: Output, staging: Path) -> BackupTask:
+def build_task(job: Reading, read: ReadPlan, output: ScanOutput, staging: Path) -> BackupTask:
     """Return the workers' settings for scanning the plan `read` into `output`."""
     request, scope, stores = job.request, job.scope, job.stores
     storage = output.spec
@@ -120,7 +120,7 @@ def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
     ]
 
 
-def _staging_cipher(stores: Stores, output: Output) -> Cipher | None:
+def _staging_cipher(stores: Stores, output: ScanOutput) -> Cipher | None:
     """Return a random cipher that keeps an encrypted store's data out of plaintext temporary files.
 
     Return None if none is needed: no store is encrypted, the backup files are encrypted anyway, or

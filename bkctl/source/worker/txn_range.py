@@ -15,7 +15,7 @@ from bkctl.errors import BkctlError, CancelledError, LowSpaceError
 from bkctl.mvcc.check.value_sieve import ValueSieve
 from bkctl.mvcc.entries.key_digest import SegmentBudget, SegmentSums
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.mvcc.scan.changed_scan import Chain, ChangedScanner, Recorder
+from bkctl.mvcc.scan.changed_scan import ChangedScanner, EarlierBackups, Recorder
 from bkctl.mvcc.scan.changed_segments import Segment, Segments, decode_segments, encode_segments
 from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider
@@ -52,7 +52,7 @@ class BaseChain:
         self._storage, self._task = storage, task
         self._records: dict[str, ChainRecords] = {}
         self.excerpts: Sequence[ChainExcerpt] = ()
-        self.chain = Chain(
+        self.chain = EarlierBackups(
             task.start_ts,
             lambda lower, upper: self.records().scan(lower, upper),
             lambda lower, upper: self.records("default").scan(lower, upper),

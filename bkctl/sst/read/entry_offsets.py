@@ -32,7 +32,7 @@ Numbers = npt.NDArray[np.signedinteger[Any]]
 """An integer array of the narrowest sufficient type, to reduce memory traffic."""
 
 
-class Entries(Struct):
+class EntryOffsets(Struct):
     """The positions and lengths of the keys and values in many SST data blocks.
 
     The fields are matrices. Each column is one restart interval, which is a group of entries that
@@ -98,7 +98,7 @@ def find_runs(blocks: PlainBlocks) -> tuple[I64, I64]:
     return run_starts, run_stops
 
 
-def find_entries(data: U8, starts: I64, stops: I64) -> Entries:
+def find_entries(data: U8, starts: I64, stops: I64) -> EntryOffsets:
     """Parse the entry headers in the restart intervals that span `starts` to `stops` in `data`.
 
     Raise CorruptionError if a key or value length is invalid.
@@ -114,7 +114,7 @@ def find_entries(data: U8, starts: I64, stops: I64) -> Entries:
     return entries
 
 
-def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
+def _short_entries(data: U8, starts: I64, stops: I64) -> EntryOffsets | None:
     """Find the key and value lengths of all entries in SST data blocks; a fast path for small ones.
 
     `starts` and `stops` are the offsets in `data` at which each restart interval begins and ends.
@@ -157,7 +157,7 @@ def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
     return _decode_short_headers(positions, heads, stops)
 
 
-def _decode_short_headers(positions: I64, heads: list[U8], stops: I64) -> Entries | None:
+def _decode_short_headers(positions: I64, heads: list[U8], stops: I64) -> EntryOffsets | None:
     """Decode the key and value lengths of SST block entries whose headers fit in four bytes.
 
     `positions` holds the entries' offsets, `heads` holds one array for each of their first four
@@ -177,7 +177,7 @@ def _decode_short_headers(positions: I64, heads: list[U8], stops: I64) -> Entrie
     if sizes.sum(dtype=np.int64) != (stops - positions[0]).sum():
         raise CorruptionError(_PAST_ITS_BLOCK)
     positions += header_sizes - shared
-    return Entries(is_there, shared, shared + unshared, positions, value_lengths)
+    return EntryOffsets(is_there, shared, shared + unshared, positions, value_lengths)
 
 
 def _need_more(shared: U8, unshared: U8, low: U8, high: U8) -> bool:
@@ -189,7 +189,7 @@ def _need_more(shared: U8, unshared: U8, low: U8, high: U8) -> bool:
     return int((shared | unshared | low & high).max()) >= _MORE
 
 
-def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
+def _any_entries(data: U8, starts: I64, stops: I64) -> EntryOffsets:
     """Find the key and value lengths of SST block entries of any size; slower than
     `_short_entries`.
     """
@@ -220,7 +220,7 @@ def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
         is_there[number, runs] = True
         for matrix, column in zip(matrices, columns, strict=True):
             matrix[number, runs] = column
-    return Entries(is_there, *matrices)
+    return EntryOffsets(is_there, *matrices)
 
 
 _TOO_LONG = (

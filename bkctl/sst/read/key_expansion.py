@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from bkctl.codec.strings import I64, U8, U64, Mask, every, gather, prefix_masks
 from bkctl.sst.format.blocks import TRAILER_SIZE
-from bkctl.sst.read.entry_offsets import Entries, Numbers
+from bkctl.sst.read.entry_offsets import EntryOffsets, Numbers
 
 SUFFIX_SIZE = 8
 # If more than this fraction of entries is selected, expanding all of them is as fast.
@@ -38,7 +38,7 @@ class Suffixes(Struct, frozen=True):
     first: int
     last: int
 
-    def choose(self, data: U8, entries: Entries) -> Mask | None:
+    def choose(self, data: U8, entries: EntryOffsets) -> Mask | None:
         """Return a mask of the SST block entries whose key has a matching MVCC timestamp.
 
         Return None if the timestamps cannot be read from the prefix-compressed keys, or if so many
@@ -53,7 +53,7 @@ class Suffixes(Struct, frozen=True):
         return chosen if np.count_nonzero(chosen) <= _WORTHWHILE * total else None
 
 
-def read_suffixes(data: U8, entries: Entries) -> U64 | None:
+def read_suffixes(data: U8, entries: EntryOffsets) -> U64 | None:
     """Return the last 8 bytes (the MVCC timestamp) of each user key in SST blocks, as numbers.
 
     The prefix-compressed keys are not rebuilt. Return None if a user key is shorter than 8 bytes,
@@ -78,7 +78,7 @@ class SelectedEntries(Struct):
     """Records chosen from SST data blocks, in key order, with the keys' prefix compression undone.
 
     - `keys`: the full keys, one per row, padded to the same width.
-    - `cells`: where to find each record's offset and lengths in the flattened `Entries` matrices.
+    - `cells`: where to find each record's offset and lengths in the flattened `EntryOffsets` matrices.
     - `shared`: for each key, a number of leading bytes known to equal those of the previous key.
     """
 
@@ -87,7 +87,7 @@ class SelectedEntries(Struct):
     shared: Numbers
 
 
-def unfold_all(data: U8, entries: Entries, width: int) -> SelectedEntries:
+def unfold_all(data: U8, entries: EntryOffsets, width: int) -> SelectedEntries:
     """Rebuild the full keys of all prefix-compressed entries in the SST blocks in `data`.
 
     `entries` locates the entries, and `width` is the length of the longest key.
@@ -101,7 +101,7 @@ def unfold_all(data: U8, entries: Entries, width: int) -> SelectedEntries:
     return SelectedEntries(keys.take(cells, axis=0).ravel(), cells, entries.shared.take(cells))
 
 
-def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> SelectedEntries:
+def unfold_chosen(data: U8, entries: EntryOffsets, chosen: Mask, width: int) -> SelectedEntries:
     """Rebuild the full keys of some prefix-compressed entries in the SST blocks in `data`.
 
     `entries` locates all entries, the mask `chosen` selects those to rebuild, and `width` is the

@@ -43,7 +43,13 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.storage.azure.client import open_container
 from bkctl.storage.azure.upload import BlockUpload
 from bkctl.storage.base import Storage, already_exists, changed, failure, not_found
-from bkctl.storage.cloud.backend import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
+from bkctl.storage.cloud.backend import (
+    DELETED_TOGETHER,
+    CloudStorage,
+    ListingPage,
+    ObjectMetadata,
+    Upload,
+)
 from bkctl.storage.cloud.failures import (
     TRANSIENT_STATUSES,
     damaged,
@@ -113,7 +119,7 @@ class AzureStorage(CloudStorage):
         tier = self._tier if is_file else {}
         return {"metadata": metadata, **self._put_options, **self.key_options, **tier}
 
-    def _head(self, name: str) -> Stored | None:
+    def _head(self, name: str) -> ObjectMetadata | None:
         blob = self._client.get_blob_client(self._key(name))
         with self.reporting(name, "cannot be looked up"):
             try:
@@ -125,7 +131,7 @@ class AzureStorage(CloudStorage):
             if _is_folder(found):
                 return None
             crc, modified = _read_crc32c(found.metadata), found.last_modified.timestamp()
-            return Stored(found.size, modified, found.etag, crc, kept_until(found))
+            return ObjectMetadata(found.size, modified, found.etag, crc, kept_until(found))
 
     def _pages(
         self, prefix: str, folder: str, start: str, delimiter: str = ""
@@ -174,7 +180,7 @@ class AzureStorage(CloudStorage):
                 objects += _to_listing_page(items).objects
         return ListingPage(tuple(sorted(objects, key=itemgetter(0))))
 
-    def _get(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
+    def _get(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         blob = self._client.get_blob_client(self._key(name))
         with self.reporting(name, "cannot be read"):
             try:
@@ -201,7 +207,7 @@ class AzureStorage(CloudStorage):
             raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return data
 
-    def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
+    def _get_end(self, name: str, length: int, size: int) -> tuple[ObjectMetadata, bytes] | None:
         # Azure has no ranges relative to the end. Most objects of unknown size are shorter than
         # `length`.
         offset = max(0, size - length)
@@ -219,7 +225,7 @@ class AzureStorage(CloudStorage):
             found = part.properties
             total = int(str(found.content_range).rpartition("/")[2])
             crc, modified = _read_crc32c(found.metadata), found.last_modified.timestamp()
-            stored = Stored(total, modified, found.etag, crc)
+            stored = ObjectMetadata(total, modified, found.etag, crc)
         if len(data) != min(length, total - offset):
             raise damaged(
                 self.url,
@@ -417,14 +423,14 @@ def _put_options(spec: StorageSpec) -> dict[str, Any]:
 
 def _to_listing_page(items: Iterable[Any]) -> ListingPage:
     """Convert one page of an Azure blob listing into a ListingPage of objects and directories."""
-    objects: list[tuple[str, Stored]] = []
+    objects: list[tuple[str, ObjectMetadata]] = []
     prefixes: list[str] = []
     for item in items:
         if isinstance(item, BlobPrefix) or _is_folder(item):
             prefixes.append(item.name)
         else:
             modified = item.last_modified.timestamp()
-            stored = Stored(item.size, modified, item.etag, kept_until=kept_until(item))
+            stored = ObjectMetadata(item.size, modified, item.etag, kept_until=kept_until(item))
             objects.append((item.name, stored))
     return ListingPage(tuple(objects), tuple(prefixes))
 

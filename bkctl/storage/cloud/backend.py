@@ -54,7 +54,7 @@ class ListingPage(Struct, frozen=True):
     A subdirectory is a prefix that object keys share, up to the listing's delimiter.
     """
 
-    objects: tuple[tuple[str, Stored], ...]
+    objects: tuple[tuple[str, ObjectMetadata], ...]
     prefixes: tuple[str, ...] = ()
 
 
@@ -143,13 +143,13 @@ class CloudStorage(Storage):
         found = self._get_end(name, length, size)
         return self.open(name) if found is None else CloudReader(self, name, *found)
 
-    def _require(self, name: str) -> Stored:
+    def _require(self, name: str) -> ObjectMetadata:
         stored = self._head(name)
         if stored is None:
             raise not_found(self.url, name)
         return stored
 
-    def read_version(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
+    def read_version(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset` from one version of the cloud object `name`.
 
         `stored` is the metadata that identifies the version by its generation or ETag. The entire
@@ -327,7 +327,7 @@ class CloudStorage(Storage):
     # Each backend implements the methods below. They take object names and raise as Storage does.
 
     @abstractmethod
-    def _head(self, name: str) -> Stored | None:
+    def _head(self, name: str) -> ObjectMetadata | None:
         """Return an object's metadata, or None if it does not exist."""
 
     @abstractmethod
@@ -341,14 +341,14 @@ class CloudStorage(Storage):
         """
 
     @abstractmethod
-    def _get(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
+    def _get(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         """Download exactly `length` bytes at `offset` from the object version that `stored`
         describes.
 
         `length` must be positive. If the entire object is read, its checksum is verified.
         """
 
-    def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
+    def _get_end(self, name: str, length: int, size: int) -> tuple[ObjectMetadata, bytes] | None:
         """Fetch an object's metadata and its last `length` bytes with a single request.
 
         Returns None if the metadata cannot be obtained this way. Raises NotFoundError if the object
@@ -420,7 +420,7 @@ class CloudStorage(Storage):
         """Close connections; may be called twice."""
 
 
-def _info(name: str, stored: Stored) -> ObjectInfo:
+def _info(name: str, stored: ObjectMetadata) -> ObjectInfo:
     return ObjectInfo(name, stored.size, stored.modified, stored.kept_until)
 
 
@@ -432,7 +432,7 @@ def _is_name(name: str) -> bool:
     return True
 
 
-class Stored(Struct, frozen=True):
+class ObjectMetadata(Struct, frozen=True):
     """The metadata of one version of an object in a cloud bucket.
 
     modified    the time of the last write, in Unix seconds
@@ -452,7 +452,7 @@ class Stored(Struct, frozen=True):
 class VersionedObjects(Protocol):
     """The interface through which a reader fetches byte ranges of one version of a cloud object."""
 
-    def read_version(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
+    def read_version(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset` from one version of the cloud object `name`.
 
         `stored` is the metadata that identifies the version by its generation or ETag. The entire
@@ -469,7 +469,7 @@ class CloudReader(RandomReader):
     """
 
     def __init__(
-        self, storage: VersionedObjects, name: str, stored: Stored, end: bytes = b""
+        self, storage: VersionedObjects, name: str, stored: ObjectMetadata, end: bytes = b""
     ) -> None:
         self._storage, self._name, self._stored = storage, name, stored
         self._end, self._end_at = end, stored.size - len(end)

@@ -36,7 +36,13 @@ from google.cloud.storage.exceptions import DataCorruption
 from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.storage.base import Storage, already_exists, changed, failure, not_found
-from bkctl.storage.cloud.backend import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
+from bkctl.storage.cloud.backend import (
+    DELETED_TOGETHER,
+    CloudStorage,
+    ListingPage,
+    ObjectMetadata,
+    Upload,
+)
 from bkctl.storage.cloud.failures import (
     TRANSIENT_STATUSES,
     damaged,
@@ -111,7 +117,7 @@ class GcsStorage(CloudStorage):
         number = None if generation is None else int(generation)
         return self._bucket.blob(self._key(name), generation=number)
 
-    def _head(self, name: str) -> Stored | None:
+    def _head(self, name: str) -> ObjectMetadata | None:
         blob = self._blob(name)
         with self._reporting(name, "cannot be looked up"):
             try:
@@ -137,7 +143,7 @@ class GcsStorage(CloudStorage):
                 # The client gathers the prefixes of all pages so far.
                 yield ListingPage(objects, tuple(str(key) for key in listing.prefixes))
 
-    def _get(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
+    def _get(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         with self._reporting(name, "cannot be read"):
             try:
                 data = self._blob(name, stored.version).download_as_bytes(
@@ -160,7 +166,7 @@ class GcsStorage(CloudStorage):
             raise damaged(self.url, name, "was corrupted during download (crc32c mismatch)")
         return bytes(data)
 
-    def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
+    def _get_end(self, name: str, length: int, size: int) -> tuple[ObjectMetadata, bytes] | None:
         del size  # the service supports ranges relative to the end
         # The client's download method does not return the object's size.
         url = f"{self._endpoint}/download/storage/v1{self._blob(name).path}?alt=media"
@@ -292,7 +298,7 @@ class GcsStorage(CloudStorage):
                 self.url, name, "was replaced by another writer during the upload", 412
             )
 
-    def check_stored(self, name: str, stored: Stored, size: int, crc: int) -> None:
+    def check_stored(self, name: str, stored: ObjectMetadata, size: int, crc: int) -> None:
         """Verify that an uploaded object has the expected size and CRC-32C.
 
         If it does not, the object is deleted and TransientError is raised.
@@ -408,9 +414,9 @@ class GcsStorage(CloudStorage):
         return network_failure(self.url, name, what, self._endpoint, error)
 
 
-def _stored(blob: Any) -> Stored:
+def _stored(blob: Any) -> ObjectMetadata:
     encoded = blob.crc32c
-    return Stored(
+    return ObjectMetadata(
         size=int(blob.size),
         modified=blob.updated.timestamp(),
         version=str(blob.generation),
@@ -446,7 +452,7 @@ def _message(error: GoogleAPICallError) -> str:
 # Last-Modified      Sat, 19 Dec 2026 17:43:46 GMT
 
 
-def parse_object_headers(headers: Mapping[str, str]) -> Stored | None:
+def parse_object_headers(headers: Mapping[str, str]) -> ObjectMetadata | None:
     """Read an object's size, generation, modification time and CRC-32C from response headers.
 
     Returns None if the size or generation is missing or malformed. Raises ValueError if another
@@ -459,7 +465,7 @@ def parse_object_headers(headers: Mapping[str, str]) -> Stored | None:
         return None
     crc = re.search(r"\bcrc32c=([A-Za-z0-9+/]{6}==)", headers.get("X-Goog-Hash", ""))
     modified = headers.get("Last-Modified")
-    return Stored(
+    return ObjectMetadata(
         size=int(size[1]),
         modified=parsedate_to_datetime(modified).timestamp() if modified else 0.0,
         version=generation,

@@ -27,7 +27,7 @@ from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.process.shortage import os_error_reason
 from bkctl.storage.base import TransientError, failure
-from bkctl.storage.cloud.backend import Stored, UploadLostError
+from bkctl.storage.cloud.backend import ObjectMetadata, UploadLostError
 from bkctl.storage.cloud.failures import status_failure
 from bkctl.storage.cloud.file_part import FileBody, FilePart
 
@@ -69,7 +69,7 @@ class GcsUploadTarget(Protocol):
         StorageError unless the stored object has the given `size` and the CRC-32C `crc`.
         """
 
-    def check_stored(self, name: str, stored: Stored, size: int, crc: int) -> None:
+    def check_stored(self, name: str, stored: ObjectMetadata, size: int, crc: int) -> None:
         """Verify that an uploaded GCS object has the expected size and CRC-32C.
 
         If it does not, the object is deleted and TransientError is raised.
@@ -85,7 +85,7 @@ class SessionUpload:
     def __init__(self, owner: GcsUploadTarget, session: Session, name: str, size: int) -> None:
         self._owner, self._session, self._name, self._size = owner, session, name, size
         self._offset = self._crc = 0
-        self._stored: Stored | None = None
+        self._stored: ObjectMetadata | None = None
         self._is_ours = False
 
     @property
@@ -208,10 +208,10 @@ class SessionUpload:
             raise UploadLostError(str(error)) from None
         raise error
 
-    def _read_metadata(self, response: requests.Response) -> Stored:
+    def _read_metadata(self, response: requests.Response) -> ObjectMetadata:
         try:
             body: dict[str, Any] = response.json()
-            return Stored(
+            return ObjectMetadata(
                 size=int(body["size"]),
                 modified=0.0,  # of no interest here
                 version=str(int(body["generation"])),

@@ -28,7 +28,13 @@ from bkctl.storage.base import (
     changed,
     not_found,
 )
-from bkctl.storage.cloud.backend import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
+from bkctl.storage.cloud.backend import (
+    DELETED_TOGETHER,
+    CloudStorage,
+    ListingPage,
+    ObjectMetadata,
+    Upload,
+)
 from bkctl.storage.cloud.claims import exclusive_claim
 from bkctl.storage.cloud.failures import damaged
 from bkctl.storage.cloud.retention import COMPLIANCE
@@ -143,7 +149,7 @@ class S3Storage(CloudStorage):
         is_final = self._retention is not None and self._retention.mode == COMPLIANCE
         return "COMPLIANCE" if is_final else "GOVERNANCE"
 
-    def _head(self, name: str) -> Stored | None:
+    def _head(self, name: str) -> ObjectMetadata | None:
         key = self._key(name)
         with self.reporting(name, "cannot be looked up"):
             try:
@@ -155,7 +161,7 @@ class S3Storage(CloudStorage):
                     return None
                 self._raise_detailed_error(key, e)
                 raise
-            return Stored(
+            return ObjectMetadata(
                 size=found["ContentLength"],
                 modified=found["LastModified"].timestamp(),
                 version=found["ETag"],
@@ -186,7 +192,9 @@ class S3Storage(CloudStorage):
                     tuple(
                         (
                             entry["Key"],
-                            Stored(entry["Size"], entry["LastModified"].timestamp(), entry["ETag"]),
+                            ObjectMetadata(
+                                entry["Size"], entry["LastModified"].timestamp(), entry["ETag"]
+                            ),
                         )
                         for entry in found.get("Contents", ())
                     ),
@@ -198,7 +206,7 @@ class S3Storage(CloudStorage):
                 return
             arguments["ContinuationToken"] = token
 
-    def _get(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
+    def _get(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         part = f"bytes={offset}-{offset + length - 1}"
         found, data = self._fetch(name, Range=part, IfMatch=stored.version)
         if len(data) != length:
@@ -211,7 +219,7 @@ class S3Storage(CloudStorage):
             raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return data
 
-    def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
+    def _get_end(self, name: str, length: int, size: int) -> tuple[ObjectMetadata, bytes] | None:
         del size  # the service supports ranges relative to the end
         found, data = self._fetch(name, Range=f"bytes=-{length}")
         with self.reporting(name, "cannot be read"):
@@ -391,7 +399,7 @@ class S3Storage(CloudStorage):
                 raise
         return self._begin_parts(key, crc)
 
-    def head(self, name: str) -> Stored | None:
+    def head(self, name: str) -> ObjectMetadata | None:
         """Return an S3 object's metadata, or None if it does not exist.
 
         This method is public so that multipart uploads can look up the object that they write.

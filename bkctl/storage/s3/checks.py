@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from bkctl.codec.crc32c import crc32c
-from bkctl.storage.cloud.backend import Stored
+from bkctl.storage.cloud.backend import ObjectMetadata
 
 CRC32C_METADATA = "bkctl-crc32c"
 
@@ -49,7 +49,9 @@ def upload_matches_checksum(data: bytes, crc: str, answer: Mapping[str, Any]) ->
     return _fits_md5(data, answer)
 
 
-def download_matches_checksum(data: bytes, stored: Stored, answer: Mapping[str, Any]) -> bool:
+def download_matches_checksum(
+    data: bytes, stored: ObjectMetadata, answer: Mapping[str, Any]
+) -> bool:
     """Return whether the downloaded `data` matches the S3 object's checksum.
 
     An object without a checksum counts as a match.
@@ -74,14 +76,14 @@ def has_md5(answer: Mapping[str, Any]) -> bool:
     return re.fullmatch(r"[0-9a-f]{32}", etag) is not None
 
 
-def parse_get_response(found: Mapping[str, Any]) -> Stored | None:
+def parse_get_response(found: Mapping[str, Any]) -> ObjectMetadata | None:
     """Return an object's metadata from a GetObject response, or None if the size is missing."""
     default_range = f"bytes -/{found.get('ContentLength', '')}"
     size = re.fullmatch(r"bytes [0-9-]+/([0-9]+)", str(found.get("ContentRange", default_range)))
     if size is None:
         return None
     modified = found["LastModified"].timestamp()
-    return Stored(int(size[1]), modified, found["ETag"], object_crc32c(found))
+    return ObjectMetadata(int(size[1]), modified, found["ETag"], object_crc32c(found))
 
 
 def object_crc32c(found: Mapping[str, Any]) -> int | None:

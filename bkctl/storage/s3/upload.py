@@ -19,7 +19,7 @@ from botocore.exceptions import ClientError
 from msgspec import Struct
 
 from bkctl.storage.base import failure
-from bkctl.storage.cloud.backend import Stored, UploadLostError
+from bkctl.storage.cloud.backend import ObjectMetadata, UploadLostError
 from bkctl.storage.cloud.failures import damaged
 from bkctl.storage.cloud.file_part import FilePart
 from bkctl.storage.s3.checks import encoded_crc32c, upload_matches_checksum
@@ -47,7 +47,7 @@ class S3UploadTarget(Protocol):
     sums: SentChecksums
     """The checksum headers to send with request bodies."""
 
-    def head(self, name: str) -> Stored | None:
+    def head(self, name: str) -> ObjectMetadata | None:
         """Return an object's metadata, or None if it does not exist."""
 
     def reporting(self, name: str, what: str) -> AbstractContextManager[None]:
@@ -58,7 +58,7 @@ class S3UploadTarget(Protocol):
         """
 
 
-class Part(Struct, frozen=True):
+class UploadPart(Struct, frozen=True):
     """One uploaded chunk of an S3 multipart upload.
 
     Its ETag and checksum are needed to complete the upload.
@@ -76,7 +76,7 @@ class MultipartUpload:
     ) -> None:
         self._owner, self._name = owner, name
         self._place: dict[str, Any] = {"Bucket": bucket, "Key": key, "UploadId": upload_id}
-        self._parts: list[Part] = []
+        self._parts: list[UploadPart] = []
         self._offset = 0
 
     @property
@@ -112,7 +112,7 @@ class MultipartUpload:
                 self._name,
                 "a part was corrupted during upload (checksum mismatch)",
             )
-        self._parts.append(Part(answer["ETag"], crc))
+        self._parts.append(UploadPart(answer["ETag"], crc))
         self._offset += len(data)
 
     def complete(self) -> None:

@@ -47,7 +47,7 @@ class ReadPolicy(Struct, frozen=True):
     is_direct: bool = False
 
 
-class StoreReads(Struct, frozen=True):
+class PolicyReader(Struct, frozen=True):
     """Reads a store's files as `policy` requires; `folder` is the snapshot's private directory."""
 
     policy: ReadPolicy = ReadPolicy()
@@ -94,7 +94,7 @@ class StoreReads(Struct, frozen=True):
             (self.folder / _POLICY).write_bytes(json.encode(self.policy))
 
 
-UNRESTRICTED = StoreReads()
+UNRESTRICTED = PolicyReader()
 
 
 def watch_cancellation(folder: Path, is_cancelled: Callable[[], bool]) -> None:
@@ -110,7 +110,7 @@ def forget_cancellation(folder: Path) -> None:
 os.register_at_fork(after_in_child=_cancellations.clear)
 
 
-def begin_reading(directory: Path) -> StoreReads:
+def begin_reading(directory: Path) -> PolicyReader:
     """Adopt the policy of the snapshot that `directory` is part of, and return its StoreReads.
 
     This may lower the priority of the process. A directory outside a snapshot has no restrictions.
@@ -131,7 +131,7 @@ def begin_reading(directory: Path) -> StoreReads:
         priority.lower()
     if policy.spares_cache:
         page_cache.drop_written_files()
-    return StoreReads(policy, folder)
+    return PolicyReader(policy, folder)
 
 
 def _thread_reads() -> tuple[int, int] | None:

@@ -33,7 +33,7 @@ _File = tuple[str, int, int]
 """A file's path, size and modification time in nanoseconds."""
 
 
-class StoreMark(Struct, frozen=True):
+class FileSetMark(Struct, frozen=True):
     """The state of a store's files at one moment, from their metadata.
 
     `wals` are the WAL files, oldest first. `others` are the MANIFEST and the Raft log's files.
@@ -44,7 +44,7 @@ class StoreMark(Struct, frozen=True):
     others: frozenset[_File] = frozenset()
 
 
-def mark_store(layout: StoreLayout, raft_dir: Path | None) -> StoreMark:
+def mark_store(layout: StoreLayout, raft_dir: Path | None) -> FileSetMark:
     """Return the current state of a store's files; `raft_dir` is set if it is not the default."""
     wals: list[_File] = []
     others: list[_File] = []
@@ -55,16 +55,16 @@ def mark_store(layout: StoreLayout, raft_dir: Path | None) -> StoreMark:
     for folder in (raft_dir,) if raft_dir else (data_dir / "raft-engine", data_dir / "raft"):
         others += _files(folder, lambda name: name.endswith((".raftlog", ".log")))
     wals.sort(key=_number)
-    return StoreMark(is_open(layout.db_dir), tuple(wals), frozenset(others))
+    return FileSetMark(is_open(layout.db_dir), tuple(wals), frozenset(others))
 
 
 def read_appended(
     layout: StoreLayout,
-    since: StoreMark,
-    now: StoreMark,
+    since: FileSetMark,
+    now: FileSetMark,
     most: float,
     take: Callable[[bytes], None],
-) -> tuple[StoreMark, bool]:
+) -> tuple[FileSetMark, bool]:
     """Pass each write batch that was appended to the WAL between two marks to `take`.
 
     Return the mark from which to continue, and whether those were all batches. They are not if the
@@ -86,7 +86,7 @@ def read_appended(
     except (BkctlError, BrokenLogError):
         return now, False  # A new snapshot reports the problem, if it is one.
     path, _, modified = files[-1]
-    after = StoreMark(now.is_running, (*now.wals[:-1], (path, end, modified)), now.others)
+    after = FileSetMark(now.is_running, (*now.wals[:-1], (path, end, modified)), now.others)
     return after, files[0][0] == first_path and files[0][1] >= first_offset
 
 

@@ -20,7 +20,7 @@ from bkctl.store.format.manifest import LiveFile, VersionSet, live_file
 from bkctl.store.format.version_edit import FAMILY_ID, NEXT_FILE, VersionEdit
 
 
-class Removal(Struct, frozen=True):
+class RemovedSst(Struct, frozen=True):
     """A removed SST file and its encoded entry.
 
     `starts_manifest` says that the edit has the form of `ldb unsafe_remove_sst_file`.
@@ -36,11 +36,11 @@ class RemovalTracker(VersionSet):
 
     def __init__(self) -> None:
         super().__init__()
-        self._removals: list[Removal] = []
+        self._removals: list[RemovedSst] = []
         self._last_removal = 0
 
     @property
-    def removals(self) -> list[Removal]:
+    def removals(self) -> list[RemovedSst]:
         """The removals after which RocksDB has written no edit."""
         return self._removals if self._last_removal == len(self._edits.checksums) else []
 
@@ -54,13 +54,13 @@ class RemovalTracker(VersionSet):
                     self._removals = []
                 self._last_removal = position
                 self._removals += (
-                    Removal(live_file(entry, family_id, family.name), entry, not is_appended)
+                    RemovedSst(live_file(entry, family_id, family.name), entry, not is_appended)
                     for number in edit.deleted
                     if (entry := family.files.get(number))
                 )
         super()._apply(edit)
 
-    def undo(self, removals: Iterable[Removal]) -> None:
+    def undo(self, removals: Iterable[RemovedSst]) -> None:
         """List the removed files again, each on its own level; call this before `take_changes`."""
         for each in removals:
             self._change_files(each.file.family_id, (), [(each.file.number, each.entry)])

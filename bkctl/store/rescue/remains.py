@@ -50,7 +50,7 @@ _LAST_BLOCKS = 4
 _MAX_METAINDEX = 1 << 10
 
 
-class Listed(Struct, frozen=True):
+class ListedSst(Struct, frozen=True):
     """What the MANIFEST says about an SST file; all bounds are inclusive."""
 
     size: int
@@ -68,7 +68,7 @@ class Remains:
     - `has_all_deletions`: whether it is proved that no range deletion is missing.
     """
 
-    def __init__(self, reader: SstSource, listed: Listed) -> None:
+    def __init__(self, reader: SstSource, listed: ListedSst) -> None:
         """Search a file, whose reads must not fail.
 
         Raise CorruptionError if nothing in it is usable, or if it is not the `listed` file.

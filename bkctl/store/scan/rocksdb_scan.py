@@ -16,7 +16,7 @@ from rocksdict import Rdict, ReadOptions
 
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process import heartbeat
-from bkctl.store.datadir.read_policy import StoreReads
+from bkctl.store.datadir.read_policy import PolicyReader
 
 # A value can be 8 MiB, so take only a few at a time to bound memory.
 _STEP = 16
@@ -159,7 +159,7 @@ class LimitedScan(Scan):
         upper: bytes,
         readahead: int,
         error: ErrorConverter,
-        reads: StoreReads,
+        reads: PolicyReader,
     ) -> None:
         self._reads = reads
         super().__init__(family, lower, upper, readahead, error)

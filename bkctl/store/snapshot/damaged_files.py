@@ -229,10 +229,10 @@ def _keep_remains(
     snapshot: StoreSnapshot, file: LiveFile, reader: Tolerant, why: str
 ) -> list[LostKeys]:
     """Replace a file that has no usable index with its valid blocks, and return the lost ranges."""
-    from bkctl.store.rescue.remains import Listed, Remains
+    from bkctl.store.rescue.remains import ListedSst, Remains
 
     keys, display_path = (file.smallest_key, file.largest_key), snapshot.source / file.name
-    listed = Listed(file.size, *keys, file.smallest_sequence, file.largest_sequence)
+    listed = ListedSst(file.size, *keys, file.smallest_sequence, file.largest_sequence)
     try:
         remains = Remains(reader, listed)
         require_temp_space(snapshot.db_dir, file.size, f"{display_path}: a repaired copy")

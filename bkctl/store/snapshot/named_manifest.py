@@ -108,14 +108,14 @@ def missing_entry_error(at_rest: AtRest, path: Path, what: str) -> CorruptionErr
     )
 
 
-class Versions(Protocol):
+class ReplayedManifest(Protocol):
     """A state that is built from the records of a MANIFEST."""
 
     def apply(self, record: bytes) -> None:
         """Apply the next record; raise CorruptionError or SourceError if that is impossible."""
 
 
-_Versions = TypeVar("_Versions", bound=Versions)
+_Versions = TypeVar("_Versions", bound=ReplayedManifest)
 
 
 class FollowedManifest(Generic[_Versions]):

@@ -81,7 +81,7 @@ class _AskSize(_SnapshotRequest, frozen=True):
     upper: bytes
 
 
-class Inspector:
+class SnapshotInspector:
     """Queries one store snapshot through a subprocess that runs until `close`."""
 
     def __init__(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:

@@ -17,7 +17,7 @@ from bkctl.store.datadir.damage import DATA_END, DATA_START, LOST, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.open_and_link import reading
 from bkctl.store.format.manifest import LiveFile
-from bkctl.store.format.removals import Removal, RemovalTracker
+from bkctl.store.format.removals import RemovalTracker, RemovedSst
 from bkctl.store.format.version_edit import NEXT_FILE
 from bkctl.store.format.version_state import Span
 from bkctl.store.format.wal_files import file_numbers
@@ -28,7 +28,7 @@ _REMOVED = "a repair tool has removed this file from the MANIFEST"
 
 def find_removals(
     layout: StoreLayout, manifest: Path, versions: RemovalTracker, pread: Pread
-) -> list[Removal]:
+) -> list[RemovedSst]:
     """Return the removals since RocksDB last had the store open; `versions` is from `manifest`.
 
     Files that were moved to `lost/` are left to the check of that directory.
@@ -45,7 +45,7 @@ def find_removals(
 
 def _all_removals(
     layout: StoreLayout, manifest: Path, versions: RemovalTracker, pread: Pread
-) -> list[Removal]:
+) -> list[RemovedSst]:
     found = list(versions.removals)
     if not found or not found[0].starts_manifest:
         return found
@@ -71,7 +71,7 @@ def _order(name: str) -> tuple[int, str]:
     return len(name), name
 
 
-def _removals_in(manifest: NamedManifest, pread: Pread) -> list[Removal]:
+def _removals_in(manifest: NamedManifest, pread: Pread) -> list[RemovedSst]:
     """Return the removals in an old MANIFEST that the tool has started, without reading others."""
     versions = RemovalTracker()
     # Without this MANIFEST, its removed file is still compared with the store as an untracked one.

@@ -40,8 +40,8 @@ from bkctl.store.datadir.open_and_link import is_open
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.read_policy import (
     SNAPSHOT_PREFIX,
+    PolicyReader,
     ReadPolicy,
-    StoreReads,
     forget_cancellation,
     watch_cancellation,
 )
@@ -145,7 +145,7 @@ class StoreSnapshot:
         try:
             watch_cancellation(self.folder, is_cancelled)
             policy = ReadPolicy(read_limit, priority.is_low(is_live=self.is_live), self.is_live)
-            self._reads = StoreReads(policy, self.folder)
+            self._reads = PolicyReader(policy, self.folder)
             self._jobs = jobs if policy == ReadPolicy() else 1
             with temp_file_errors(self.db_dir):
                 self.db_dir.mkdir()
@@ -193,7 +193,7 @@ class StoreSnapshot:
             can_read_direct(folder / "CURRENT") for folder in (self.source, self.db_dir)
         )
         with temp_file_errors(self.folder):
-            StoreReads(replace(self._reads.policy, is_direct=is_direct), self.folder).publish()
+            PolicyReader(replace(self._reads.policy, is_direct=is_direct), self.folder).publish()
 
     def _read(self, descriptor: int, length: int, offset: int) -> bytes:
         """Read from one of the store's MANIFEST or WAL files like `os.pread`.
@@ -218,7 +218,7 @@ class StoreSnapshot:
         self._reads.charge(uncharged)
 
     @property
-    def reads(self) -> StoreReads:
+    def reads(self) -> PolicyReader:
         """The restrictions on reading the store, which also apply to its Raft log."""
         return self._reads
 

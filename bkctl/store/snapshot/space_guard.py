@@ -70,7 +70,7 @@ class Needs(Struct, frozen=True):
         return not largest_key or self.spans[number][0] <= largest_key
 
 
-class Release(Struct, frozen=True):
+class ReleaseCause(Struct, frozen=True):
     """Why a snapshot has released all of its files, and whether a new snapshot would help."""
 
     reason: str
@@ -141,7 +141,7 @@ class SpaceGuard:
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
         self._most_held_back = 0
-        self.release: Release | None = None
+        self.release: ReleaseCause | None = None
 
     def start(self) -> None:
         """Start to watch the volume, unless that has begun or the store is stopped."""
@@ -240,7 +240,7 @@ class SpaceGuard:
             return True
         return needs.include(BLOB_FAMILY, file.smallest_key, file.largest_key)
 
-    def _check(self, volume: Volume, device: int, deleted: int) -> Release | None:
+    def _check(self, volume: Volume, device: int, deleted: int) -> ReleaseCause | None:
         free, written = volume.free(), {}
         if volume.limits_writing(free):
             outputs = () if self._needs is None else self._needs.outputs
@@ -251,20 +251,20 @@ class SpaceGuard:
             return None
         state = f"{self._snapshot.source}: the store's volume {_describe(volume, free)}"
         if deleted >= sum(written.values()):
-            return Release(
+            return ReleaseCause(
                 f"{state}, so bkctl released {mebibytes(deleted)} of files that TiKV had deleted "
                 "(more free space avoids this)",
                 is_renewable=True,
             )
         largest = max(written, key=written.__getitem__)
-        return Release(
+        return ReleaseCause(
             f"{state}, so bkctl stopped writing there: its files take "
             f"{mebibytes(sum(written.values()))}, most of it in {largest}; "
             "free some space, or move --work-dir and the destination to another volume",
             is_renewable=False,
         )
 
-    def _release_all(self, release: Release) -> None:
+    def _release_all(self, release: ReleaseCause) -> None:
         # Readers that fail ask for the reason, so it must be known first.
         self.release = release
         mark_released(self._snapshot.folder, release.reason)

@@ -17,7 +17,7 @@ from bkctl.process.heap import reusing_large_blocks
 from bkctl.process.temp_space import require_temp_space
 from bkctl.store.datadir.damage import DamageLog, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout, newest_options
-from bkctl.store.datadir.read_policy import StoreReads
+from bkctl.store.datadir.read_policy import PolicyReader
 from bkctl.store.format.manifest import ManifestState
 from bkctl.store.format.version_state import FAMILY
 from bkctl.store.format.wal_checks import check_logs, without_advice
@@ -74,7 +74,7 @@ class WalCopies:
         *,
         has_titan: bool,
         jobs: int,
-        reads: StoreReads,
+        reads: PolicyReader,
         check: Callable[[], None],
         is_cancelled: Callable[[], bool],
     ) -> None:

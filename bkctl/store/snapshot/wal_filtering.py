@@ -20,7 +20,7 @@ from bkctl.process import priority
 from bkctl.process.heap import keep_memory
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.store.datadir.open_and_link import reading
-from bkctl.store.datadir.read_policy import StoreReads
+from bkctl.store.datadir.read_policy import PolicyReader
 from bkctl.store.format.wal_reader import WalProgress, WalSummary
 from bkctl.store.snapshot.open_file import OpenFile
 from bkctl.store.titan.log_entries import with_marked_indexes
@@ -74,7 +74,7 @@ class _Request(Struct, frozen=True):
     link: str
     size: int
     key: FileKey | None
-    reads: StoreReads
+    reads: PolicyReader
 
 
 _Answer = list[bytes] | WalSummary
@@ -87,7 +87,7 @@ class ParallelFilters:
         self,
         logs: Sequence[tuple[LogFilter, OpenFile]],
         jobs: int,
-        reads: StoreReads,
+        reads: PolicyReader,
         is_cancelled: Callable[[], bool],
     ) -> None:
         """Prepare to filter `logs`. Call `next_batches` once for each, and then `close`."""

@@ -38,7 +38,7 @@ class Value(Struct, frozen=True):
     encoded: bytes
 
 
-class Place(Struct, frozen=True):
+class ValuePosition(Struct, frozen=True):
     """The position of some bytes among the values of a column.
 
     - `above`: the least value that the bytes start with or that sorts after them; None if there
@@ -54,7 +54,7 @@ class Place(Struct, frozen=True):
     below: Value | None = None
 
 
-UNKNOWN = Place(None, is_exact=False)
+UNKNOWN = ValuePosition(None, is_exact=False)
 
 
 class KeyColumn(Struct, frozen=True):
@@ -62,7 +62,7 @@ class KeyColumn(Struct, frozen=True):
 
     name: str
     flag: bytes
-    locate: Callable[[bytes], Place]
+    locate: Callable[[bytes], ValuePosition]
     is_nullable: bool = False
 
 
@@ -125,17 +125,21 @@ def _search(value_at: Callable[[int], Value], first: int, last: int, data: bytes
     return first
 
 
-def _ordered(value_at: Callable[[int], Value], first: int, last: int) -> Callable[[bytes], Place]:
+def _ordered(
+    value_at: Callable[[int], Value], first: int, last: int
+) -> Callable[[bytes], ValuePosition]:
     """Return the locator of a type whose values are numbered in order from `first` to `last`."""
 
-    def locate(data: bytes) -> Place:
+    def locate(data: bytes) -> ValuePosition:
         number = _search(value_at, first, last, data)
-        return Place(value_at(number) if number <= last else None, number == first)
+        return ValuePosition(value_at(number) if number <= last else None, number == first)
 
     return locate
 
 
-def _integers(name: str, flag: bytes, bits: int, *, is_unsigned: bool) -> Callable[[bytes], Place]:
+def _integers(
+    name: str, flag: bytes, bits: int, *, is_unsigned: bool
+) -> Callable[[bytes], ValuePosition]:
     first, offset = (0, 0) if is_unsigned else (-(1 << bits - 1), _SIGN_BIT)
 
     def value_at(number: int) -> Value:
@@ -144,7 +148,7 @@ def _integers(name: str, flag: bytes, bits: int, *, is_unsigned: bool) -> Callab
     return _ordered(value_at, first, first + (1 << bits) - 1)
 
 
-def _reals(name: str, *, is_single: bool) -> Callable[[bytes], Place]:
+def _reals(name: str, *, is_single: bool) -> Callable[[bytes], ValuePosition]:
     form, size, largest = (">f", 4, 3.4028234e38) if is_single else (">d", 8, sys.float_info.max)
 
     def value_at(number: int) -> Value:
@@ -159,7 +163,7 @@ def _reals(name: str, *, is_single: bool) -> Callable[[bytes], Place]:
     return _ordered(value_at, -last, last)
 
 
-def _decimals(name: str, precision: int, scale: int) -> Callable[[bytes], Place]:
+def _decimals(name: str, precision: int, scale: int) -> Callable[[bytes], ValuePosition]:
     head, whole = _DECIMAL + bytes([precision, scale]), precision - scale
     groups = [each for each in (whole % 9, *[9] * (whole // 9 + scale // 9), scale % 9) if each]
 
@@ -188,7 +192,7 @@ def _fraction(micros: int, places: int) -> str:
     return f".{micros:06}"[: places + 1] if places else ""
 
 
-def _times(column: Column) -> Callable[[bytes], Place]:
+def _times(column: Column) -> Callable[[bytes], ValuePosition]:
     name, places = quoted(column.name.text), _fraction_digits(column)
     step = 10 ** (6 - places)
 
@@ -201,7 +205,7 @@ def _times(column: Column) -> Callable[[bytes], Place]:
     return _ordered(value_at, -_MAX_TIME // step, _MAX_TIME // step)
 
 
-def _moments(column: Column) -> Callable[[bytes], Place]:
+def _moments(column: Column) -> Callable[[bytes], ValuePosition]:
     """Return the locator of a date type. A table can have invalid dates, such as 2024-00-00."""
     name, kind, places = quoted(column.name.text), column.type.kind, _fraction_digits(column)
     step = _DAY if kind == kinds.DATE else 10 ** (6 - places)
@@ -223,30 +227,30 @@ def _moments(column: Column) -> Callable[[bytes], Place]:
             literal = f"CONVERT_TZ({literal}, '+00:00', @@time_zone)"
         return Value(name, literal, _UNSIGNED + packed.to_bytes(8, "big"))
 
-    def locate(data: bytes) -> Place:
+    def locate(data: bytes) -> ValuePosition:
         if data <= _UNSIGNED:
-            return Place(value_at(0), is_least=True)
+            return ValuePosition(value_at(0), is_least=True)
         number = _search(value_at, 0, last, data)
         if number > last:
-            return Place(None)
+            return ValuePosition(None)
         above = value_at(number)
         if above.encoded == data[:9].ljust(9, b"\0") or (
             number and moment(number - 1).month == moment(number).month
         ):
-            return Place(above)
-        return Place(above, is_exact=False, below=value_at(number - 1) if number else None)
+            return ValuePosition(above)
+        return ValuePosition(above, is_exact=False, below=value_at(number - 1) if number else None)
 
     return locate
 
 
-def _texts(column: Column, prefix_length: int) -> Callable[[bytes], Place]:
+def _texts(column: Column, prefix_length: int) -> Callable[[bytes], ValuePosition]:
     """Return the locator of a string type, whose keys hold the sort keys of its collation."""
     name, collation = quoted(column.name.text), column.type.collation.lower()
     name = f"LEFT({name}, {prefix_length})" if prefix_length > 0 else name
 
-    def locate(data: bytes) -> Place:
+    def locate(data: bytes) -> ValuePosition:
         if data[:1] > _TEXT:
-            return Place(None)
+            return ValuePosition(None)
         sort_key = first_key_from(data[1:]) if data[:1] == _TEXT else b""
         encoded, in_hex = _TEXT + encode(sort_key), f"x'{sort_key.hex()}'"
         if collation == "binary":
@@ -255,7 +259,7 @@ def _texts(column: Column, prefix_length: int) -> Callable[[bytes], Place]:
             value = Value(name, _text_literal(text), encoded)
         else:
             value = Value(f"WEIGHT_STRING({name})", in_hex, encoded)
-        return Place(value, is_least=not sort_key)
+        return ValuePosition(value, is_least=not sort_key)
 
     return locate
 

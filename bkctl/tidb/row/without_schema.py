@@ -19,7 +19,7 @@ _VARINT = 8
 _MAX_COLUMN_ID = 1 << 32
 
 
-class Stored(IntEnum):
+class StoredType(IntEnum):
     """What a row itself records about the type of a value."""
 
     NULL = 0
@@ -33,16 +33,16 @@ class Stored(IntEnum):
 
 
 _BY_FLAG = {
-    **dict.fromkeys((1, 2), Stored.STRING),
-    **dict.fromkeys((3, 7, 8), Stored.INT),
-    **dict.fromkeys((4, 9), Stored.UINT),
-    0: Stored.NULL,
-    5: Stored.DOUBLE,
-    6: Stored.DECIMAL,
-    10: Stored.JSON,
+    **dict.fromkeys((1, 2), StoredType.STRING),
+    **dict.fromkeys((3, 7, 8), StoredType.INT),
+    **dict.fromkeys((4, 9), StoredType.UINT),
+    0: StoredType.NULL,
+    5: StoredType.DOUBLE,
+    6: StoredType.DECIMAL,
+    10: StoredType.JSON,
 }
 
-StoredValue = tuple[int, Stored, bytes]
+StoredValue = tuple[int, StoredType, bytes]
 """A column ID, the kind of its value, and the value encoded as in row format 2."""
 
 
@@ -63,7 +63,7 @@ def _format_1(row: bytes) -> Iterator[StoredValue]:
         if row[at] != _VARINT or not 0 < column_id < _MAX_COLUMN_ID:
             raise CorruptionError("the row has a column value without a column ID")
         value, at = read_datum(row, start)
-        yield column_id, _BY_FLAG.get(row[start], Stored.BYTES), value or b""
+        yield column_id, _BY_FLAG.get(row[start], StoredType.BYTES), value or b""
 
 
 def _format_2(row: bytes) -> Iterator[StoredValue]:
@@ -78,9 +78,9 @@ def _format_2(row: bytes) -> Iterator[StoredValue]:
     for column_id, end in zip(numbers[:valued], numbers[valued + nulls :], strict=True):
         if not start <= end <= len(values):
             raise CorruptionError("the row's header has invalid value offsets")
-        yield column_id, Stored.BYTES, values[start:end]
+        yield column_id, StoredType.BYTES, values[start:end]
         start = end
     if start < len(values) and not flags & _CHECKSUM:
         raise CorruptionError("the row has data after its last value")
     for column_id in numbers[valued : valued + nulls]:
-        yield column_id, Stored.NULL, b""
+        yield column_id, StoredType.NULL, b""

@@ -16,7 +16,7 @@ from bkctl.ui.terminal.keys import with_names
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange
-    from bkctl.repository.catalog.file_stats import Totals
+    from bkctl.repository.catalog.file_stats import FileTotals
     from bkctl.repository.read.details import BackupDetails
 
 _MAX_LISTED = 20
@@ -153,7 +153,7 @@ def _regions(details: BackupDetails) -> Iterator[str]:
         yield html.lines([f"and {format_count(len(rest), 'smaller region')}, {size}"], "dim")
 
 
-def _shares(groups: Sequence[tuple[str, str, Totals]]) -> Iterator[Bar]:
+def _shares(groups: Sequence[tuple[str, str, FileTotals]]) -> Iterator[Bar]:
     """Yield one bar per column family or Region, for a chart of how much space each takes.
 
     Each entry of `groups` is a tuple: the bar's label, the small text below the label, and the

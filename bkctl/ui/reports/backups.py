@@ -19,7 +19,7 @@ from bkctl.ui.terminal.redaction import names
 from bkctl.ui.terminal.rows import Row, print_rows
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog.file_stats import Totals
+    from bkctl.repository.catalog.file_stats import FileTotals
     from bkctl.repository.read.details import BackupDetails
     from bkctl.ui.terminal.output import Page
 
@@ -130,7 +130,7 @@ def _keys_document(keys: KeyRange) -> dict[str, object]:
     return {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
 
 
-def _totals_document(totals: Totals) -> dict[str, object]:
+def _totals_document(totals: FileTotals) -> dict[str, object]:
     return {
         "files": totals.files,
         "total_kvs": totals.total_kvs,
@@ -265,7 +265,7 @@ def format_key_range(keys: KeyRange) -> str:
     return " to ".join(describe_ends(keys.start_key, keys.end_key, _MAX_KEY))
 
 
-def _figures(totals: Totals) -> tuple[str, str, str, str]:
+def _figures(totals: FileTotals) -> tuple[str, str, str, str]:
     return (
         format_count(totals.files),
         format_count(totals.total_kvs),

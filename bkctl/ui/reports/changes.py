@@ -13,7 +13,7 @@ from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
 if TYPE_CHECKING:
     from bkctl.history.ddl import Ddl
     from bkctl.history.model import History
-    from bkctl.history.summary import Transaction, Transactions
+    from bkctl.history.summary import CommittedTransaction, Transactions
 
 _LARGEST = 5
 # A transaction is marked if it is this many times larger than the median, and at most this many
@@ -94,7 +94,7 @@ def describe_ddl(ddl: Ddl) -> str:
     return f"DDL at {_time(ddl.commit_ts)}: {_statement(ddl)}"
 
 
-def _line(transaction: Transaction) -> str:
+def _line(transaction: CommittedTransaction) -> str:
     tables = []
     for each in transaction.tables:
         columns = "unknown columns" if each.columns is None else ", ".join(each.columns)

@@ -10,20 +10,20 @@ from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.keys import describe_key
-from bkctl.verify.against.replay_differences import Fault
+from bkctl.verify.against.replay_differences import ReplayFault
 from bkctl.verify.against.replay_report import (
     Cause,
+    DifferingKind,
     Handled,
     LogComparison,
     ReplayFinding,
-    Subject,
 )
 
 _MAX_SHOWN, _MAX_NAMED = 30, 5
 _FAULTS = {
-    Fault.MISSING: "missing",
-    Fault.EXTRA: "not deleted",
-    Fault.WRONG: "with a wrong value",
+    ReplayFault.MISSING: "missing",
+    ReplayFault.EXTRA: "not deleted",
+    ReplayFault.WRONG: "with a wrong value",
 }
 _HANDLED = {
     Handled.REBUILT: "indexes that the log lacks, and that restore --tidb rebuilds",
@@ -70,7 +70,7 @@ def _finding_document(found: ReplayFinding) -> dict[str, object]:
         "table_id": found.table_id or None,
         "table": _hidden(found.table) or None,
         "index": _hidden(found.index) or None,
-        **{fault.value: tally.counts.get(fault, 0) for fault in Fault},
+        **{fault.value: tally.counts.get(fault, 0) for fault in ReplayFault},
         "cause": found.cause.value,
         "first_commit_ts": tally.first_ts or None,
         "last_commit_ts": tally.last_ts or None,
@@ -150,13 +150,15 @@ def _later(found: LogComparison) -> str:
 def _head(found: ReplayFinding) -> str:
     table = _hidden(found.table) or f"with ID {found.table_id}"
     label = {
-        Subject.ROWS: f"rows of table {table}",
-        Subject.INDEX: f"entries of index {_hidden(found.index) or '?'} of table {table}",
-        Subject.SCHEMA: f"definition or ID counters of table {table}",
-        Subject.META: "TiDB's meta keys",
+        DifferingKind.ROWS: f"rows of table {table}",
+        DifferingKind.INDEX: f"entries of index {_hidden(found.index) or '?'} of table {table}",
+        DifferingKind.SCHEMA: f"definition or ID counters of table {table}",
+        DifferingKind.META: "TiDB's meta keys",
     }[found.subject]
     counts = found.tally.counts
-    return f"{label}: " + ", ".join(f"{counts[e]:,} {_FAULTS[e]}" for e in Fault if e in counts)
+    return f"{label}: " + ", ".join(
+        f"{counts[e]:,} {_FAULTS[e]}" for e in ReplayFault if e in counts
+    )
 
 
 def _cause(found: ReplayFinding) -> str:

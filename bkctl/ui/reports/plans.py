@@ -16,7 +16,7 @@ from bkctl.errors import CorruptionError
 from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key, with_raw_keys
 from bkctl.regions.region import Region
-from bkctl.regions.region_map import Gap, Skipped
+from bkctl.regions.region_map import RegionGap, SkippedRegion
 from bkctl.ui.terminal.columns import (
     MIN_KEY_WIDTH,
     TextColumn,
@@ -77,7 +77,7 @@ class ClusterRow(Struct, frozen=True):
     refusal: tuple[str, str] | None
 
 
-def raw_gaps(gaps: Iterable[Gap], is_raw: bool) -> list[KeyRangeCell]:
+def raw_gaps(gaps: Iterable[RegionGap], is_raw: bool) -> list[KeyRangeCell]:
     """Convert the key ranges that no Region covers from encoded keys to raw user keys.
 
     `is_raw` is true for RawKV data. Raises CorruptionError if a key cannot be decoded.
@@ -150,7 +150,7 @@ def _plan_columns(
 def print_cluster(
     page: Page,
     rows: Sequence[ClusterRow],
-    skipped: Sequence[Skipped],
+    skipped: Sequence[SkippedRegion],
     gaps: Sequence[tuple[bytes, bytes]],
     *,
     is_raw: bool,
@@ -307,7 +307,7 @@ def _decode_key_for_display(encoded_key: bytes, is_raw: bool) -> bytes:
         return encoded_key
 
 
-def _print_skipped(page: Page, skipped: Sequence[Skipped]) -> None:
+def _print_skipped(page: Page, skipped: Sequence[SkippedRegion]) -> None:
     """Print the skipped Regions grouped by reason, if there are any."""
     if not skipped:
         return

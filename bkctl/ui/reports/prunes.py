@@ -8,7 +8,7 @@ from msgspec.structs import asdict
 
 from bkctl.codec.tso import format_ts
 from bkctl.repository.retention.policy import RetentionGroup, RetentionPolicy, time_of
-from bkctl.repository.retention.prune import Decision, DirectoryKind, PrunePlan
+from bkctl.repository.retention.prune import DirectoryKind, PruneDecision, PrunePlan
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_size
 from bkctl.ui.terminal.output import Page
@@ -60,7 +60,7 @@ def removal_document(plan: PrunePlan, removed: Collection[str] | None) -> dict[s
     }
 
 
-def _document(decision: Decision, removed: Collection[str] | None) -> dict[str, object]:
+def _document(decision: PruneDecision, removed: Collection[str] | None) -> dict[str, object]:
     return {
         "name": decision.name,
         "action": "keep" if decision.is_kept else "remove",
@@ -125,8 +125,8 @@ def warnings(plan: PrunePlan) -> Iterator[str]:
         yield f"backup {decision.name} is {decision.reasons[0]}"
 
 
-def _sections(plan: PrunePlan) -> Iterator[tuple[str, list[Decision]]]:
-    groups: dict[RetentionGroup, list[Decision]] = {}
+def _sections(plan: PrunePlan) -> Iterator[tuple[str, list[PruneDecision]]]:
+    groups: dict[RetentionGroup, list[PruneDecision]] = {}
     for decision in plan.of(*_BACKUPS):
         groups.setdefault(RetentionGroup.of(decision.backup), []).append(decision)
     for group, decisions in groups.items():
@@ -153,7 +153,7 @@ def _title(group: RetentionGroup) -> str:
     return f"{group.mode or 'unknown'}{cf} backups of {whose}{keys}{tables}"
 
 
-def _about(decision: Decision) -> str:
+def _about(decision: PruneDecision) -> str:
     backup = decision.backup
     if decision.kind in _BACKUPS:
         kind = backup.facts.kind or backup.shown_state

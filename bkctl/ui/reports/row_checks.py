@@ -12,21 +12,21 @@ from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.keys import describe_key
 from bkctl.verify.rows.report import (
     CounterFinding,
-    Example,
-    Fault,
+    FaultExample,
     IndexFinding,
-    Place,
+    RowFault,
     RowReport,
     Skip,
+    TablePlace,
 )
 
 _MAX_SHOWN, _MAX_NAMED = 50, 3
 _FAULTS = {
-    Fault.MISSING_ENTRY: "row {row} has no entry",
-    Fault.MISSING_ROW: "entry {entry} points to the missing row {row}",
-    Fault.WRONG_ENTRY: "entry {entry} has other values than its row {row}",
-    Fault.EXTRA_ENTRY: "row {row} has the extra entry {entry}",
-    Fault.UNDECODABLE: "{row}{entry}: {reason}",
+    RowFault.MISSING_ENTRY: "row {row} has no entry",
+    RowFault.MISSING_ROW: "entry {entry} points to the missing row {row}",
+    RowFault.WRONG_ENTRY: "entry {entry} has other values than its row {row}",
+    RowFault.EXTRA_ENTRY: "row {row} has the extra entry {entry}",
+    RowFault.UNDECODABLE: "{row}{entry}: {reason}",
 }
 _SKIPS = {
     Skip.NOT_COVERED: "not checked, because their keys are not included",
@@ -184,7 +184,7 @@ def _counter_remedy(finding: CounterFinding) -> str:
     return f"ALTER TABLE {_table(finding.place)} {option} = {_id(finding.highest + 1)};"
 
 
-def _example_line(example: Example) -> str:
+def _example_line(example: FaultExample) -> str:
     row, entry = describe_key(example.row_key), describe_key(example.entry_key)
     return "  " + _FAULTS[example.fault].format(row=row, entry=entry, reason=example.reason)
 
@@ -205,7 +205,7 @@ def _counter_document(finding: CounterFinding) -> dict[str, object]:
     return _names(finding.place) | {"counter": finding.counter} | values
 
 
-def _example_document(example: Example) -> dict[str, object]:
+def _example_document(example: FaultExample) -> dict[str, object]:
     return {
         "fault": example.fault.value,
         "row_key": redaction.key_in_hex(example.row_key) or None,
@@ -214,19 +214,19 @@ def _example_document(example: Example) -> dict[str, object]:
     }
 
 
-def _names(place: Place) -> dict[str, object]:
+def _names(place: TablePlace) -> dict[str, object]:
     fields = ("database", "table", "partition", "index")
     names = (place.database, place.table, place.partition, place.index)
     return {k: _hidden(name) if name else None for k, name in zip(fields, names, strict=True)}
 
 
-def _label(place: Place) -> str:
+def _label(place: TablePlace) -> str:
     partition = f"/{place.partition}" if place.partition else ""
     table = _hidden(f"{place.database}.{place.table}{partition}")
     return f"index {_hidden(place.index)} of {table}" if place.index else f"table {table}"
 
 
-def _table(place: Place) -> str:
+def _table(place: TablePlace) -> str:
     return f"{_quoted(place.database)}.{_quoted(place.table)}"
 
 

@@ -18,7 +18,7 @@ _MAX_SHOWN = 3
 _WORST_FIRST = (Condition.DAMAGED, Condition.INCONSISTENT, Condition.STALE)
 
 
-class Status(Struct, frozen=True):
+class RepositoryStatus(Struct, frozen=True):
     """The health of the repository at `url`, at the Unix time `now`."""
 
     url: str
@@ -35,7 +35,7 @@ class Status(Struct, frozen=True):
         return next((each for each in _WORST_FIRST if each in found), Condition.OK)
 
 
-def status_document(status: Status) -> dict[str, object]:
+def status_document(status: RepositoryStatus) -> dict[str, object]:
     """Return the JSON document that `status --json` prints."""
     log = status.log
     return {
@@ -54,7 +54,7 @@ def status_document(status: Status) -> dict[str, object]:
     }
 
 
-def _chain_document(status: Status, chain: ChainHealth) -> dict[str, object]:
+def _chain_document(status: RepositoryStatus, chain: ChainHealth) -> dict[str, object]:
     facts, times = chain.newest.facts, status.log and chain.times_with(status.log)
     advice, command = _next_step(status, chain)
     return {
@@ -88,7 +88,7 @@ def _finding_document(finding: OpenFinding) -> dict[str, object]:
     return {"kind": finding.kind.value, "message": message, "time": finding.found_at or None}
 
 
-def status_gauges(status: Status) -> dict[str, float]:
+def status_gauges(status: RepositoryStatus) -> dict[str, float]:
     """Return the metrics; each time is that of the worst chain that is still continued."""
     active = [each for each in status.chains if each.condition is not Condition.ARCHIVED]
     ends = (0 if each.age is None else status.now - each.age for each in active)
@@ -103,7 +103,7 @@ def status_gauges(status: Status) -> dict[str, float]:
     }
 
 
-def status_warnings(status: Status) -> Iterator[str]:
+def status_warnings(status: RepositoryStatus) -> Iterator[str]:
     """Yield a message for each problem that needs a person."""
     if not status.chains:
         yield f"{status.url}: there is no published backup; check the URL and the schedule"
@@ -123,7 +123,7 @@ def status_warnings(status: Status) -> Iterator[str]:
     yield from filter(None, [log.range.stall_warning(status.now)])
 
 
-def print_status(page: Page, status: Status) -> None:
+def print_status(page: Page, status: RepositoryStatus) -> None:
     """Print a few lines for each chain, and for the log."""
     page.line(f"{status.url}: {status.condition.value if status.chains else 'no backups'}")
     for chain in status.chains:
@@ -142,7 +142,7 @@ def print_status(page: Page, status: Status) -> None:
             page.line(f"  finding     {each.message}")
 
 
-def _chain_lines(status: Status, chain: ChainHealth) -> Iterator[tuple[str, str]]:
+def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple[str, str]]:
     if chain.chain:
         first, last = chain.restorable[0], chain.chain[-1]
         ends = dict.fromkeys(_time(e.facts.end_ts) for e in (first, last) if e.facts.end_ts)
@@ -175,7 +175,7 @@ def _chain_lines(status: Status, chain: ChainHealth) -> Iterator[tuple[str, str]
         yield "", command
 
 
-def _next_step(status: Status, chain: ChainHealth) -> tuple[str, str]:
+def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
     """Return the advice for a chain, and its command or ""."""
 
     def command(verb: str, name: str, *options: str) -> str:

@@ -9,7 +9,7 @@ from itertools import chain
 import msgspec
 
 from bkctl.history.undo.script import script
-from bkctl.history.undo.steps import Conflict, Plan
+from bkctl.history.undo.steps import Conflict, UndoPlan
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
 from bkctl.ui.terminal.printable import printable
@@ -28,7 +28,7 @@ _STATEMENT = ("table", "sql", "settings")
 _MAX_VALUE = 200
 
 
-def summary_lines(plan: Plan, *, is_applied: bool) -> Iterator[str]:
+def summary_lines(plan: UndoPlan, *, is_applied: bool) -> Iterator[str]:
     """Yield one line with the row counts of each table."""
     for table, counts in plan.counts.items():
         listed = [
@@ -39,7 +39,9 @@ def summary_lines(plan: Plan, *, is_applied: bool) -> Iterator[str]:
         yield f"{table}: {', '.join(listed) or 'no row is reverted'}"
 
 
-def print_script(plan: Plan, title: str, *, is_atomic: bool, is_uncertain: bool = False) -> None:
+def print_script(
+    plan: UndoPlan, title: str, *, is_atomic: bool, is_uncertain: bool = False
+) -> None:
     """Print the statements as a SQL script in UTF-8, with the conflicts in comments before them.
 
     Uncertain statements are comments too, so that nobody runs them unawares.
@@ -64,7 +66,7 @@ def print_script(plan: Plan, title: str, *, is_atomic: bool, is_uncertain: bool 
         write(f"-- uncertain: {statement};" if is_uncertain else f"{statement};")
 
 
-def print_result(page: Page, plan: Plan) -> None:
+def print_result(page: Page, plan: UndoPlan) -> None:
     """Print the conflicts and row counts of an undo that has been applied."""
     for line in _row_lines(plan):
         page.line(line)
@@ -73,7 +75,7 @@ def print_result(page: Page, plan: Plan) -> None:
 
 
 def print_undo_json(
-    plan: Plan, gc_holds: Sequence[tuple[str, str]] = (), *, is_uncertain: bool = False
+    plan: UndoPlan, gc_holds: Sequence[tuple[str, str]] = (), *, is_uncertain: bool = False
 ) -> None:
     """Print the row counts, the conflicts, and the statements that have not run."""
     tables = [(name, *(counts[each] for each in _OUTCOMES)) for name, counts in plan.counts.items()]
@@ -103,7 +105,7 @@ def print_undo_json(
     )
 
 
-def _row_lines(plan: Plan) -> Iterator[str]:
+def _row_lines(plan: UndoPlan) -> Iterator[str]:
     for conflict in plan.conflicts():
         yield from _conflict_lines(conflict)
     for each in plan.later_writes():

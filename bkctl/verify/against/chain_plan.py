@@ -33,7 +33,7 @@ from bkctl.verify.against.segments import ChainPart, ComparedRange, Layer, Uncer
 _LEAST_GC_LIFE_MS = 10 * 60 * 1000
 
 
-class Chain(Struct, frozen=True):
+class ComparedChain(Struct, frozen=True):
     """A backup chain that is loaded for comparison with a store, and the key ranges it covers.
 
     The backups are ordered oldest first. `is_collected` says whether the store's GC safe point is
@@ -56,7 +56,7 @@ def read_chain(
     chain: Iterable[BackupSummary],
     cipher: Cipher | None,
     safe_point: Callable[[], int | None],
-) -> Chain:
+) -> ComparedChain:
     """Load the metadata of a backup chain, in order to compare the chain with a store.
 
     `safe_point` returns the GC safe point if it is known. Raise UsageError if `cipher` is not the
@@ -66,7 +66,7 @@ def read_chain(
     for backup in loaded.backups:
         check_key(backup.backup_dir.where, backup.backup_dir.open_file, backup.meta.files, cipher)
     is_collected = _is_collected_past(loaded.backups[-1].meta.end_version, safe_point)
-    return Chain(loaded.backups, loaded.coverage, is_collected)
+    return ComparedChain(loaded.backups, loaded.coverage, is_collected)
 
 
 def _is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | None:
@@ -84,7 +84,7 @@ def _is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | Non
 class ChainPlan:
     """Divides a backup chain into key ranges to compare with a store, and finds their SST files."""
 
-    def __init__(self, chain: Chain, families: Sequence[str]) -> None:
+    def __init__(self, chain: ComparedChain, families: Sequence[str]) -> None:
         self._chain = chain
         self._sorted_files = [_SortedFiles(backup.meta.files, families) for backup in chain.backups]
         self._uncertain_commits = tuple(_uncertain_commits(chain))
@@ -165,7 +165,7 @@ def _file_start_key(file: BackupFile) -> bytes:
     return file.start_key
 
 
-def _uncertain_commits(chain: Chain) -> Iterator[UncertainCommits]:
+def _uncertain_commits(chain: ComparedChain) -> Iterator[UncertainCommits]:
     """Yield the key ranges that were backed up from a replica that may have been inaccurate.
 
     A Region that had no Raft quorum may lack some commits. A Region whose uncommitted Raft log

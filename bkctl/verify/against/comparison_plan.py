@@ -35,10 +35,10 @@ from bkctl.source.stores import StoreSource
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.store.open_store import SourceOptions
 from bkctl.verify.against.backup_scope import backup_scope
-from bkctl.verify.against.chain_plan import Chain, ChainPlan
+from bkctl.verify.against.chain_plan import ChainPlan, ComparedChain
 from bkctl.verify.against.segments import ComparedRange, SnapshotSpec, split_into_segments
 from bkctl.verify.files.file import DEFAULT, WRITE
-from bkctl.verify.files.metadata import Description
+from bkctl.verify.files.metadata import CheckedMetadata
 
 _Keys = tuple[bytes, bytes]
 _Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]
@@ -152,8 +152,8 @@ def plan_comparison(
     against: Against,
     backup_dir: BackupDir,
     meta: BackupMeta,
-    description: Description,
-    chain: Chain | None = None,
+    description: CheckedMetadata,
+    chain: ComparedChain | None = None,
 ) -> Iterator[Comparable]:
     """Yield the key ranges in which to compare a backup with the stores.
 
@@ -196,7 +196,7 @@ def _in_scope(parts: _Parts, scope: KeySet) -> _Parts:
 
 
 def _chain_segments(
-    chain: Chain, planned: Iterable[_Keys], families: Sequence[str], snapshot: SnapshotSpec
+    chain: ComparedChain, planned: Iterable[_Keys], families: Sequence[str], snapshot: SnapshotSpec
 ) -> _Parts:
     """Plan the comparison of a whole backup chain with a store.
 
@@ -229,7 +229,7 @@ def _single_backup_segments(
 
 
 def _outside_chain(
-    segments: Iterable[ComparedRange], chain: Chain | None
+    segments: Iterable[ComparedRange], chain: ComparedChain | None
 ) -> Iterator[ComparedRange]:
     """Yield the subranges of `segments` that the backup chain cannot restore completely."""
     for segment in segments:

@@ -30,14 +30,14 @@ class KeyDifference(Struct, frozen=True):
     cause: DifferenceCause | None = None
 
 
-class Count(Struct, frozen=True):
+class CauseCount(Struct, frozen=True):
     """The number of keys that differ between backup and store for one cause, with examples."""
 
     total: int
     first: tuple[KeyDifference, ...]
 
 
-Counts = dict[DifferenceCause, Count]
+Counts = dict[DifferenceCause, CauseCount]
 
 
 class DifferenceCounter:
@@ -56,7 +56,9 @@ class DifferenceCounter:
 
     def counts(self) -> Counts:
         """Return the number of differing keys and the first few of them, for each cause."""
-        return {cause: Count(total, tuple(first)) for cause, (total, first) in self._found.items()}
+        return {
+            cause: CauseCount(total, tuple(first)) for cause, (total, first) in self._found.items()
+        }
 
 
 class Since(Struct, frozen=True):
@@ -111,7 +113,7 @@ class Differences(Struct, frozen=True):
         return document
 
 
-def add_up(alone: Iterable[Count]) -> Differences:
+def add_up(alone: Iterable[CauseCount]) -> Differences:
     """Sum the per-range counts of keys that differ between a single backup and a store.
 
     The first few keys are kept as examples.

@@ -25,7 +25,7 @@ from bkctl.store.db.database import Database
 from bkctl.verify.against.batches import NO_RECORDS, Batch
 from bkctl.verify.against.segments import SnapshotSpec
 from bkctl.verify.files.file import Finding
-from bkctl.verify.files.read_ahead import ReadAhead
+from bkctl.verify.files.read_ahead import ReadAheadFile
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -39,7 +39,7 @@ class BackupDamagedError(Exception):
         self.findings = findings
 
 
-class Records(Protocol):
+class RecordStream(Protocol):
     """A buffered, sorted stream of records; the last `suffix` bytes of a key are its timestamp."""
 
     suffix: int
@@ -51,7 +51,7 @@ class Records(Protocol):
         """Remove and return the buffered records up to and including `user_key`."""
 
 
-class BackupRecords(Records, Protocol):
+class BackupRecords(RecordStream, Protocol):
     """The records of a backup or a chain: RawKV data, or write records and their values."""
 
     def long_values(self, user_key: bytes) -> Iterator[Batch]:
@@ -61,7 +61,7 @@ class BackupRecords(Records, Protocol):
         """
 
 
-class Feed(Records):
+class Feed(RecordStream):
     """The records of a sequence of batches."""
 
     def __init__(self, batches: Iterable[Batch], suffix: int) -> None:
@@ -163,7 +163,7 @@ def file_batches(
         raise BackupDamagedError(Finding(file.name, None, what))
     try:
         stored = opened.enter_context(backup_dir.open_file(file.name))
-        sst = SstReader(ReadAhead(plain_reader(stored, file, cipher)), file.name)
+        sst = SstReader(ReadAheadFile(plain_reader(stored, file, cipher)), file.name)
         for records in validated_records(sst, *bounds, batch_bytes):
             keys = records.keys
             if keys.lengths[row := int(keys.lengths.argmin())] < suffix:
@@ -181,7 +181,7 @@ def file_batches(
         ) from None
 
 
-def common_bound(feeds: Iterable[Records]) -> bytes | None:
+def common_bound(feeds: Iterable[RecordStream]) -> bytes | None:
     """Return the user key up to which the sorted streams can be compared without reading more.
 
     Empty buffers are refilled first. If one stream's buffer then ends at key `c` and another's at
@@ -191,7 +191,7 @@ def common_bound(feeds: Iterable[Records]) -> bytes | None:
     return min((key for key in reached if key is not None), default=None)
 
 
-def steps(feeds: Sequence[Records], user_key: bytes | None = None) -> Iterator[list[Batch]]:
+def steps(feeds: Sequence[RecordStream], user_key: bytes | None = None) -> Iterator[list[Batch]]:
     """Read sorted streams side by side, to their end or up to and including `user_key`.
 
     Each item has one batch per stream. The batches cover the same key range, and not all are empty.

@@ -31,7 +31,7 @@ from bkctl.verify.files.file import Advance
 MAX_EXAMPLES = 5
 
 
-class Fault(str, Enum):
+class ReplayFault(str, Enum):
     """What a point-in-time restore would do wrong with a key."""
 
     MISSING = "missing"
@@ -39,7 +39,7 @@ class Fault(str, Enum):
     WRONG = "wrong_value"
 
 
-class Group(Struct, frozen=True, order=True):
+class KeyGroup(Struct, frozen=True, order=True):
     """The rows of a table or partition, one of its indexes, or meta keys.
 
     `table_id` is 0 for keys of no table, and `index_id` is 0 unless the keys are index entries.
@@ -50,22 +50,22 @@ class Group(Struct, frozen=True, order=True):
     is_meta: bool = False
 
 
-class Example(Struct, frozen=True):
+class DifferingKeyExample(Struct, frozen=True):
     """A differing key. `commit_ts` is that of the later side's version, or 0 if it has none."""
 
     raw_key: bytes
-    fault: Fault
+    fault: ReplayFault
     commit_ts: int
 
 
-class Tally(Struct):
+class GroupDifferences(Struct):
     """The differing keys of one group.
 
     `first_ts` and `last_ts` bound the commits that only the later side has, or are 0.
     """
 
-    counts: dict[Fault, int] = {}
-    examples: list[Example] = []
+    counts: dict[ReplayFault, int] = {}
+    examples: list[DifferingKeyExample] = []
     first_ts: int = 0
     last_ts: int = 0
 
@@ -73,7 +73,7 @@ class Tally(Struct):
     def total(self) -> int:
         return sum(self.counts.values())
 
-    def add(self, other: Tally) -> None:
+    def add(self, other: GroupDifferences) -> None:
         """Include the keys of `other`, which follow those counted so far."""
         for fault, count in other.counts.items():
             self.counts[fault] = self.counts.get(fault, 0) + count
@@ -90,8 +90,8 @@ class ReplayCounts(Struct):
     - `ahead_ts`: the newest replayed commit of a differing key that the later side lacks.
     """
 
-    groups: dict[Group, Tally] = {}
-    undecided: dict[Group, Tally] = {}
+    groups: dict[KeyGroup, GroupDifferences] = {}
+    undecided: dict[KeyGroup, GroupDifferences] = {}
     newest_ts: int = 0
     ahead_ts: int = 0
 
@@ -99,7 +99,7 @@ class ReplayCounts(Struct):
         """Include the result of later key ranges."""
         for own, more in ((self.groups, other.groups), (self.undecided, other.undecided)):
             for group, tally in more.items():
-                own.setdefault(group, Tally()).add(tally)
+                own.setdefault(group, GroupDifferences()).add(tally)
         self.newest_ts = max(self.newest_ts, other.newest_ts)
         self.ahead_ts = max(self.ahead_ts, other.ahead_ts)
 
@@ -195,29 +195,33 @@ def _count(
 
 
 def _tally(
-    tallies: dict[Group, Tally], keys: ByteStrings, rows: I64, ours: _Side, theirs: _Side
+    tallies: dict[KeyGroup, GroupDifferences],
+    keys: ByteStrings,
+    rows: I64,
+    ours: _Side,
+    theirs: _Side,
 ) -> None:
     """Add the differing keys at the positions `rows` to the tallies of their groups."""
     faults = {
-        Fault.MISSING: ~ours.exists,
-        Fault.EXTRA: ~theirs.exists,
-        Fault.WRONG: ours.exists & theirs.exists,
+        ReplayFault.MISSING: ~ours.exists,
+        ReplayFault.EXTRA: ~theirs.exists,
+        ReplayFault.WRONG: ours.exists & theirs.exists,
     }
     unlogged = theirs.commit_ts * (theirs.commit_ts > ours.commit_ts)
     for group, first, stop in _groups(keys.take(rows)):
         own = rows[first:stop]
         times = unlogged[own][unlogged[own] > 0]
-        tally = Tally(
+        tally = GroupDifferences(
             {fault: count for fault, mask in faults.items() if (count := int(mask[own].sum()))},
             [
-                Example(keys[row], fault, int(theirs.commit_ts[row]))
+                DifferingKeyExample(keys[row], fault, int(theirs.commit_ts[row]))
                 for row in own[:MAX_EXAMPLES].tolist()
                 for fault, mask in faults.items()
                 if mask[row]
             ],
             *((int(times.min()), int(times.max())) if len(times) else ()),
         )
-        tallies.setdefault(group, Tally()).add(tally)
+        tallies.setdefault(group, GroupDifferences()).add(tally)
 
 
 def _within(keys: ByteStrings, wanted: KeySet) -> Mask:
@@ -227,17 +231,17 @@ def _within(keys: ByteStrings, wanted: KeySet) -> Mask:
     return mask
 
 
-def _groups(keys: ByteStrings) -> Iterator[tuple[Group, int, int]]:
+def _groups(keys: ByteStrings) -> Iterator[tuple[KeyGroup, int, int]]:
     """Yield each run of keys that belong to one group, with its bounds."""
     first = 0
     while first < len(keys):
         key, stop = keys[first], first + 1
         if (part := part_of(key)) is not None:
             stop = max(stop, bisect_left(keys, part.end, first))
-            yield Group(part.table_id, part.index_id or 0), first, stop
+            yield KeyGroup(part.table_id, part.index_id or 0), first, stop
         else:
             is_meta = key.startswith(META)
-            yield Group(_described_table(key) if is_meta else 0, 0, is_meta), first, stop
+            yield KeyGroup(_described_table(key) if is_meta else 0, 0, is_meta), first, stop
         first = stop
 
 

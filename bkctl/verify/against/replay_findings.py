@@ -12,9 +12,15 @@ from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
 from bkctl.tidb.schema.table_info_header import PUBLIC
 from bkctl.tidb.schema.table_names import TableNames
 from bkctl.tidb.tablecodec import TablePart, hash_range
-from bkctl.verify.against.replay_differences import Example, Fault, Group, ReplayCounts, Tally
+from bkctl.verify.against.replay_differences import (
+    DifferingKeyExample,
+    GroupDifferences,
+    KeyGroup,
+    ReplayCounts,
+    ReplayFault,
+)
 from bkctl.verify.against.replay_plan import Replayed
-from bkctl.verify.against.replay_report import Cause, Handled, ReplayFinding, Subject
+from bkctl.verify.against.replay_report import Cause, DifferingKind, Handled, ReplayFinding
 
 # Finding a cause reads parts of the log again.
 _MOST_EXPLAINED = 200
@@ -47,24 +53,24 @@ class Judge:
         ours = {each.id: each for each in self._replayed.tables}
         found = ReplayCounts()
 
-        def add(table: TableInfo, fault: Fault) -> None:
-            found.groups[Group(table.id, 0, True)] = _one_key(_definition_key(table), fault)
+        def add(table: TableInfo, fault: ReplayFault) -> None:
+            found.groups[KeyGroup(table.id, 0, True)] = _one_key(_definition_key(table), fault)
 
         for table in self._tables:
             restored = ours.pop(table.id, None)
             if table.database.is_system or not expected & keys_of_ids([table.id]):
                 continue
             if restored is None:
-                add(table, Fault.MISSING)
+                add(table, ReplayFault.MISSING)
             elif _outline(restored) != _outline(table):
-                add(table, Fault.WRONG)
+                add(table, ReplayFault.WRONG)
         in_base = {each.id for each in self._replayed.base_tables}
         for table in ours.values() if has_all_tables else ():
             if table.database.is_system or _document(table).get("state") != PUBLIC:
                 continue
             if table.id in in_base or self._replayed.has_meta_keys:
                 self.names.add(table)
-                add(table, Fault.EXTRA)
+                add(table, ReplayFault.EXTRA)
             else:
                 # br does not record its --filter, which may exclude the table from both backups.
                 self._note(Handled.IN_NEITHER, table.full_name)
@@ -80,10 +86,12 @@ class Judge:
         for table in replayed.tables:
             key = _definition_key(table)
             if key not in later and key in compared and in_base.get(key) == table.packed:
-                found.groups[Group(table.id, 0, True)] = _one_key(key, Fault.EXTRA)
+                found.groups[KeyGroup(table.id, 0, True)] = _one_key(key, ReplayFault.EXTRA)
         return found
 
-    def findings(self, tallies: dict[Group, Tally], *, explains: bool) -> list[ReplayFinding]:
+    def findings(
+        self, tallies: dict[KeyGroup, GroupDifferences], *, explains: bool
+    ) -> list[ReplayFinding]:
         """Return those differences that a restore does not handle, users' tables first."""
         system = {e for t in self._tables if t.database.is_system for e in t.physical_ids}
         groups = sorted(
@@ -95,7 +103,7 @@ class Judge:
             for number, each in enumerate(groups)
         ]
 
-    def _wrong_groups(self, groups: Iterable[Group]) -> Iterator[Group]:
+    def _wrong_groups(self, groups: Iterable[KeyGroup]) -> Iterator[KeyGroup]:
         current = TableNames.of(self._tables)
         rebuilt: KeySet | None = None
         for group in groups:
@@ -119,11 +127,11 @@ class Judge:
     def _note(self, reason: Handled, name: str) -> None:
         self.handled.setdefault(reason, {})[name] = None
 
-    def _finding(self, group: Group, tally: Tally, explains: bool) -> ReplayFinding:
+    def _finding(self, group: KeyGroup, tally: GroupDifferences, explains: bool) -> ReplayFinding:
         if group.is_meta:
-            subject = Subject.SCHEMA if group.table_id else Subject.META
+            subject = DifferingKind.SCHEMA if group.table_id else DifferingKind.META
         else:
-            subject = Subject.INDEX if group.index_id else Subject.ROWS
+            subject = DifferingKind.INDEX if group.index_id else DifferingKind.ROWS
         table = self.names.tables.get(group.table_id, "")
         index = self.names.indexes.get((group.table_id, group.index_id), "")
         cause, evidence = Cause.UNKNOWN, ""
@@ -143,8 +151,8 @@ def _definition_key(table: TableInfo) -> bytes:
     return hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
 
 
-def _one_key(key: bytes, fault: Fault) -> Tally:
-    return Tally({fault: 1}, [Example(key, fault, 0)])
+def _one_key(key: bytes, fault: ReplayFault) -> GroupDifferences:
+    return GroupDifferences({fault: 1}, [DifferingKeyExample(key, fault, 0)])
 
 
 def _document(table: TableInfo) -> Document:

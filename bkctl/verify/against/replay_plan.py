@@ -13,7 +13,7 @@ from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.schemas import has_meta_keys
 from bkctl.pitr.replay.backup import LOGGED_KEYS, META_KEYS, check_base
-from bkctl.pitr.replay.gaps import Base, GapFinder
+from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
 from bkctl.pitr.replay.schemas import schemas_after
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.encryption import check_key
@@ -141,7 +141,9 @@ class Replayed:
     @cached_property
     def gaps(self) -> GapFinder:
         """What a restore knows about data that the log lacks."""
-        base = Base(self._storage, self.base, self._values, lambda _: self.tables, self._br_tables)
+        base = LogBaseChain(
+            self._storage, self.base, self._values, lambda _: self.tables, self._br_tables
+        )
         return GapFinder(self.log, base)
 
     def expected(self, tables: Sequence[TableInfo]) -> KeySet:

@@ -25,7 +25,7 @@ from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.file_batches import pairs_of_records
-from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.db.database import Database
 from bkctl.verify.against.replay_differences import Certainty, ReplayCounts, count_differences
@@ -105,7 +105,9 @@ class ReplayReader:
     def _compare(
         self, keys: KeySet, later: Iterator[PairBatch], certainty: Certainty, advance: Advance
     ) -> ReplayCounts:
-        logged = (Version(each.key, each.value, each.commit_ts) for each in self._logged(keys))
+        logged = (
+            BackedUpVersion(each.key, each.value, each.commit_ts) for each in self._logged(keys)
+        )
         base = _batches(self._base, keys)
         return count_differences(base, in_batches(logged), later, certainty, advance)
 

@@ -7,10 +7,10 @@ from enum import Enum
 from msgspec import Struct
 
 from bkctl.tidb.schema.table_names import TableNames
-from bkctl.verify.against.replay_differences import Tally
+from bkctl.verify.against.replay_differences import GroupDifferences
 
 
-class Subject(str, Enum):
+class DifferingKind(str, Enum):
     """The kind of keys that differ. `SCHEMA` is a table's definition or its ID counters."""
 
     ROWS = "rows"
@@ -36,11 +36,11 @@ class ReplayFinding(Struct, frozen=True):
     `evidence` is what the log itself says about the cause.
     """
 
-    subject: Subject
+    subject: DifferingKind
     table_id: int
     table: str
     index: str
-    tally: Tally
+    tally: GroupDifferences
     cause: Cause
     evidence: str = ""
 

@@ -27,7 +27,7 @@ from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.corruption import DamageList
 from bkctl.storage.base import NotFoundError, RandomReader
 from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
-from bkctl.verify.files.read_ahead import ReadAhead
+from bkctl.verify.files.read_ahead import ReadAheadFile
 
 if TYPE_CHECKING:
     # Imported only for the deep level, because they load NumPy, which hashing does not need.
@@ -163,7 +163,7 @@ class PairCheck:
             return
         problems = DamageList(file.name)
         damages = verify_sst(
-            ReadAhead(reader), file.name, partial(self._check_batch, checker, problems)
+            ReadAheadFile(reader), file.name, partial(self._check_batch, checker, problems)
         )
         damages += problems.all()
         self.findings += [Finding(file.name, damage.offset, damage.what) for damage in damages]

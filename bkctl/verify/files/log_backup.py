@@ -14,11 +14,11 @@ from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import parse_write
 from bkctl.pitr.log.backup import AFTER_ALL_KEYS, LogBackup, read_log_meta
-from bkctl.pitr.log.compactions import Compactions, Hole, list_subcompactions
+from bkctl.pitr.log.compactions import Compactions, LostLogRecords, list_subcompactions
 from bkctl.pitr.log.damage import Bounds, LogSalvage, Missing
-from bkctl.pitr.log.file_times import Times, times_of
+from bkctl.pitr.log.file_times import TimestampRange, times_of
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.pitr.log.metadata import Part, list_metadata, read_parts
+from bkctl.pitr.log.metadata import LogPart, list_metadata, read_parts
 from bkctl.pitr.log.migrations import Migrations, read_migrations
 from bkctl.pitr.log.part_reader import DamagedLogError, PartReader, Records
 from bkctl.pitr.log.restores import read_restores
@@ -170,7 +170,7 @@ class LogChecker:
         storage, backup_dir, times = self._storage, self._backup_dir, _commit_times(log)
         compactions = Compactions(storage, backup_dir, migrations, names, log.start_ts)
         first = self._first_needed if log.is_truncated else 0
-        for part in compactions.new_parts(Times(first, MAX_TS)):
+        for part in compactions.new_parts(TimestampRange(first, MAX_TS)):
             self._table_ids.add(part.info.table_id)
             if (size := sizes.get(part.path)) is None:
                 self._note_absent([part])
@@ -196,7 +196,7 @@ class LogChecker:
             if not each.times.overlaps(_commit_times(log)):
                 continue
             if each.problem:
-                what = Hole(each.name, each.problem, each.times).describe(log)
+                what = LostLogRecords(each.name, each.problem, each.times).describe(log)
                 self._add(each.name, what, each.times.first)
                 continue
             self._has_restores = True
@@ -208,7 +208,7 @@ class LogChecker:
                 f"{max(ids, default=0)}) need a base backup from after it"
             )
 
-    def _note_absent(self, parts: list[Part]) -> None:
+    def _note_absent(self, parts: list[LogPart]) -> None:
         self._absent[parts[0].path] = [
             _Times(part.is_write, part.info.min_ts, part.info.max_ts) for part in parts
         ]
@@ -260,7 +260,7 @@ class LogChecker:
             pass
         return salvage.has_spare_values
 
-    def _check_file(self, parts: list[Part], size: int) -> None:
+    def _check_file(self, parts: list[LogPart], size: int) -> None:
         path, recorded, found = parts[0].path, parts[0].file_size, self._found
         min_ts = min(part.info.min_ts for part in parts)
         if recorded and size != recorded:
@@ -308,11 +308,11 @@ class LogChecker:
         self._damaged_from = min(self._damaged_from, min_ts)
 
 
-def _commit_times(log: LogRange) -> Times:
-    return Times(log.start_ts + 1, log.end_ts)
+def _commit_times(log: LogRange) -> TimestampRange:
+    return TimestampRange(log.start_ts + 1, log.end_ts)
 
 
-def _check_records(part: Part, records: Records) -> None:
+def _check_records(part: LogPart, records: Records) -> None:
     """Raise CorruptionError if a record is outside the bounds by which readers skip parts."""
     info, has_writes = part.info, part.is_write and part.adds_versions
     for key, value in records:

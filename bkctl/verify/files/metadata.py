@@ -32,7 +32,7 @@ from bkctl.verify.files.file import Finding
 _CHUNK = 4 << 20
 
 
-class Description(Struct, frozen=True):
+class CheckedMetadata(Struct, frozen=True):
     """A backup's metadata, together with the problems found when it was checked.
 
     - `meta`: the contents of backupmeta, or None if it cannot be read.
@@ -53,7 +53,7 @@ class Description(Struct, frozen=True):
     extra_files: tuple[str, ...] = ()
 
 
-def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> Description:
+def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> CheckedMetadata:
     """Read a backup's metadata and check it against the report and the directory listing.
 
     With `schemas`, also check the files that only br needs: schemas, DDL jobs and statistics. Raise
@@ -63,7 +63,7 @@ def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> Descripti
         stored = backup_dir.load_meta()
     except CorruptionError as e:
         finding = Finding(META_NAME, None, _without_location(e, backup_dir, META_NAME))
-        return Description(None, None, (finding,))
+        return CheckedMetadata(None, None, (finding,))
     findings: list[Finding] = []
     report: Report | None = None
     try:
@@ -101,7 +101,7 @@ def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> Descripti
             sizes.pop(each.found.removeprefix(prefix), None)
     findings += wrong_sizes
     extra_files = _find_extra_files(stored, statistics, sizes)
-    return Description(meta, report, tuple(findings), stored, statistics, extra_files)
+    return CheckedMetadata(meta, report, tuple(findings), stored, statistics, extra_files)
 
 
 def _without_location(error: CorruptionError, backup_dir: BackupDir, name: str) -> str:

@@ -7,7 +7,7 @@ from bkctl.sst.format.file_reader import SstSource
 _AHEAD = 1 << 20
 
 
-class ReadAhead:
+class ReadAheadFile:
     """A file reader that fetches at least 1 MiB at a time while the reads are sequential.
 
     A read is sequential if it starts within the previous one, or at its end.

@@ -10,15 +10,15 @@ from msgspec import Struct
 
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.tidb.tablecodec import TABLE, TablePart
-from bkctl.verify.rows.messages import ROWS, PartId, Tally, Totals
+from bkctl.verify.rows.messages import ROWS, FingerprintBalance, FirstPassTotals, PartId
 from bkctl.verify.rows.report import (
     CounterFinding,
     DecodeFinding,
     IndexFinding,
-    Place,
     RowReport,
     Skip,
-    Skipped,
+    SkippedCheck,
+    TablePlace,
 )
 from bkctl.verify.rows.scans import read_keys
 
@@ -44,19 +44,19 @@ class Summed(Struct, frozen=True):
     `read` are the keys that were read and are certain, and `damaged` some of the others.
     """
 
-    totals: Totals
+    totals: FirstPassTotals
     read: KeySet
     damaged: KeySet
 
 
-class Verdict(Struct, frozen=True):
+class TableFindings(Struct, frozen=True):
     """What the first pass shows of one table. The report does not have the `suspects` yet.
 
     `may_lag` means that the table was read from replicas that may lack recent writes.
     """
 
     table_id: int
-    place: Place
+    place: TablePlace
     keys: KeySet
     report: RowReport
     suspects: tuple[Suspect, ...]
@@ -65,9 +65,9 @@ class Verdict(Struct, frozen=True):
 
 def summed(source: PlannedSource, result: RunResult) -> Summed:
     """Add up the summaries of a first pass, and remove them from `result`."""
-    totals = Totals()
+    totals = FirstPassTotals()
     while result.contents:
-        totals.merge(msgspec.msgpack.decode(result.contents.pop().digest, type=Totals))
+        totals.merge(msgspec.msgpack.decode(result.contents.pop().digest, type=FirstPassTotals))
     unsure = (*source.lost, *source.omitted, *source.uncertain, *result.lost)
     failed = (each.backup_range for each in result.failures)
     damaged = KeySet.of(each.keys for each in unsure)
@@ -75,12 +75,12 @@ def summed(source: PlannedSource, result: RunResult) -> Summed:
     return Summed(totals, read_keys(source, result), damaged)
 
 
-def judge(tables: CheckedTables, sums: Summed) -> Iterator[Verdict]:
+def judge(tables: CheckedTables, sums: Summed) -> Iterator[TableFindings]:
     """Judge each table; an index only if all of its entries and rows could be read."""
     return (_Judge(sums).verdict(table) for table in tables)
 
 
-def combined(reports: Sequence[RowReport], skipped: Iterable[Skipped] = ()) -> RowReport:
+def combined(reports: Sequence[RowReport], skipped: Iterable[SkippedCheck] = ()) -> RowReport:
     """Return the sum of reports, with what the tables' definitions have excluded (`skipped`)."""
     found = [each for report in reports for each in report.skipped]
     absent = {(e.place.database, e.place.table) for e in found if e.reason is Skip.NOT_COVERED}
@@ -106,25 +106,27 @@ class _Judge:
     def __init__(self, sums: Summed) -> None:
         self._totals, self._read, self._damaged = sums.totals, sums.read, sums.damaged
         self._entries = 0
-        self._suspects, self._skipped = list[Suspect](), list[Skipped]()
+        self._suspects, self._skipped = list[Suspect](), list[SkippedCheck]()
         self._undecodable = list[DecodeFinding]()
 
-    def verdict(self, table: CheckedTable) -> Verdict:
+    def verdict(self, table: CheckedTable) -> TableFindings:
         report = self._report(table)
-        return Verdict(table.model.id, table.place(), table.keys, report, tuple(self._suspects))
+        return TableFindings(
+            table.model.id, table.place(), table.keys, report, tuple(self._suspects)
+        )
 
     def _report(self, table: CheckedTable) -> RowReport:
         rows = [_keys_of((each, ROWS)) for each in table.row_ids]
         if not any(self._read.meets(each) or self._damaged.meets(each) for each in rows):
-            return RowReport(skipped=(Skipped(table.place(), Skip.NOT_COVERED),))
+            return RowReport(skipped=(SkippedCheck(table.place(), Skip.NOT_COVERED),))
         if table.model.id in self._totals.errors:
-            return RowReport(skipped=(Skipped(table.place(), Skip.FAILED),))
+            return RowReport(skipped=(SkippedCheck(table.place(), Skip.FAILED),))
         for row_id, keys in zip(table.row_ids, rows, strict=True):
             self._note_undecodable(table, row_id, None)
             if not self._read.has(keys):
-                self._skipped.append(Skipped(table.place(row_id), Skip.INCOMPLETE))
+                self._skipped.append(SkippedCheck(table.place(row_id), Skip.INCOMPLETE))
             elif (row_id, ROWS) in self._totals.undecodable and table.indexes:
-                self._skipped.append(Skipped(table.place(row_id), Skip.UNDECODABLE))
+                self._skipped.append(SkippedCheck(table.place(row_id), Skip.UNDECODABLE))
         indexes = 0
         for checked in table.indexes:
             if checked.index.is_global:
@@ -135,7 +137,10 @@ class _Judge:
         return RowReport(
             1,
             indexes,
-            sum(self._totals.tallies.get((each, ROWS), Tally()).rows for each in table.row_ids),
+            sum(
+                self._totals.tallies.get((each, ROWS), FingerprintBalance()).rows
+                for each in table.row_ids
+            ),
             self._entries,
             undecodable=tuple(self._undecodable),
             counters=tuple(self._counters(table)),
@@ -148,14 +153,14 @@ class _Judge:
         """Compare the entries under the ID `owner` with their rows; return whether it could."""
         part, rows = (owner, checked.index.id), [(each, ROWS) for each in row_ids]
         self._note_undecodable(table, owner, checked)
-        tally = self._totals.tallies.get(part, Tally())
+        tally = self._totals.tallies.get(part, FingerprintBalance())
         self._entries += tally.entries
         if any(each in self._totals.undecodable for each in (part, *rows)):
             return False
         if not all(self._read.has(_keys_of(each)) for each in rows):
             return False
         if not self._read.has(_keys_of(part)):
-            self._skipped.append(Skipped(table.place(owner, checked.index), Skip.INCOMPLETE))
+            self._skipped.append(SkippedCheck(table.place(owner, checked.index), Skip.INCOMPLETE))
             return False
         if _differs(checked, tally):
             finding = IndexFinding(table.place(owner, checked.index), tally.rows, tally.entries)
@@ -178,7 +183,7 @@ class _Judge:
                 yield CounterFinding(table.place(), counter.name, counter.next_value, highest)
 
 
-def _differs(checked: CheckedIndex, tally: Tally) -> bool:
+def _differs(checked: CheckedIndex, tally: FingerprintBalance) -> bool:
     if checked.only_counted is None:
         return bool(tally.total) or tally.rows != tally.entries
     if checked.index.is_global:  # The entries of removed partitions were counted too.

@@ -81,7 +81,7 @@ class Rows:
         return self._cells[column.id]
 
 
-class Entries:
+class IndexBatch:
     """A non-empty batch of an index's entries.
 
     - `targets`: a hash of the key of each entry's row, as in `Rows`.

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from bkctl.verify.rows.compare import Suspect, Verdict, combined
-from bkctl.verify.rows.messages import MOST_EXAMPLES, Listed, PartId
-from bkctl.verify.rows.report import Example, Fault, IndexFinding, RowReport
+from bkctl.verify.rows.compare import Suspect, TableFindings, combined
+from bkctl.verify.rows.messages import MOST_EXAMPLES, ListedRow, PartId
+from bkctl.verify.rows.report import FaultExample, IndexFinding, RowFault, RowReport
 from bkctl.verify.rows.scans import Scan, read_keys
 from bkctl.verify.rows.sketch import Sketch
 
@@ -30,7 +30,7 @@ class UnreadKeysError(BkctlError):
     """An error raised if keys that the first pass has read cannot be read again."""
 
 
-def located(source: PlannedSource, verdicts: Sequence[Verdict], scan: Scan) -> RowReport:
+def located(source: PlannedSource, verdicts: Sequence[TableFindings], scan: Scan) -> RowReport:
     """Return the report for these tables, without examples if the further passes fail."""
     suspects = [each for verdict in verdicts for each in verdict.suspects]
     try:
@@ -53,9 +53,9 @@ def _locate(source: PlannedSource, suspects: Sequence[Suspect], scan: Scan) -> l
             sketches[part].merge(encoded)
     remainders = {part: sketch.remainder() for part, sketch in sketches.items()}
     wanted = tuple((k, v.targets[:MOST_EXAMPLES]) for k, v in remainders.items() if v.targets)
-    listed: dict[PartId, dict[bytes, list[Listed]]] = defaultdict(lambda: defaultdict(list))
+    listed: dict[PartId, dict[bytes, list[ListedRow]]] = defaultdict(lambda: defaultdict(list))
     for summary in _summaries(source, keys, scan, listed=wanted) if wanted else ():
-        for each in msgspec.msgpack.decode(summary, type=list[Listed]):
+        for each in msgspec.msgpack.decode(summary, type=list[ListedRow]):
             listed[each.part][each.row_key].append(each)
     findings = []
     for suspect in suspects:
@@ -93,16 +93,16 @@ def _summaries(source: PlannedSource, keys: KeySet, scan: Scan, **task: Any) -> 
             yield from (each.digest for each in result.contents)
 
 
-def _examples(listed: Sequence[Listed]) -> Iterator[Example]:
+def _examples(listed: Sequence[ListedRow]) -> Iterator[FaultExample]:
     """Yield the first fault among a row and the entries that point to it."""
     row = next((each for each in listed if not each.entry_key), None)
     entries = sorted((each for each in listed if each.entry_key), key=lambda each: each.entry_key)
     if row is None:
-        yield Example(Fault.MISSING_ROW, entries[0].row_key, entries[0].entry_key)
+        yield FaultExample(RowFault.MISSING_ROW, entries[0].row_key, entries[0].entry_key)
     elif not entries:
-        yield Example(Fault.MISSING_ENTRY, row.row_key)
+        yield FaultExample(RowFault.MISSING_ENTRY, row.row_key)
     else:
         right = next((each for each in entries if each.fingerprint == row.fingerprint), None)
         if wrong := [each for each in entries if each is not right]:
-            fault = Fault.EXTRA_ENTRY if len(entries) > 1 else Fault.WRONG_ENTRY
-            yield Example(fault, row.row_key, wrong[0].entry_key)
+            fault = RowFault.EXTRA_ENTRY if len(entries) > 1 else RowFault.WRONG_ENTRY
+            yield FaultExample(fault, row.row_key, wrong[0].entry_key)

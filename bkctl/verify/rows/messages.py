@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from bkctl.verify.rows.report import Example
+from bkctl.verify.rows.report import FaultExample
 
 ROWS = 0
 """The index ID that stands for a table's rows."""
@@ -14,7 +14,7 @@ PartId = tuple[int, int]
 """The ID of a table or partition, and that of an index or `ROWS`."""
 
 
-class Tally(Struct, array_like=True, gc=False):
+class FingerprintBalance(Struct, array_like=True, gc=False):
     """The numbers of rows and entries, and the rows' fingerprints minus the entries'."""
 
     rows: int = 0
@@ -28,7 +28,7 @@ class Tally(Struct, array_like=True, gc=False):
         self.total = (self.total + total) % (1 << 64)
 
 
-class Totals(Struct, array_like=True):
+class FirstPassTotals(Struct, array_like=True):
     """The result of the first pass, for one range or for all.
 
     - `highest`: the greatest allocated value by table ID and number of the counter.
@@ -36,22 +36,22 @@ class Totals(Struct, array_like=True):
     - `kvs`, `size`: the number and the bytes of the key-value pairs that were read.
     """
 
-    tallies: dict[PartId, Tally] = field(default_factory=dict)
+    tallies: dict[PartId, FingerprintBalance] = field(default_factory=dict)
     highest: dict[tuple[int, int], int] = field(default_factory=dict)
-    undecodable: dict[PartId, list[Example]] = field(default_factory=dict)
+    undecodable: dict[PartId, list[FaultExample]] = field(default_factory=dict)
     errors: dict[int, str] = field(default_factory=dict)
     kvs: int = 0
     size: int = 0
 
-    def tally(self, part: PartId) -> Tally:
+    def tally(self, part: PartId) -> FingerprintBalance:
         """Return the tally of the rows or of an index, which starts at zero."""
-        return self.tallies.setdefault(part, Tally())
+        return self.tallies.setdefault(part, FingerprintBalance())
 
     def note_highest(self, counter: tuple[int, int], value: int) -> None:
         """Record a value that a counter has allocated."""
         self.highest[counter] = max(value, self.highest.get(counter, 0))
 
-    def merge(self, other: Totals) -> None:
+    def merge(self, other: FirstPassTotals) -> None:
         """Add the result of another range."""
         self.errors |= other.errors
         self.kvs += other.kvs
@@ -64,7 +64,7 @@ class Totals(Struct, array_like=True):
             self.undecodable[part] = [*self.undecodable.get(part, ()), *examples][:MOST_EXAMPLES]
 
 
-class Listed(Struct, frozen=True, array_like=True):
+class ListedRow(Struct, frozen=True, array_like=True):
     """A row, or with `entry_key` an entry that points to it, with its fingerprint for an index."""
 
     part: PartId

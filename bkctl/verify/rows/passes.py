@@ -20,9 +20,9 @@ from bkctl.mvcc.entries.table_boundaries import by_part
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
 from bkctl.source.worker.summaries import RangeSummary
 from bkctl.tidb.row.cells import DamagedRowError
-from bkctl.verify.rows.fingerprints import Entries, Rows
-from bkctl.verify.rows.messages import MOST_EXAMPLES, ROWS, Listed, PartId, Totals
-from bkctl.verify.rows.report import Example, Fault
+from bkctl.verify.rows.fingerprints import IndexBatch, Rows
+from bkctl.verify.rows.messages import MOST_EXAMPLES, ROWS, FirstPassTotals, ListedRow, PartId
+from bkctl.verify.rows.report import FaultExample, RowFault
 from bkctl.verify.rows.sketch import Sketch, shortened
 
 if TYPE_CHECKING:
@@ -89,11 +89,11 @@ class _Pass(RangeSummary):
 
 
 class Summing(_Pass):
-    """Returns `Totals`. After a few keys of a table or index that do not decode, it skips it."""
+    """Returns `FirstPassTotals`. After a few keys of a table or index that do not decode, it skips it."""
 
     def __init__(self, tables: CheckedTables, *, reads_all: bool) -> None:
         super().__init__(tables, reads_all=reads_all)
-        self._totals = Totals()
+        self._totals = FirstPassTotals()
 
     def take(
         self,
@@ -112,10 +112,10 @@ class Summing(_Pass):
                 elif checked.only_counted:
                     self._totals.tally(part).add(0, len(keys), 0)
                 else:
-                    self._add_entries(part, Entries(table, checked, keys, values))
+                    self._add_entries(part, IndexBatch(table, checked, keys, values))
             except DamagedRowError as e:
                 row_key, entry_key = (keys[e.row], b"") if checked is None else (b"", keys[e.row])
-                example = Example(Fault.UNDECODABLE, row_key, entry_key, str(e))
+                example = FaultExample(RowFault.UNDECODABLE, row_key, entry_key, str(e))
                 undecodable.setdefault(part, []).append(example)
                 others = np.arange(len(keys)) != e.row
                 keys, values = keys.take(others), values.take(others)
@@ -137,7 +137,7 @@ class Summing(_Pass):
         for number, value in enumerate(highest):
             totals.note_highest((table.model.id, number), value)
 
-    def _add_entries(self, part: PartId, entries: Entries) -> None:
+    def _add_entries(self, part: PartId, entries: IndexBatch) -> None:
         fingerprints = entries.fingerprints()[entries.current]
         self._totals.tally(part).add(0, len(fingerprints), -_sum(fingerprints))
 
@@ -167,10 +167,10 @@ class _Examining(_Pass):
                 if (part := (table.owner(each.index, physical_id), each.index.id)) in self._wanted:
                     self.examine(part, rows, rows.fingerprints(each))
         elif (part := (physical_id, checked.index.id)) in self._wanted:
-            entries = Entries(table, checked, keys, values)
+            entries = IndexBatch(table, checked, keys, values)
             self.examine(part, entries, entries.fingerprints())
 
-    def examine(self, part: PartId, batch: Rows | Entries, fingerprints: U64) -> None:
+    def examine(self, part: PartId, batch: Rows | IndexBatch, fingerprints: U64) -> None:
         """Process the fingerprints that rows or entries have for one index."""
         raise NotImplementedError
 
@@ -182,7 +182,7 @@ class Sketching(_Examining):
         super().__init__(tables, wanted)
         self._sketches: dict[PartId, Sketch] = defaultdict(Sketch)
 
-    def examine(self, part: PartId, batch: Rows | Entries, fingerprints: U64) -> None:
+    def examine(self, part: PartId, batch: Rows | IndexBatch, fingerprints: U64) -> None:
         if isinstance(batch, Rows):
             self._sketches[part].add(batch.targets, fingerprints, 1)
         else:
@@ -194,14 +194,14 @@ class Sketching(_Examining):
 
 
 class Listing(_Examining):
-    """Returns a list of `Listed`, with only a few of the entries that point to one row."""
+    """Returns a list of `ListedRow`, with only a few of the entries that point to one row."""
 
     def __init__(self, tables: CheckedTables, targets: Mapping[PartId, tuple[int, ...]]) -> None:
         super().__init__(tables, targets)
-        self._targets, self._listed = targets, list[Listed]()
+        self._targets, self._listed = targets, list[ListedRow]()
         self._entries = Counter[tuple[PartId, int]]()
 
-    def examine(self, part: PartId, batch: Rows | Entries, fingerprints: U64) -> None:
+    def examine(self, part: PartId, batch: Rows | IndexBatch, fingerprints: U64) -> None:
         targets = shortened(batch.targets)
         for target in self._targets[part]:
             numbers = np.flatnonzero(targets == target)
@@ -212,7 +212,7 @@ class Listing(_Examining):
                 self._entries[part, target] += len(numbers)
                 keys = [(batch.row_key(each), batch.keys[each]) for each in numbers.tolist()]
             found = zip(keys, fingerprints[numbers].tolist(), strict=True)
-            self._listed += (Listed(part, *own, fingerprint) for own, fingerprint in found)
+            self._listed += (ListedRow(part, *own, fingerprint) for own, fingerprint in found)
 
     def summary(self) -> bytes:
         return msgspec.msgpack.encode(self._listed) if self._listed else b""

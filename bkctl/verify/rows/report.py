@@ -10,7 +10,7 @@ NO_SCHEMAS = "there are no TiDB schemas"
 DAMAGED_SCHEMAS = "some of TiDB's schemas are missing or uncertain"
 
 
-class Fault(str, Enum):
+class RowFault(str, Enum):
     """What is wrong with one row or index entry."""
 
     MISSING_ENTRY = "missing_entry"
@@ -38,7 +38,7 @@ class Skip(str, Enum):
     FAILED = "failed"
 
 
-class Place(Struct, frozen=True, gc=False):
+class TablePlace(Struct, frozen=True, gc=False):
     """A table, with the partition and the index if only those are meant."""
 
     database: str
@@ -47,10 +47,10 @@ class Place(Struct, frozen=True, gc=False):
     index: str = ""
 
 
-class Example(Struct, frozen=True):
+class FaultExample(Struct, frozen=True):
     """One faulty row or index entry, by its raw user keys. A key is empty if there is none."""
 
-    fault: Fault
+    fault: RowFault
     row_key: bytes = b""
     entry_key: bytes = b""
     reason: str = ""
@@ -63,20 +63,20 @@ class IndexFinding(Struct, frozen=True):
       their row, or None if they were not counted. They are estimates unless `is_exact`.
     """
 
-    place: Place
+    place: TablePlace
     rows: int
     entries: int
     unmatched_rows: int | None = None
     unmatched_entries: int | None = None
     is_exact: bool = False
-    examples: tuple[Example, ...] = ()
+    examples: tuple[FaultExample, ...] = ()
 
 
 class DecodeFinding(Struct, frozen=True):
     """Rows, or the entries of `place.index`, that do not decode by the schema."""
 
-    place: Place
-    examples: tuple[Example, ...]
+    place: TablePlace
+    examples: tuple[FaultExample, ...]
 
 
 class CounterFinding(Struct, frozen=True):
@@ -85,16 +85,16 @@ class CounterFinding(Struct, frozen=True):
     `counter` is `AUTO_INCREMENT`, `AUTO_RANDOM` or `_tidb_rowid`. The values have no shard bits.
     """
 
-    place: Place
+    place: TablePlace
     counter: str
     next_value: int
     highest: int
 
 
-class Skipped(Struct, frozen=True, gc=False):
+class SkippedCheck(Struct, frozen=True, gc=False):
     """Something that was not compared; `columns` are set if only their values were not."""
 
-    place: Place
+    place: TablePlace
     reason: Skip
     columns: tuple[str, ...] = ()
 
@@ -118,7 +118,7 @@ class RowReport(Struct, frozen=True):
     counters: tuple[CounterFinding, ...] = ()
     unconfirmed: tuple[IndexFinding, ...] = ()
     stale_counters: tuple[CounterFinding, ...] = ()
-    skipped: tuple[Skipped, ...] = ()
+    skipped: tuple[SkippedCheck, ...] = ()
     obstacle: str = ""
     errors: tuple[str, ...] = ()
 

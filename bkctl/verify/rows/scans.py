@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 from bkctl.errors import CancelledError
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
-from bkctl.source.model.output import Output
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import keys_span
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.verify.rows.task import RowCheckTask
@@ -39,7 +39,7 @@ def sharing(
 ) -> Iterator[Callable[..., Specify]]:
     """Make the tables available to the workers.
 
-    Yield a function that takes fields of `RowCheckTask`, and returns the `Output.specify` for them.
+    Yield a function that takes fields of `RowCheckTask`, and returns the `ScanOutput.specify` for them.
     """
     with PrivateFolder("bkctl-rows-", work_dir) as folder:
         path = folder / "tables"
@@ -67,7 +67,7 @@ def scanning(
 
         def scan(keys: KeySet, **fields: Any) -> RunResult:
             others = [keys_span(each, is_raw=False) for each in (ALL_KEYS - keys).ranges]
-            output = Output(storage, _NOWHERE, "rows", specify=specifier(**fields))
+            output = ScanOutput(storage, _NOWHERE, "rows", specify=specifier(**fields))
             result = source.scan(output, others, context)
             if result.cancelled:
                 raise CancelledError(0)

@@ -25,9 +25,9 @@ from bkctl.source.scan.omission import allow_omission
 from bkctl.source.scan.planned import PlannedStores
 from bkctl.source.stores import opened_stores
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
-from bkctl.verify.rows.compare import Summed, Verdict, combined, judge, summed
+from bkctl.verify.rows.compare import Summed, TableFindings, combined, judge, summed
 from bkctl.verify.rows.locate import located
-from bkctl.verify.rows.report import DAMAGED_SCHEMAS, RowReport, Skip, Skipped
+from bkctl.verify.rows.report import DAMAGED_SCHEMAS, RowReport, Skip, SkippedCheck
 from bkctl.verify.rows.scans import Specify, scanning, sharing
 from bkctl.verify.rows.tables import CheckedTables, tables_in_meta_keys
 
@@ -58,8 +58,8 @@ class FirstPass:
         self._job, self._read = job, read
         self._is_live = any(each.is_live for each in job.stores.sources)
         self._tables: CheckedTables | None = None
-        self._skipped: list[Skipped] = []
-        self._verdicts: dict[int, Verdict] = {}
+        self._skipped: list[SkippedCheck] = []
+        self._verdicts: dict[int, TableFindings] = {}
         self._report, self._locked, self._newest_ts = RowReport(), NO_KEYS, 0
         try:
             self._tables, self._skipped = _tables(source, found, read, job.scope.end_ts)
@@ -118,7 +118,7 @@ class FirstPass:
                 reports.append(_unconfirmed(report) if self._is_live or each.may_lag else report)
         return combined([*reports, *(each.report for each in kept)], self._skipped)
 
-    def _second_ts(self, again: dict[int, Verdict]) -> int:
+    def _second_ts(self, again: dict[int, TableFindings]) -> int:
         """Return a timestamp whose commits have arrived, and that GC is unlikely to have passed."""
         end_ts = self._job.scope.end_ts
         may_lag = any(each.may_lag for each in again.values())
@@ -144,7 +144,7 @@ def _failed(error: BkctlError) -> RowReport:
 
 def _tables(
     source: StoreSource, found: CheckedPlan, read: ReadPlan, ts: int, ids: Collection[int] = ()
-) -> tuple[CheckedTables, list[Skipped]]:
+) -> tuple[CheckedTables, list[SkippedCheck]]:
     """Return the tables with these `ids`, or all tables."""
     damaged = KeySet.of(each.keys for each in (*read.lost, *read.uncertain, *read.cover.uncovered))
     if (damaged | _keys(each.backup_range for each in read.refused)).meets(_META_KEYS):
@@ -153,7 +153,7 @@ def _tables(
         return tables_in_meta_keys(schemas, ids)
 
 
-def _check_again(first: dict[int, Verdict], source: StoreSource) -> RowReport:
+def _check_again(first: dict[int, TableFindings], source: StoreSource) -> RowReport:
     """Check the tables of `first`, or all if it is empty, and find examples where they differ."""
     scope = source.request.scope.checked_of(source.stores.ident.api_version, source.stores.path)
     found = source.check(scope)
@@ -175,11 +175,13 @@ def _check_again(first: dict[int, Verdict], source: StoreSource) -> RowReport:
         if each.kind != LOCKED and keys & _keys([each.backup_range])
     )
     errors = RowReport(errors=(*failures, *sums.totals.errors.values()))
-    skipped += (Skipped(e.place, Skip.INCOMPLETE) for k, e in first.items() if k not in verdicts)
+    skipped += (
+        SkippedCheck(e.place, Skip.INCOMPLETE) for k, e in first.items() if k not in verdicts
+    )
     return combined([sure, _unconfirmed(unsure), errors], skipped)
 
 
-def _verdicts(tables: CheckedTables, sums: Summed, read: ReadPlan) -> dict[int, Verdict]:
+def _verdicts(tables: CheckedTables, sums: Summed, read: ReadPlan) -> dict[int, TableFindings]:
     """Judge the tables by ID, and mark those that depend on a Region without a quorum."""
     ids = set(read.minority)
     minority = _keys(each for each in read.plan.ranges if each.region.id in ids)

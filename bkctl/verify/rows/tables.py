@@ -25,7 +25,7 @@ from bkctl.tidb.tablecodec import table_prefix
 from bkctl.tidb.values.encode_default import stored_default, with_read_time
 from bkctl.tidb.values.supported_features import read_known_model
 from bkctl.verify.rows.counters import Counter, counters_of
-from bkctl.verify.rows.report import Place, Skip, Skipped
+from bkctl.verify.rows.report import Skip, SkippedCheck, TablePlace
 from bkctl.verify.rows.value_hashes import has_sort_key
 
 _NO_COUNTERS = dict.fromkeys(("auto_inc_id", "auto_inc_id_extra", "auto_rand_id"), 0)
@@ -62,11 +62,11 @@ class CheckedTable(Struct, frozen=True):
         """Return the ID under which an index has the entries of the rows under `row_id`."""
         return self.model.id if index.is_global else row_id
 
-    def place(self, physical_id: int = 0, index: Index | None = None) -> Place:
+    def place(self, physical_id: int = 0, index: Index | None = None) -> TablePlace:
         """Return the names of the table, of its partition `physical_id`, and of `index`."""
         parts = (each.name.text for each in self.model.partitions if each.id == physical_id)
         name = "" if index is None else index.name.text
-        return Place(self.database, self.model.name.text, next(parts, ""), name)
+        return TablePlace(self.database, self.model.name.text, next(parts, ""), name)
 
 
 class CheckedTables(Struct, frozen=True):
@@ -104,12 +104,12 @@ _DECODER = msgspec.msgpack.Decoder(CheckedTable)
 
 def select_tables(
     infos: Iterable[TableInfo], document_of: Callable[[TableInfo], Document]
-) -> tuple[CheckedTables, list[Skipped]]:
+) -> tuple[CheckedTables, list[SkippedCheck]]:
     """Return the tables to check, and what their definitions exclude from the check.
 
     `document_of` returns a definition with the next values of its counters.
     """
-    tables, skipped = CheckedTables([], {}), list[Skipped]()
+    tables, skipped = CheckedTables([], {}), list[SkippedCheck]()
     for stored in infos:
         # A copy, so that the parsed definition is not kept.
         info = replace(stored)
@@ -122,7 +122,7 @@ def select_tables(
 
 def tables_in_meta_keys(
     schemas: SchemaReader, ids: Collection[int] = ()
-) -> tuple[CheckedTables, list[Skipped]]:
+) -> tuple[CheckedTables, list[SkippedCheck]]:
     """Do as `select_tables` does, for the tables in TiDB's meta keys: all, or those with `ids`."""
     infos = list(schemas.all_tables(keep_unreadable=True))
     schemas.read_counters(infos)
@@ -136,9 +136,9 @@ def tables_in_meta_keys(
 def _table(
     info: TableInfo,
     document_of: Callable[[TableInfo], Document],
-    skip: Callable[[Skipped], None],
+    skip: Callable[[SkippedCheck], None],
 ) -> CheckedTable | None:
-    place = Place(info.database.name, info.name)
+    place = TablePlace(info.database.name, info.name)
     try:
         if info.problem:
             raise CorruptionError(info.problem)
@@ -147,13 +147,13 @@ def _table(
         document = document_of(info) | {"index_info": info.document.get("index_info")}
         model = read_known_model(document)
     except (CorruptionError, UsageError):
-        skip(Skipped(place, Skip.UNKNOWN_SCHEMA))
+        skip(SkippedCheck(place, Skip.UNKNOWN_SCHEMA))
         return None
     if document.get("state", PUBLIC) != PUBLIC:
-        skip(Skipped(place, Skip.UNFINISHED_DDL))
+        skip(SkippedCheck(place, Skip.UNFINISHED_DDL))
         return None
     if TEMPORARY_SUFFIX.search(info.name):
-        skip(Skipped(place, Skip.UNFINISHED_RESTORE))
+        skip(SkippedCheck(place, Skip.UNFINISHED_RESTORE))
         return None
     model, unknown = _without_unknown_defaults(model)
     indexes = []
@@ -162,15 +162,15 @@ def _table(
             continue
         own = replace(place, index=index.name.text)
         if reason := _obstacle(model, index):
-            skip(Skipped(own, reason))
+            skip(SkippedCheck(own, reason))
         elif index.mv_index or index.condition_expr_string:
             reason = Skip.MULTI_VALUED if index.mv_index else Skip.PARTIAL
-            skip(Skipped(own, reason))
+            skip(SkippedCheck(own, reason))
             indexes.append(CheckedIndex(index, only_counted=reason))
         else:
             ignored: set[int] = set()
             for reason, columns in _uncompared(indexed_columns(model, index), unknown):
-                skip(Skipped(own, reason, tuple(each.name.text for each in columns)))
+                skip(SkippedCheck(own, reason, tuple(each.name.text for each in columns)))
                 ignored.update(each.id for each in columns if reason is not Skip.SORT_KEY)
             indexes.append(CheckedIndex(index, frozenset(ignored)))
     row_ids = tuple(each.id for each in model.partitions) or (model.id,)

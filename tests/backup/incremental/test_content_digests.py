@@ -12,7 +12,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.backupmeta.key_set import Content, KeyRange
+from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange
 from bkctl.source.dispatch.digest_ranges import cut_by_sums
 
 CELLS = 7
@@ -41,7 +41,7 @@ def test_compared_ranges_are_split_to_match_the_base_digests(
     known: list[Cut], asked: list[Cut], left_out: set[int], by_timestamps: set[int]
 ) -> None:
     known = [cut for number, cut in enumerate(known) if number not in left_out]
-    sums = [Content(KeyRange(KEYS[a], KEYS[b]), sum_of(range(a, b))) for a, b in known]
+    sums = [ContentDigest(KeyRange(KEYS[a], KEYS[b]), sum_of(range(a, b))) for a, b in known]
     ranges = [
         range_of(cut, is_compared=number not in by_timestamps) for number, cut in enumerate(asked)
     ]

@@ -121,7 +121,7 @@ def test_a_killed_reader_ends_the_doctor(monkeypatch: pytest.MonkeyPatch) -> Non
     def killed(*args: object) -> NoReturn:
         raise WorkerDiedError(f"killed by {signal.SIGKILL.name}")
 
-    monkeypatch.setattr(probe_process.Inspector, "open", killed)
+    monkeypatch.setattr(probe_process.SnapshotInspector, "open", killed)
     done = bkctl("doctor", "--db", *replicas(1))
     assert (done.code, done.stdout) == (1, "")
     assert "SIGKILL" in done.stderr

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.regions.region_map import Skipped
+from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import KeyRange, RangeError
 from bkctl.storage.local import LocalStorage
@@ -68,7 +68,7 @@ def test_a_failed_run_shows_its_errors_skipped_regions_and_gaps(tmp_path: Path) 
             "b",
             status="failed",
             errors=(RangeError(3, b"a", b"b", "key_is_locked", "key 61 is locked"),),
-            skipped=(Skipped(9, "no peer here"),),
+            skipped=(SkippedRegion(9, "no peer here"),),
             gaps=(KeyRange(b"m", b"n"),),
         )
     )

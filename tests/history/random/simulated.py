@@ -17,10 +17,10 @@ from bkctl.history.changes import read_changes
 from bkctl.history.model import Version
 from bkctl.history.output.rows import json_lines
 from bkctl.history.schemas import physical_tables
-from bkctl.history.undo.apply import Applier
+from bkctl.history.undo.apply import UndoApplier
 from bkctl.history.undo.marks import MARK
 from bkctl.history.undo.plan import plan_undo
-from bkctl.history.undo.steps import Plan
+from bkctl.history.undo.steps import UndoPlan
 from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from tests.history.random.tables import DATABASE, Column, Handle, Row, Table
@@ -90,12 +90,12 @@ class SimulatedDatabase:
             _Client(SqlServer("127.0.0.1", self._server.port)) as sql,
         ):
             plan, request = (
-                Plan(scratch),
+                UndoPlan(scratch),
                 UndoRequest(frozenset([txn] if txn else []), end_ts, overwrite),
             )
             plan_undo(self._history(start_ts, None), None, request, plan)
             race()
-            Applier(sql, plan, lambda rows: None).run()
+            UndoApplier(sql, plan, lambda rows: None).run()
             conflicts = msgspec.to_builtins(list(plan.conflicts()))
         self._record(self.begin(), [MARK_KEY])
         return {

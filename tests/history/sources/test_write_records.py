@@ -12,7 +12,7 @@ from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
 from bkctl.history.model import KeyHistory, Version
 from bkctl.history.sources import write_records
-from bkctl.history.sources.write_records import Records, key_histories, visible_pairs
+from bkctl.history.sources.write_records import MvccRecords, key_histories, visible_pairs
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.pitr.log import sorting
 
@@ -38,7 +38,7 @@ def draw(rng: random.Random) -> Stored:
     return stored
 
 
-def records_of(stored: Stored, size: int) -> Records:
+def records_of(stored: Stored, size: int) -> MvccRecords:
     writes, defaults, last = [], {}, b""
     for key, records in stored.items():
         for commit_ts, start_ts, kind, value, fence in reversed(records):
@@ -60,7 +60,7 @@ def records_of(stored: Stored, size: int) -> Records:
             yield ByteStrings.of([key]), ByteStrings.of([defaults[key]])
 
     batches = [zip(*writes[at : at + size], strict=True) for at in range(0, len(writes), size)]
-    return Records([tuple(map(ByteStrings.of, batch)) for batch in batches], fetch)
+    return MvccRecords([tuple(map(ByteStrings.of, batch)) for batch in batches], fetch)
 
 
 def value_at(records, ts: int) -> bytes | None:
@@ -102,6 +102,6 @@ def test_histories_match_the_model(has_hot_keys: bool, monkeypatch: pytest.Monke
 @pytest.mark.parametrize("commit_ts", [5, 15])
 def test_a_corrupt_record_of_a_changed_key_is_an_error(record: bytes, commit_ts: int) -> None:
     keys = ByteStrings.of([versioned_key(b"k", ts) for ts in (16, commit_ts)])
-    records = Records([(keys, ByteStrings.of([b"D\x01", record]))], lambda keys: ())
+    records = MvccRecords([(keys, ByteStrings.of([b"D\x01", record]))], lambda keys: ())
     with pytest.raises(CorruptionError, match="in the write column family"):
         list(key_histories(records, 10, 20))

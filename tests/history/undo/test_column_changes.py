@@ -9,7 +9,7 @@ from bkctl.history.model import Version
 from bkctl.history.undo.column_changes import CONVERTED, NOT_FILLED
 from bkctl.history.undo.column_history import same_value
 from bkctl.history.undo.plan import plan_undo
-from bkctl.history.undo.steps import Plan
+from bkctl.history.undo.steps import UndoPlan
 from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tidb.schema.table_info import PRIMARY, PUBLIC, UNSIGNED, Column, FieldType, Name
@@ -53,7 +53,7 @@ def planned(ddl, *rows):
     ]
     info, plan = (
         read_table(DatabaseInfo(1, "d", {}), definition([A, B])),
-        Plan(sqlite3.connect(":memory:")),
+        UndoPlan(sqlite3.connect(":memory:")),
     )
     plan_undo(
         MemoryHistory([info], versions, TXN, 99), None, UndoRequest(frozenset({TXN}), 99), plan

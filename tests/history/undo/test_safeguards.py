@@ -9,11 +9,11 @@ import pytest
 from bkctl.history.model import Version
 from bkctl.history.schemas import Definition, PhysicalTable
 from bkctl.history.undo.aftereffects import Expiry, describe_successor
-from bkctl.history.undo.index_entries import NOW, IndexEntries
+from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.safeguards import NEEDS_TIDB
 from bkctl.history.undo.script import script
-from bkctl.history.undo.steps import LENIENT_MODE, Plan
+from bkctl.history.undo.steps import LENIENT_MODE, UndoPlan
 from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
@@ -51,7 +51,7 @@ def planned(info, writes, undos=()):
         for handle, own in writes.items()
     }
     versions[MARK_KEY] = [Version(txn + 1, txn, None, is_lock=True) for txn in undos]
-    plan = Plan(sqlite3.connect(":memory:"))
+    plan = UndoPlan(sqlite3.connect(":memory:"))
     history = MemoryHistory([info], versions, TXN, 99)
     plan_undo(history, None, UndoRequest(frozenset({TXN}), 99), plan)
     return plan
@@ -155,7 +155,9 @@ def test_index_entry_is_found_by_its_row_and_time(suffix, value):
     info = table(column(1, "a"), column(2, "v"), index_info=[made.index(1, "v")])
     old, new = (made.index_key(100, 1, b"\3" + made.number(n) + suffix) for n in (1, 2))
     versions = {old: [Version(2, 1, value), Version(20, 19, None)], new: [Version(20, 19, value)]}
-    entries = IndexEntries(MemoryHistory([info], versions, TXN, 99), sqlite3.connect(":memory:"))
+    entries = ChangedIndexEntries(
+        MemoryHistory([info], versions, TXN, 99), sqlite3.connect(":memory:")
+    )
     model = Definition(1, info).model
 
     def find(handle, ts):

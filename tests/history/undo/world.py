@@ -11,9 +11,9 @@ from itertools import count
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.codec.memcomparable import encode
 from bkctl.history.model import KeyHistory, Version
-from bkctl.history.undo.apply import Applier
+from bkctl.history.undo.apply import UndoApplier
 from bkctl.history.undo.plan import plan_undo
-from bkctl.history.undo.steps import Plan
+from bkctl.history.undo.steps import UndoPlan
 from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from bkctl.tidb.schema.table_info import ON_UPDATE_NOW
@@ -134,18 +134,18 @@ class World:
 
     def undo(
         self, *txns, overwrite=False, same_keys=False, atomic=False, only=None, race=None
-    ) -> Plan:
+    ) -> UndoPlan:
         """Plan and apply an undo. The statement `race` commits in between."""
         now = next(self._clock)
         infos = [info for info, _ in self._infos.values()]
-        plan = Plan(sqlite3.connect(":memory:"))
+        plan = UndoPlan(sqlite3.connect(":memory:"))
         history = MemoryHistory(infos, self._versions, min(txns), now)
         wanted = only and TableFilter.parse([f"d.{only}"])
         plan_undo(history, wanted, UndoRequest(frozenset(txns), now, overwrite, same_keys), plan)
         if race:
             self.commit(race)
         self._db.execute("PRAGMA foreign_keys = OFF")
-        applier = Applier(self, plan, lambda rows: None)
+        applier = UndoApplier(self, plan, lambda rows: None)
         applier.run_atomically() if atomic else applier.run()
         return plan
 

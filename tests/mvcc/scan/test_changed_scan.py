@@ -14,7 +14,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, NoBaseError
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords, Form
+from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords, RecordCallbacks
 from tests.support.handmade_backups import write_record
 from tests.support.soak import rounds
 
@@ -50,7 +50,7 @@ class Batches:
 
 
 def changed(
-    ours: Iterable[tuple[ByteStrings, ByteStrings]], chain: Batches, form: Form
+    ours: Iterable[tuple[ByteStrings, ByteStrings]], chain: Batches, form: RecordCallbacks
 ) -> list[Record]:
     scan = ChangedRecords(iter(ours), chain, form, KeySum())
     found: list[Record] = []

@@ -12,7 +12,7 @@ from bkctl.codec.tso import compose
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import DamagedBackupError
 from bkctl.pitr.log import part_index
-from bkctl.pitr.log.file_times import ALL_TIMES, Times, times_of
+from bkctl.pitr.log.file_times import ALL_TIMES, TimestampRange, times_of
 from tests.pitr.log.test_backup import ROW, read
 from tests.support.br.log_migrations import all_metadata, write
 from tests.support.br.log_writer import LogWriter
@@ -77,4 +77,4 @@ def test_names_that_prove_nothing_have_all_times():
     for name in ("1-0", f"0-{UUID}", NAMES["8.5.3"].format(first=9, last=8), "newer"):
         assert times_of(f"v1/backupmeta/{name}.meta") == ALL_TIMES
     assert times_of(f"v1/20261399/00/1/5-{UUID}.log") == ALL_TIMES
-    assert times_of(f"v1/20251231/23/1/5-{UUID}.log") == Times(5, START - 1)
+    assert times_of(f"v1/20251231/23/1/5-{UUID}.log") == TimestampRange(5, START - 1)

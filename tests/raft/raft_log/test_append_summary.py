@@ -12,7 +12,7 @@ from bkctl.errors import BkctlError
 from bkctl.raft.raft_log import append_summary, file_scan, item_rows
 from bkctl.raft.raft_log.append_summary import AppendSummary
 from bkctl.raft.raft_log.batch import Item
-from bkctl.raft.raft_log.batch_replay import Replay
+from bkctl.raft.raft_log.batch_replay import BatchReplay
 from bkctl.raft.raft_log.file_scan import Walk
 from tests.raft.raft_log.test_engine_mutations import hostile_batch, mutate
 from tests.raft.raft_log.test_file_scan import open_log
@@ -65,7 +65,7 @@ def unusual(batch: Batch, rng: random.Random, region_id: int, end: int) -> int:
 
 def outcome(items: Iterable[tuple[Item, int]], keep: Mapping[int, int], *, is_live: bool) -> object:
     """Return the tables that replaying gives, or the first error of each Region that has one."""
-    replay, errors = Replay(keep, keeps_compacted=is_live), {}
+    replay, errors = BatchReplay(keep, keeps_compacted=is_live), {}
     replay.rewrite([Item(0, region_id, 2, 150, b"", b"") for region_id in REGIONS], 1)
     for item, place in items:
         try:

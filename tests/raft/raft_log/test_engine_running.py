@@ -15,7 +15,7 @@ from bkctl.raft.raft_log.engine import PinnedRaftEngine
 from bkctl.raft.raft_log.locate import EnginePlace
 from bkctl.raft.raft_log.log_reads import LogReads
 from bkctl.raft.raft_log.pin import pin_raft_log
-from bkctl.store.datadir.read_policy import StoreReads
+from bkctl.store.datadir.read_policy import PolicyReader
 from tests.raft.raft_log.logs import add, data, indexes, make_log
 from tests.raft.raft_log.test_engine_recycling import During, recycle
 from tests.raft.raft_log.writer import Batch, FileWriter, entry
@@ -33,7 +33,7 @@ class Counted(LogReads):
 
 
 def on_charge(monkeypatch: pytest.MonkeyPatch, wait: Callable[[int], object]) -> None:
-    monkeypatch.setattr(StoreReads, "charge", lambda _, nbytes: wait(nbytes))
+    monkeypatch.setattr(PolicyReader, "charge", lambda _, nbytes: wait(nbytes))
 
 
 def busy_file(folder: Path, number: int, batches: int = 400) -> FileWriter:

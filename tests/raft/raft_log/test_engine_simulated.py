@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.proto import raft_serverpb_pb2
-from bkctl.raft.raft_log.batch_replay import Replay
+from bkctl.raft.raft_log.batch_replay import BatchReplay
 from bkctl.raft.raft_log.engine import PinnedRaftEngine, RaftEngineLog
 from bkctl.raft.raft_log.file_scan import Walk
 from bkctl.raft.raft_log.log_file import FileId, LogFile, PlainFile, Queue, parse_name
@@ -40,7 +40,7 @@ def held(log: RaftEngineLog, region_id: int) -> dict[int, bytes]:
 
 def tables_of(folder: Path) -> dict[int, RegionTable]:
     """What is added up of a folder's files, values included."""
-    replay = Replay({})
+    replay = BatchReplay({})
     found = [*files(folder, "rewrite"), *files(folder, "raftlog")]
     newest = {files(folder, suffix)[-1] for suffix in ("rewrite", "raftlog")}
     for slot, path in enumerate(found):

@@ -13,7 +13,7 @@ from bkctl.raft.raft_log import rocksdb
 from bkctl.raft.raft_log.locate import RocksPlace
 from bkctl.raft.raft_log.log_reads import LogReads
 from bkctl.raft.raft_log.pin import pin_raft_log
-from bkctl.store.datadir.read_policy import ReadPolicy, StoreReads
+from bkctl.store.datadir.read_policy import PolicyReader, ReadPolicy
 from bkctl.store.snapshot import snapshot
 from tests.raft.raft_log.logs import state
 from tests.raft.raft_log.test_rocksdb import state_key
@@ -27,11 +27,11 @@ def test_snapshot_shows_the_moment_of_its_renewal(
         monkeypatch.setattr(module, "is_open", lambda path: is_seen_open)
     charged: list[int] = []
     monkeypatch.setattr(
-        StoreReads,
+        PolicyReader,
         "charge",
         lambda reads, size: charged.append(size * (reads.policy.bytes_per_second == 7)),
     )
-    place, reads = RocksPlace(tmp_path / "raft", None), LogReads(StoreReads(ReadPolicy(7)))
+    place, reads = RocksPlace(tmp_path / "raft", None), LogReads(PolicyReader(ReadPolicy(7)))
     with contextlib.closing(Rdict(str(place.path), Options(raw_mode=True))) as db:
         db[state_key(1)] = state(10)
         with pin_raft_log(place, tmp_path, is_live=True, reads=reads, is_early=True) as pinned:

@@ -15,7 +15,7 @@ from bkctl.backup.pipeline import take_backup
 from bkctl.backup.request import BackupRequest
 from bkctl.commands.options.region_map import load_region_map
 from bkctl.process.events import Listener
-from bkctl.remote.dask.cluster_file import ClusterStore, Place
+from bkctl.remote.dask.cluster_file import ClusterStore, StoreLocation
 from bkctl.remote.dask.executor import dask_executor
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import backup_workers
@@ -79,7 +79,7 @@ def main(count: int) -> None:
         with dask_cluster(Path(folder) / "dask") as cluster:
             cluster.start_worker("w", f"store-{STORE}=2")
             address = cluster.executor.replace("dask://", "tcp://")
-            place = ClusterStore(STORE, (Place("*", {"path": store}),))
+            place = ClusterStore(STORE, (StoreLocation("*", {"path": store}),))
             for _ in range(2):
                 with backup_workers(2) as local:
                     here, ranges = measure(store, local)

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError
-from bkctl.regions.region_map import Skipped
+from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
 from bkctl.repository.backup_dir.report_throughput import Pace, RangeTimings, SlowRange
 from tests.support.plain_readers import decode_report
@@ -37,7 +37,7 @@ REPORTS = st.builds(
     size=U64,
     seconds=st.floats(0, 1e9),
     errors=st.lists(st.builds(RangeError, U64, KEY, KEY, LINE, LINE)).map(tuple),
-    skipped=st.lists(st.builds(Skipped, U64, LINE)).map(tuple),
+    skipped=st.lists(st.builds(SkippedRegion, U64, LINE)).map(tuple),
     gaps=st.lists(st.builds(KeyRange, KEY, KEY)).map(tuple),
     storage=LINE,
     started_at=st.integers(0, 10**10).map(float),
@@ -62,7 +62,7 @@ REPORT = Report(
     size=9,
     seconds=1.5,
     errors=(RangeError(2, b"\xab", b"", "key_is_locked", "key is locked"),),
-    skipped=(Skipped(8, "leader is on store 4"),),
+    skipped=(SkippedRegion(8, "leader is on store 4"),),
     gaps=(KeyRange(b"a", b"z"),),
     storage="local:///x",
     started_at=1_795_428_900.25,

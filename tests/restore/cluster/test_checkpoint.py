@@ -18,7 +18,7 @@ from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError, StorageError, UsageError
 from bkctl.repository.locking import lock
 from bkctl.repository.locking.owner import this_process
-from bkctl.restore.cluster.checkpoint import Checkpoint, Numbers, Subject, open_checkpoint
+from bkctl.restore.cluster.checkpoint import Checkpoint, CheckpointSubject, Numbers, open_checkpoint
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.run import restore_into_cluster
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
@@ -37,7 +37,7 @@ def opened(
     place: object, warn: Callable[[str], None] = print, *, resumes: bool = True
 ) -> AbstractContextManager[Checkpoint[Numbers]]:
     spec = None if place is None else parse_storage(str(place))
-    about = NAME[-16:], Subject(1, "a backup"), Numbers, warn
+    about = NAME[-16:], CheckpointSubject(1, "a backup"), Numbers, warn
     return open_checkpoint(spec, *about, resumes=resumes, is_optional=not (place or resumes))
 
 

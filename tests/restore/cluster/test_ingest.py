@@ -11,7 +11,7 @@ from bkctl.clients import importing
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.process import heartbeat
-from bkctl.repository.read.pair_batches import PairBatch, Version
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
 from tests.restore.into_cluster import Archive, restore
@@ -55,7 +55,9 @@ def test_waiting_for_the_rate_limit_counts_against_no_time_limit(
 
     monkeypatch.setattr(importing, "_UPLOAD_SECONDS", limit)
     with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
-        (files,) = write_records([PairBatch.of([Version(b"key", b"value")])], pd.tso(), tmp_path)
+        (files,) = write_records(
+            [PairBatch.of([BackedUpVersion(b"key", b"value")])], pd.tso(), tmp_path
+        )
         size, stores = files[0].path.stat().st_size, StoreClient(pd)
         cluster.faults.next("MultiIngest", Fault.BUSY)
         monkeypatch.setattr(heartbeat, "beat", beats.release)

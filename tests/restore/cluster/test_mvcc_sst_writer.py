@@ -11,7 +11,7 @@ from pathlib import Path
 from bkctl.clients.importing import Importer
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
-from bkctl.repository.read.pair_batches import PairBatch, Version, in_batches
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import Change, TikvProperties, write_records
 from bkctl.sst.format.file_reader import FileReader
@@ -38,7 +38,7 @@ def _changes(count: int) -> list[Change]:
 
 
 def _batches(changes: list[Change]) -> list[PairBatch]:
-    return list(in_batches(Version(*change) for change in changes))
+    return list(in_batches(BackedUpVersion(*change) for change in changes))
 
 
 def test_records_have_tikvs_format(tmp_path: Path) -> None:
@@ -85,7 +85,9 @@ def test_sparse_changes_do_not_keep_their_batches_alive(tmp_path: Path) -> None:
 
     def batches():
         for number in range(20):
-            batch = PairBatch.of([Version(b"%02d-%d" % (number, n), bytes(300)) for n in range(9)])
+            batch = PairBatch.of(
+                [BackedUpVersion(b"%02d-%d" % (number, n), bytes(300)) for n in range(9)]
+            )
             buffers.append(weakref.ref(batch.values.data))
             yield batch.slice(0, 1)
         assert sum(each() is not None for each in buffers) <= 2

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import random
 
-from bkctl.repository.read.pair_batches import PairBatch, Version
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.restore.overwrite.differences import Counts, differences
 from tests.support.soak import rounds
 
 
 def batches(draw: random.Random, pairs: dict[bytes, bytes]):
-    rest = [Version(*pair) for pair in sorted(pairs.items())]
+    rest = [BackedUpVersion(*pair) for pair in sorted(pairs.items())]
     while rest:
         count = draw.choice((1, 7, 100))
         yield PairBatch.of(rest[:count])

@@ -10,7 +10,7 @@ import pytest
 from bkctl.backup.pipeline import take_backup
 from bkctl.commands.options.region_map import load_region_map
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.regions.region_map import RegionMap, Skipped
+from bkctl.regions.region_map import RegionMap, SkippedRegion
 from bkctl.source.dispatch.lock_retry import Timeout
 from bkctl.source.plan import replan
 from bkctl.source.plan import tidb_safe_point as stored_safe_point
@@ -42,7 +42,7 @@ def two_regions(tikv: TikvStore, folder: Path) -> None:
     tikv.write_region_map(folder / "store.regions.json")
 
 
-def from_store(source: Source) -> tuple[RegionMap, list[Skipped]]:
+def from_store(source: Source) -> tuple[RegionMap, list[SkippedRegion]]:
     return load_region_map("store", source, None)
 
 

@@ -28,7 +28,7 @@ from bkctl.source.scan.renewal import NewSnapshots, Renewals
 from bkctl.source.scan.retry import retry_failures
 from bkctl.store.datadir.released_files import mark_released, mark_stopped
 from bkctl.store.datadir.volume import Volume
-from bkctl.store.snapshot.space_guard import Release, SpaceGuard
+from bkctl.store.snapshot.space_guard import ReleaseCause, SpaceGuard
 from examples.tikv_store import TikvStore
 from tests.support.forked import worker_ids
 from tests.support.running_store import (
@@ -240,7 +240,7 @@ def test_a_release_while_table_names_are_looked_up_brings_a_new_snapshot(
 def test_opening_is_not_repeated_if_temporary_files_fill_the_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    full = Release("full", is_renewable=False)
+    full = ReleaseCause("full", is_renewable=False)
     monkeypatch.setattr(SpaceGuard, "start", lambda guard: setattr(guard, "release", full))
     with pytest.raises(TempSpaceError, match=r"^full$"):
         disturbed(new_store(tmp_path, gc_year=2000), 0, lambda _: None)
@@ -267,10 +267,10 @@ def test_workers_stop_writing_although_their_files_are_readable(
 
 @pytest.mark.parametrize("is_renewable", [False, True])
 def test_a_full_destination_ends_the_ranges_of_the_other_stores_too(is_renewable: bool) -> None:
-    def source(answer: Release | None) -> Any:
+    def source(answer: ReleaseCause | None) -> Any:
         return SimpleNamespace(is_live=True, keep_only=lambda needs: answer)
 
-    release = Release("full", is_renewable)
+    release = ReleaseCause("full", is_renewable)
     ranges = UnfinishedRanges([source(release), source(None)], ())
     ranges.update()
     assert ranges.release_of(0) == release

@@ -25,13 +25,13 @@ ROUNDS = 3
 
 def generate(folder, rows):
     from bkctl.bench.production.generate import make_production_store
-    from bkctl.bench.production.shape import Shape
+    from bkctl.bench.production.shape import StoreShape
     from bkctl.bench.production.tables import STORE_ID, make_regions
     from bkctl.bench.run import END_TS
 
-    shape = Shape.of(rows)
+    shape = StoreShape.of(rows)
     make_production_store(shape, END_TS, folder / "busy")
-    make_production_store(replace(shape, wal=Shape.of(0).wal), END_TS, folder / "flushed")
+    make_production_store(replace(shape, wal=StoreShape.of(0).wal), END_TS, folder / "flushed")
     regions = (each.meta for each in make_regions(shape, random.Random(0)))
     replicas = tuple(
         ProvedReplica(r.start_key, r.end_key, r.id, r.region_epoch.version, r.peers[0].id)

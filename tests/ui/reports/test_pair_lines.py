@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.repository.read import row_decoder
-from bkctl.repository.read.pair_batches import PairBatch, Version
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.repository.read.row_decoder import DecodedPairs, Row, RowReader
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.schema.table_info import read_model
@@ -103,7 +103,7 @@ def test_batches_are_formatted_like_single_pairs(
     columns = [made.column(1, "id", 515, 8), made.column(2, 'a "b"\n'), made.column(3, "é%")]
     documents = {7: table.document, 8: made.table_info(8, "texts", cols=columns)}
     pairs = sorted(random_pairs(rng, table).items())
-    versions = [Version(*pair, rng.choice((0, 5, (1 << 64) - 1))) for pair in pairs]
+    versions = [BackedUpVersion(*pair, rng.choice((0, 5, (1 << 64) - 1))) for pair in pairs]
     backups = [rng.randrange(2) for _ in pairs]
     batch = replace(PairBatch.of(versions), backups=np.array(backups))
     cut = rng.randrange(len(batch))
@@ -129,7 +129,9 @@ def test_batches_are_formatted_like_single_pairs(
 def test_long_defaults_do_not_make_batches_large() -> None:
     added = made.column(2, "v") | {"origin_default": "x" * 50_000}
     documents = {8: made.table_info(8, "t", cols=[made.column(1, "id", 515, 8), added])}
-    rows = [Version(made.row_key(8, made.number(row)), made.row_v2({})) for row in range(200)]
+    rows = [
+        BackedUpVersion(made.row_key(8, made.number(row)), made.row_v2({})) for row in range(200)
+    ]
     sizes = [len(each.pairs) for each in decoded(documents, [PairBatch.of(rows)])]
     assert sum(sizes) == len(rows)
     assert max(sizes) * 50_000 < 3 << 20

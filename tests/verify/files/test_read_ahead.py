@@ -8,14 +8,14 @@ from pathlib import Path
 
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.write.writer import Compression, SstWriter
-from bkctl.verify.files.read_ahead import ReadAhead
+from bkctl.verify.files.read_ahead import ReadAheadFile
 from tests.sst.table_builder import BytesReader
 
 
 def test_any_sequence_of_reads_returns_the_files_bytes() -> None:
     rng = random.Random(1)
     content = rng.randbytes(3 << 20)
-    reader, offset = ReadAhead(BytesReader(content)), 0
+    reader, offset = ReadAheadFile(BytesReader(content)), 0
     for _ in range(300):
         length = rng.choice((0, 1, 5000, 400_000, 1_500_000))
         assert reader.read_at(offset, length) == content[offset : offset + length]
@@ -24,7 +24,7 @@ def test_any_sequence_of_reads_returns_the_files_bytes() -> None:
 
 
 def test_a_large_block_is_not_kept_after_it_is_read() -> None:
-    reader = ReadAhead(BytesReader(bytes(20 << 20)))
+    reader = ReadAheadFile(BytesReader(bytes(20 << 20)))
     tracemalloc.start()
     try:
         for offset in (0, 8 << 20, 1):
@@ -40,7 +40,7 @@ def test_a_well_compressed_file_is_read_once_in_large_requests(tmp_path: Path) -
     writer.write([b"z%04d" % i for i in range(700)], [rng.randbytes(4000) * 8 for _ in range(700)])
     writer.finish()
     reader = BytesReader((tmp_path / "a.sst").read_bytes())
-    assert verify_sst(ReadAhead(reader), "a.sst") == []
+    assert verify_sst(ReadAheadFile(reader), "a.sst") == []
     lengths = [min(length, reader.size - offset) for offset, length in reader.reads]
     assert sum(lengths) < 1.1 * reader.size
     assert len(lengths) <= 3 + (reader.size >> 20)
