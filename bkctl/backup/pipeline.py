@@ -50,13 +50,14 @@ from bkctl.backup.job import Claimed, Job
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
 from bkctl.errors import StorageError
+from bkctl.keys import KeyRange
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange
+from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.doctor.data_share import share_of
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, SCHEMAS, SCHEMAS_END, table_of, table_prefix
 
 if TYPE_CHECKING:

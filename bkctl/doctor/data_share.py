@@ -13,8 +13,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, StorageError
+from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
-from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.range_progress import keys_span
 from bkctl.sst.check.validation import validated_index

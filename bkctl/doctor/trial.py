@@ -22,7 +22,7 @@ from bkctl.errors import (
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process.phases import phase
 from bkctl.raft.stores import Stores
-from bkctl.repository.backupmeta.key_set import UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
 from bkctl.source.model.context import Reading, ReadPlan, RunContext

@@ -27,12 +27,12 @@ from bkctl.export.output.destination import Destination, Wide
 from bkctl.export.output.row_files import DAMAGED, TooNarrowColumnError
 from bkctl.export.sources.source import Contents
 from bkctl.export.sources.task import ExportTask
+from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import Listener, Routine
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.pool import started_pool
 from bkctl.regions.plan import BackupRange
 from bkctl.remote.topology.backup_hosts import BackupHosts
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.source.dispatch.dispatcher import RunResult

@@ -26,7 +26,7 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
-    from bkctl.repository.backupmeta.key_set import UncoveredKeys
+    from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
     from bkctl.tidb.schema.meta_reader import SchemaReader

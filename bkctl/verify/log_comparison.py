@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import IN_FLIGHT, format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
@@ -21,7 +22,6 @@ from bkctl.pitr.log.schemas import has_meta_keys
 from bkctl.pitr.replay.backup import META_KEYS
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import chain_samples
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.listing import read_catalog

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.keys import KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import API_V1

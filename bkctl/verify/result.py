@@ -8,7 +8,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet, UncoveredKeys
+from bkctl.keys import NO_KEYS, KeySet
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import OpenFinding
 from bkctl.repository.catalog.log_backup import LogRange

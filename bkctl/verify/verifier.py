@@ -13,13 +13,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.keys import NO_KEYS, KeySet
 from bkctl.pitr.log.backup import find_log, read_log_meta
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.process.events import Listener, Routine
 from bkctl.remote.topology.backup_hosts import sample_objects
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog.chain_coverage import ChainSoFar

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.keys import KeyRange
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import TablePart

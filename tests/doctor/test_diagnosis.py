@@ -10,8 +10,9 @@ import pytest
 from bkctl.doctor.diagnosis import Diagnosis, Rescue, diagnose
 from bkctl.doctor.store_check import StoreCheck
 from bkctl.doctor.trial import Trial
+from bkctl.keys import KeyRange
 from bkctl.repository.backup_dir.report import RangeError
-from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.scan.outcome import ScanOutcome
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions

@@ -10,17 +10,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import PUT
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import (
-    ALL_KEYS,
-    CoveredKeys,
-    KeyRange,
-    KeySet,
-    UncoveredKeys,
-)
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import encode_meta
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.local import LocalStorage

@@ -18,8 +18,9 @@ from msgspec import structs
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, file_message
 from bkctl.repository.backupmeta.table_meta import (
     FILES,

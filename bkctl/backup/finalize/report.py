@@ -14,6 +14,7 @@ from bkctl.backup.incremental.timestamp_eligibility import capture_lineage
 from bkctl.backup.job import Job
 from bkctl.backup.request import BackupRequest
 from bkctl.errors import BkctlError, CancelledError
+from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock_summary import summarize_locks
 from bkctl.regions.plan import to_raw_key
 from bkctl.repository.backup_dir.report import (
@@ -23,7 +24,7 @@ from bkctl.repository.backup_dir.report import (
     Report,
     StoreLineage,
 )
-from bkctl.repository.backupmeta.key_set import ContentDigest, KeySet
+from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.chain_coverage import taken_in_full

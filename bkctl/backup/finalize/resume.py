@@ -16,7 +16,7 @@ from bkctl.codec.json_struct import decode
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreLineage
-from bkctl.repository.backupmeta.key_set import UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.summary import parse_claim, settings_in
 from bkctl.source.model.scope import Scope

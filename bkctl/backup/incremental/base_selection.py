@@ -18,7 +18,8 @@ from msgspec import Struct, structs
 from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain

@@ -15,7 +15,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from bkctl.repository.backupmeta.key_set import ContentDigest, CoveredKeys, KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys
 from bkctl.repository.catalog.loaded_chain import LoadedChain
 
 

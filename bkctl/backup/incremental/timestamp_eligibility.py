@@ -28,9 +28,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CorruptionError
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.format.version_batch import decode_timestamps
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.sst.format.properties import EXTERNAL_VERSION
 from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
 from bkctl.store.format.ingest_history import StoreMark

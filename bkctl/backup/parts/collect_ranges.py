@@ -10,10 +10,11 @@ from bkctl.backup.parts.finished_ranges import StoreCheckpoint, read_finished
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.state import PartState
+from bkctl.keys import KeyRange
 from bkctl.raft.regions import Refusal
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.report import PartNote
-from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange
+from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.range_progress import (
     count_completed,

@@ -34,12 +34,13 @@ from bkctl.backup.pipeline import run_plan, summarize_run
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
 from bkctl.errors import LowSpaceError, ShortageError, UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import Listener
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.dispatch.lock_retry import Timeout

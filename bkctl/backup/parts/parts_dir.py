@@ -25,6 +25,7 @@ from msgspec import Struct
 from bkctl.backup.parts.state import MAX_STATE_BYTES, PartState, read_digest, read_state
 from bkctl.codec.json_struct import Hex, decode, encode
 from bkctl.errors import CorruptionError, RepositoryLockedError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.checkpoint import (
     FinishedRange,
     keep_checkpoints,
@@ -33,7 +34,6 @@ from bkctl.repository.backup_dir.checkpoint import (
 )
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.names import PARTS_DONE_FOLDER, PARTS_FOLDER
 from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock

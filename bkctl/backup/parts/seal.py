@@ -36,12 +36,13 @@ from bkctl.backup.parts.state import PartState
 from bkctl.backup.parts.table_keys import META_KEYS
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.raft.replica_choice import is_by_proof
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
 from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeySet
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.chain_coverage import taken_in_full

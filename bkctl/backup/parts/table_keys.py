@@ -14,7 +14,7 @@ from bkctl.backup.job import Job
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.errors import UsageError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.model.range_progress import keys_span

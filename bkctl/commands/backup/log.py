@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from bkctl.codec.cipher import Cipher
     from bkctl.repository.backup_dir.report import RangeError, Report
-    from bkctl.repository.backupmeta.key_set import UncoveredKeys
+    from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
     from bkctl.storage.url import StorageSpec
 
 _SALVAGE_HINT = (
@@ -172,7 +172,7 @@ def _log_replicas(report: Report) -> None:
 
 
 def _log_lost(report: Report) -> None:
-    from bkctl.repository.backupmeta.key_set import KeySet
+    from bkctl.keys import KeySet
 
     keys = KeySet.of(each.keys for each in report.lost)
     message = (
@@ -183,7 +183,7 @@ def _log_lost(report: Report) -> None:
 
 
 def _log_uncertain(report: Report) -> None:
-    from bkctl.repository.backupmeta.key_set import KeySet
+    from bkctl.keys import KeySet
 
     keys = KeySet.of(each.keys for each in report.uncertain)
     message = (
@@ -200,7 +200,7 @@ def _reasons(ranges: Sequence[UncoveredKeys]) -> str:
 
 
 def _log_uncovered(report: Report) -> None:
-    from bkctl.repository.backupmeta.key_set import KeySet
+    from bkctl.keys import KeySet
 
     keys = KeySet.of(each.keys for each in report.uncovered)
     reasons = "; ".join(dict.fromkeys(each.reason for each in report.uncovered))

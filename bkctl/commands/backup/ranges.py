@@ -40,11 +40,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from bkctl import security
+    from bkctl.keys import KeySet
     from bkctl.raft.raft_apply.replica_status import ReplicaStatus
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
     from bkctl.remote.topology.executor import RemoteCluster
-    from bkctl.repository.backupmeta.key_set import KeySet
     from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest, WindowReader
     from bkctl.source.plan.build_plan import CheckedPlan
@@ -263,7 +263,7 @@ def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) 
         return None
 
     def choose(schemas: SchemaReader) -> KeySet:
-        from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+        from bkctl.keys import ALL_KEYS, KeyRange, KeySet
         from bkctl.repository.read.table_key_ranges import keys_to_back_up
 
         keys = ALL_KEYS if wanted is None else keys_to_back_up(schemas, wanted)

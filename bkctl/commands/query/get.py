@@ -166,7 +166,7 @@ def get(
 
 
 def _warn_if_uncertain(reader: ChainReader, raw_key: bytes) -> None:
-    from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+    from bkctl.keys import KeyRange, KeySet
 
     for each in reader.uncertain(KeySet.of([KeyRange(raw_key, raw_key + b"\0")])):
         log.warning(

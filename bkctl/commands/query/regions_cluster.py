@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.ui.reports.plans import ClusterRow, print_cluster
 from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
 

@@ -31,7 +31,7 @@ from bkctl.ui.terminal.keys import describe_key
 from bkctl.ui.terminal.output import FormattedRows, OutputRows, Page, print_json_lists
 
 if TYPE_CHECKING:
-    from bkctl.repository.backupmeta.key_set import KeySet
+    from bkctl.keys import KeySet
     from bkctl.repository.read.chain_reader import ChainReader
     from bkctl.repository.read.chain_salvage import ChainSalvage
     from bkctl.repository.read.lost_keys import Loss, TablesByKey
@@ -206,7 +206,7 @@ class _LimitedScan:
 
     def uncertain(self) -> list[Loss]:
         """Return the scanned key ranges in which a partial backup may have wrong rows."""
-        from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+        from bkctl.keys import KeyRange, KeySet
 
         end = self._end if self.next_key is None else self.next_key
         return self._reader.uncertain(KeySet.of([KeyRange(self._start, end)]))
@@ -215,7 +215,7 @@ class _LimitedScan:
         """Return the scanned key ranges that were not included in any backup of
         the backup chain.
         """
-        from bkctl.repository.backupmeta.key_set import KeyRange
+        from bkctl.keys import KeyRange
 
         missing = self._reader.not_covered(self._start, self._end)
         return missing.within(KeyRange(self._start, self.next_key or self._end))

@@ -115,7 +115,7 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
 
 
 def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
-    from bkctl.repository.backupmeta.key_set import KeySet
+    from bkctl.keys import KeySet
 
     warn_of_skipped(plan.damaged_newer, plan.warnings)
     warn_of_damage(request, plan)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from bkctl.repository.backupmeta.key_set import UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.model.read_place import ReadPlace

@@ -16,7 +16,7 @@ from bkctl.export.model import rows_by_id
 from bkctl.export.model.file_names import stem
 from bkctl.export.model.foreign_keys import with_loadable_foreign_keys
 from bkctl.export.model.schemas import Schemas
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import default_statements, quoted

@@ -17,7 +17,7 @@ from bkctl.export.model.tables import ExportedTables
 from bkctl.export.output.check_destination import check_apart_from_backups
 from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_schemas
 from bkctl.export.sources.source import Contents, tables_to_export
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import SCHEMA_KEYS, ChainSalvage, salvaging

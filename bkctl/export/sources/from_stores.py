@@ -17,9 +17,10 @@ from bkctl.export.model.schemas import Schemas, read_schemas
 from bkctl.export.output.check_destination import check_apart_from_stores
 from bkctl.export.sources.schema_choice import choose_schemas
 from bkctl.export.sources.source import Contents, tables_to_export
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.raft.stores import Stores
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.key_coverage import disjoint_lost_keys

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.history.model import History, KeyHistory, Schemas, Version
+from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.base import recovery_point
 from bkctl.pitr.log.schemas import base_records, has_meta_keys
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage

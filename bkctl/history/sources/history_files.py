@@ -25,10 +25,10 @@ from bkctl.codec.memcomparable import encode
 from bkctl.history.model import KeyHistory, Version
 from bkctl.history.sources.remains import fetch_remaining
 from bkctl.history.sources.write_records import Batch, MvccRecords, history_batches, visible_pairs
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backup_dir.encryption import plain_reader
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.worker.all_versions import AllVersionsTask
 from bkctl.sst.read.reader import SstReader

@@ -31,6 +31,7 @@ from bkctl.history.model import (
     Schemas,
     Version,
 )
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.write import LOCK
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import open_base, recovery_point, replay_start
@@ -41,7 +42,6 @@ from bkctl.pitr.replay.row_audit import AuditResult
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from bkctl.errors import BkctlError, StorageError
 from bkctl.history.model import KeyHistory
 from bkctl.history.sources.history_files import read_histories
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 
 if TYPE_CHECKING:
     from bkctl.repository.backupmeta.meta import BackupFile

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import BkctlError, CorruptionError, RangesFailedError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.context import RunContext

@@ -28,12 +28,12 @@ from bkctl.history.sources.remains import remains_of, split_oldest
 from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_history
 from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unreadable
 from bkctl.history.sources.time_range import limit_end
+from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.restore.directory.manifest import RECORD_NAME
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.executor import Executor

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CancelledError, CorruptionError, StorageError, UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.fetch.local_files import LocalFileCache
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS
@@ -33,7 +34,6 @@ from bkctl.process.files.access import FILE_MODE, lets_group_read
 from bkctl.process.folders import write_failure
 from bkctl.process.threads import Threads
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.sst.format.file_reader import FileReader

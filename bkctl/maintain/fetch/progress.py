@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.keys import KeySet
 
 if TYPE_CHECKING:
     from bkctl.maintain.fetch.download import PlannedFile

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import plan_parts
 from bkctl.maintain.merge.plan import LayeredFile, plan_ranges
 from bkctl.regions.plan import BackupRange
@@ -24,7 +25,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backup_dir.report import Report, StoreLineage
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.catalog.chain_coverage import (
     ChainCoverage,

@@ -29,13 +29,14 @@ from bkctl.backup.finalize.resume import (
 )
 from bkctl.backup.finalize.throughput import PaceNotes
 from bkctl.errors import StorageError, UsageError
+from bkctl.keys import KeyRange
 from bkctl.maintain.merge.chain import MergeChain, read_chain
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import RangeCounts, Report
-from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
 from bkctl.repository.locking.lock import repository_lock

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.pitr.log.compactions import LostLogRecords
@@ -23,7 +24,7 @@ from bkctl.pitr.log.part_reader import DamagedLogError, PartReader
 from bkctl.pitr.log.sorting import sort_batches
 from bkctl.pitr.log.unlisted import DataFile, UnlistedFile, UnlistedFiles
 from bkctl.pitr.log.versions import OnMissing, sortable
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.read.lost_keys import Loss
 from bkctl.tidb.tablecodec import META, META_END, TABLE, table_of

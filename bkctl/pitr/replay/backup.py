@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
@@ -31,13 +32,7 @@ from bkctl.pitr.replay.witnesses import Witness
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids, scoped_table
-from bkctl.repository.backupmeta.key_set import (
-    ALL_KEYS,
-    CoveredKeys,
-    KeyRange,
-    KeySet,
-    UncoveredKeys,
-)
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.backupmeta.table_meta import SCHEMAS, MetaWriter, TableNotes

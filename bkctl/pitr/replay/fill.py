@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import PUT
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.older_tables import match_tables, superseded_definitions
@@ -32,14 +33,7 @@ from bkctl.pitr.replay.temporary_backup import finalize_temporary
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.schema_entries import schema_entries
-from bkctl.repository.backupmeta.key_set import (
-    ALL_KEYS,
-    NO_KEYS,
-    CoveredKeys,
-    KeyRange,
-    KeySet,
-    UncoveredKeys,
-)
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.table_meta import SCHEMAS, MetaWriter, TableNotes
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.summary import BackupSummary

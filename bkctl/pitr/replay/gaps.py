@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import compose, format_ts
 from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.schemas import base_records, finished_jobs
 from bkctl.pitr.replay.row_audit import AuditedTable, AuditResult, RowAuditor
@@ -31,7 +32,6 @@ from bkctl.pitr.replay.task_scope import TaskScope
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness, later_backup
 from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids, scoped_table
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import NOT_NULL, read_model
 from bkctl.tidb.tablecodec import hash_range

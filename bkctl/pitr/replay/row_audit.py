@@ -27,10 +27,10 @@ from msgspec.structs import astuple
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import StorageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.replay.table_events import Allocation, Statistics, TableShape
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.tidb.schema.counters import INCREMENT_ID

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from bkctl.codec.json_struct import decode
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeySet
 from bkctl.pitr.log.schemas import base_records, overlaid
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.tidb.schema.counters import stored_counters
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader, TableInfo, to_json

@@ -13,9 +13,9 @@ from itertools import islice
 
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import DamagedBackupError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.replay.table_events import TableEvents
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, TableInfo
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, TABLE, TablePart, table_prefix

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from bkctl.keys import KeyRange
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.br_compat import REPLAYED, REPLAYED_TABLES
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.backupmeta.meta import BackupFile, encode_meta
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME
 from bkctl.repository.backupmeta.table_meta import TableNotes

@@ -16,11 +16,11 @@ from msgspec import Struct
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, split_versioned
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader

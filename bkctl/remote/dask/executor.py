@@ -17,6 +17,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from bkctl.errors import SourceError, WorkerDiedError
+from bkctl.keys import KeyRange
 from bkctl.process.pool import Again, JobLost, PoolEvent
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.salvaged_stores import LeftOut, salvage_stores
@@ -37,7 +38,6 @@ from bkctl.remote.dask.salvage import RemoteSalvagedStores, RemoteSalvager
 from bkctl.remote.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, run_in_daemon_thread
 from bkctl.remote.dask.sent_jobs import SentJobs, adapted
 from bkctl.remote.dask.store import WorkerStore
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.unchanged_files import Changes

@@ -14,6 +14,7 @@ from uuid import uuid4
 from msgspec import Struct, structs
 
 from bkctl.errors import CorruptionError, WorkerDiedError
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.mvcc.format.lock import parse_lock
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery, LockWatch
@@ -23,7 +24,6 @@ from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.salvaged_stores import Inspection, open_alone, require_region_records
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch import unchanged_files as changes
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.local_executor import check_store, has_store_files, list_undecided_keys

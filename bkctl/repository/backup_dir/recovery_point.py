@@ -19,7 +19,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import IN_FLIGHT, compose, is_in_future
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report import Report

@@ -65,6 +65,8 @@ from msgspec import Meta, Struct, structs
 
 from bkctl.codec.json_struct import Count, Hex, read_struct
 from bkctl.codec.stream import ByteStream, read_bytes
+from bkctl.keys import KeyRange as KeyRange
+from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.report_fields import (
@@ -77,8 +79,7 @@ from bkctl.repository.backup_dir.report_fields import (
 )
 from bkctl.repository.backup_dir.report_replica import ReplicaNote as ReplicaNote
 from bkctl.repository.backup_dir.report_throughput import Pace
-from bkctl.repository.backupmeta.key_set import ContentDigest, CoveredKeys, KeySet, UncoveredKeys
-from bkctl.repository.backupmeta.key_set import KeyRange as KeyRange
+from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.store.format.version_state import Lineage
 
 MODES = frozenset({"txn", "raw"})

@@ -14,9 +14,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.proto import backup_pb2
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.schema_entries import ddl_jobs, schema_entries
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.proto_fields import parsed
 from bkctl.tidb.schema.identifiers import quoted
 from bkctl.tidb.tablecodec import table_prefix

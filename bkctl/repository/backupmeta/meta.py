@@ -21,8 +21,8 @@ from msgspec import Struct
 from bkctl.codec.json_struct import Count, Hex
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange
 from bkctl.repository.backupmeta.br_compat import backup_start_ts
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.backupmeta.schema_message import SchemaEntry
 from bkctl.repository.backupmeta.stream_parser import (
     DDL_INDEX,

@@ -21,6 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.recovery_point import (
     NOT_COMPLETE,
@@ -30,15 +31,7 @@ from bkctl.repository.backup_dir.recovery_point import (
 from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.repository.backup_dir.table_scope import TableScope, keys_of_ids, read_table_scope
 from bkctl.repository.backupmeta.br_compat import REPLAYED_TABLES, is_by_br_of_tables
-from bkctl.repository.backupmeta.key_set import (
-    ALL_KEYS,
-    NO_KEYS,
-    ContentDigest,
-    CoveredKeys,
-    KeyRange,
-    KeySet,
-    UncoveredKeys,
-)
+from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.store.datadir.store_ident import API_V2
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.json_struct import decode, encode
 from bkctl.errors import CorruptionError
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.keys import KeyRange
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER, META_NAME
 from bkctl.storage.base import NoSpaceError, NotFoundError, Storage, read_many
 from bkctl.storage.stored import open_stored

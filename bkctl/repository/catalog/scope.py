@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.table_scope import TableScope
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 
 _ALL_KEYS = KeyRange(b"", b"")
 

@@ -29,6 +29,7 @@ from bkctl.codec.json_struct import decode
 from bkctl.codec.json_text import loads
 from bkctl.codec.tso import compose, physical_ms
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS, UNREADABLE, Marks, read_marks
@@ -36,7 +37,6 @@ from bkctl.repository.backup_dir.recovery_point import infer_recovery_point
 from bkctl.repository.backup_dir.report import MODES, KeyRange, Report, StoreSequence
 from bkctl.repository.backup_dir.table_scope import TableScope
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError, key_problem
-from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.repository.backupmeta.names import (
     KEY_CHECK_SETTING,
     META_NAME,

@@ -18,12 +18,12 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
 from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.file_batches import Records, decode_pairs

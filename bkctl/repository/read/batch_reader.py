@@ -21,12 +21,12 @@ from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_data_key
 from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer
 from bkctl.sst.format.file_reader import CachedReader, FileReader

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.repository.catalog.loaded_chain import LoadedChain
 from bkctl.repository.read.lost_keys import Loss, losses_within
 

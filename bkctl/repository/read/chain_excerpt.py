@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.listing import RootBackupDir
 from bkctl.repository.catalog.loaded_chain import LoadedChain

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.misplaced_files import (
@@ -29,7 +30,6 @@ from bkctl.repository.backup_dir.misplaced_files import (
     describe_misplaced,
     find_misplaced_files,
 )
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.chain_coverage import (

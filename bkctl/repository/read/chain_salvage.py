@@ -19,9 +19,9 @@ from itertools import islice, pairwise
 from pathlib import Path
 
 from bkctl.errors import CancelledError
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.read.chain_damage import keys_to_take

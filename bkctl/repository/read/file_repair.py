@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.codec.varint import encode_uvarint
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE, encode_ts, split_versioned
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.process.folders import temp_file_errors
 from bkctl.repository.backup_dir.encryption import check_key, plain_reader
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.read.lost_keys import Loss

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import DamagedBackupError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.tidb.tablecodec import table_prefix
 
 if TYPE_CHECKING:

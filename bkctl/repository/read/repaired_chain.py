@@ -9,8 +9,8 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.keys import KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.chain_coverage import ChainCoverage, ChainLink
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain

@@ -15,11 +15,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.keys import KeyRange
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.lost_keys import Loss
 from bkctl.sst.check.salvage import find_damage

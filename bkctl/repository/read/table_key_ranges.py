@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.schema_entries import schema_entries
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.proto_fields import parsed
 from bkctl.repository.read.backup_reader import BackupSnapshot

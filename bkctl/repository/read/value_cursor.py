@@ -10,10 +10,10 @@ from bisect import bisect_left
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.keys import ALL_KEYS
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, encode_ts
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backupmeta.key_set import ALL_KEYS
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
 from bkctl.repository.read.chain_excerpt import Excerpts

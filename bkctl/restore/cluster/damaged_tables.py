@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_damage import ChainDamage, keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.tidb.schema.counters import KINDS

@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 from bkctl.clients.importing import import_mode
 from bkctl.clients.schedulers import paused_scheduling
 from bkctl.clients.tikv import StoreClient
+from bkctl.keys import KeyRange
 from bkctl.process import interrupts
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.restore.cluster.request import ClusterRequest
 
 

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import PairBatch

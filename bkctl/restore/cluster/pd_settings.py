@@ -24,8 +24,8 @@ from bkctl.clients.pd_config import PdConfig
 from bkctl.clients.release import Release
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError, CorruptionError, UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.process import interrupts
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.downgrade import describe_downgrade
 from bkctl.restore.cluster.preflight import Layout, Reader

@@ -17,9 +17,9 @@ from bkctl.clients.release import Release, oldest_release
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.plan import RestorePlan

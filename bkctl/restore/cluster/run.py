@@ -32,11 +32,11 @@ from bkctl.clients.release import oldest_release
 from bkctl.clients.splitting import split_and_scatter, split_regions
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import RestoreCheckpoint

@@ -18,7 +18,7 @@ from bkctl.clients.etcd import read_pairs
 from bkctl.clients.log_task import read_tasks
 from bkctl.clients.pd_server import PdRouteMissingError
 from bkctl.clients.safe_point import fetch_gc_services
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.security import Tls
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.table_filter import TableFilter

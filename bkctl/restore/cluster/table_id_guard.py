@@ -16,8 +16,8 @@ from msgspec.structs import astuple
 
 from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError, UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.br_compat import FULL
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.catalog.chain_coverage import link_of
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupSummary

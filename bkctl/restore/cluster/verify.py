@@ -16,12 +16,12 @@ from msgspec import Struct
 
 from bkctl.clients.pd import PdClient
 from bkctl.codec.tso import physical_ms
+from bkctl.keys import KeyRange
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.process import heartbeat
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.pair_batches import PairBatch, unexpired
 from bkctl.restore.cluster.host_worker import HostContext

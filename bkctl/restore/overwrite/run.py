@@ -27,12 +27,12 @@ from bkctl.clients.splitting import split_regions
 from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError, UsageError
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.progress import Advance, ScanProgress
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
 from bkctl.process.deadline import RetryCause
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired

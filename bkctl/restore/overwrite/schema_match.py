@@ -13,7 +13,7 @@ from itertools import chain as chained
 from msgspec import Struct
 
 from bkctl.errors import ClusterError, UsageError
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.cluster.table_id_guard import TIDB_KEYS, read_next_global_id

@@ -7,8 +7,8 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterator
 
 from bkctl.errors import UsageError
+from bkctl.keys import NO_KEYS
 from bkctl.maintain.fetch.download import PlannedFile
-from bkctl.repository.backupmeta.key_set import NO_KEYS
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.damaged_tables import (

@@ -18,10 +18,10 @@ from msgspec import Struct
 from bkctl.clients.importing import Guard
 from bkctl.clients.splitting import split_and_scatter, split_regions
 from bkctl.clients.tikv import StoreClient
+from bkctl.keys import KeyRange
 from bkctl.maintain.fetch.progress import Advance, FetchProgress
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.import_mode import undisturbed

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.keys import KeyRange
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.tidb.complete_tables import changing_indexes
 from bkctl.restore.tidb.load import Moving, TableLoader

@@ -8,8 +8,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
+from bkctl.keys import KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.repository.read.table_key_ranges import is_excluded, tables_at_end
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName, with_new_names
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo

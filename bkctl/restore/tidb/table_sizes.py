@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.restore.plan import RestorePlan
 from bkctl.tidb.tablecodec import TablePart, part_of, table_prefix
 

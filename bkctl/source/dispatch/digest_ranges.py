@@ -9,8 +9,9 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
+from bkctl.keys import KeyRange
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange
+from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.source.dispatch.coalesce_ranges import JoinedRange
 
 

@@ -22,11 +22,12 @@ from bkctl.errors import (
     ShortageError,
     WorkerDiedError,
 )
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
 from bkctl.source.dispatch.executor import Runner, Workers

@@ -13,12 +13,12 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from bkctl.errors import SourceError
+from bkctl.keys import KeyRange
 from bkctl.mvcc.scan.lock_watch import StoreLockWatch
 from bkctl.process.pool import PoolEvent
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch.unchanged_files import Changes
 from bkctl.source.worker.messages import BackupTask
 from bkctl.store.open_store import SourceOptions

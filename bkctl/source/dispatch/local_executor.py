@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from bkctl.keys import KeyRange
 from bkctl.mvcc.scan.lock_watch import LockWatch
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
@@ -18,7 +19,6 @@ from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.salvaged_stores import open_salvaged_stores
 from bkctl.raft.stores import Elect, Stores, open_stores
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.dispatch.unchanged_files import Changes, find_changes_here
 from bkctl.source.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.source.worker.key_routes import NAME as ROUTES

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.errors import CorruptionError, LowSpaceError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_data_key, versioned_key
 from bkctl.mvcc.format.lock import parse_lock
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 
 if TYPE_CHECKING:

@@ -19,11 +19,11 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, StorageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.raft.open_store import OpenStore
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region_map import SkippedRegion
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import Source
 

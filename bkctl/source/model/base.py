@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
 from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backup_dir.report import StoreLineage
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, ContentDigest, KeySet
+from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.repository.catalog.loaded_chain import LoadedChain
 from bkctl.store.format.ingest_history import StoreMark
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
+from bkctl.keys import NO_KEYS, KeySet
 from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.range_progress import span_of, subtract_spans
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
     from bkctl.regions.plan import BackupRange, Plan
     from bkctl.repository.backup_dir.report_replica import ReplicaNote
-    from bkctl.repository.backupmeta.key_set import UncoveredKeys
+    from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
     from bkctl.source.dispatch.executor import Executor, Workers
     from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.key_coverage import Cover

@@ -15,13 +15,9 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
-from bkctl.repository.backupmeta.key_set import (
-    CoveredKeys,
-    KeyRange,
-    KeySet,
-    UncoveredKeys,
-)
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 
 _GAP = "no region in the region map covers these keys"
 

@@ -9,7 +9,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
-from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
+from bkctl.keys import KeyRange
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 
 _START = attrgetter("start_key")
 

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from bkctl.regions.plan import BackupRange, to_data_bounds
 
 if TYPE_CHECKING:
+    from bkctl.keys import KeyRange
     from bkctl.repository.backup_dir.checkpoint import FinishedRange
-    from bkctl.repository.backupmeta.key_set import KeyRange
 
 _Range = TypeVar("_Range", bound=BackupRange)
 

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, replicas_subject
 
 

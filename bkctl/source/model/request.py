@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from bkctl.raft.regions import RegionRecordSource
 from bkctl.regions.region_map import RegionMap, SkippedRegion
-from bkctl.repository.backupmeta.key_set import UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.checks import OpenFinding
 from bkctl.source.dispatch.lock_retry import Timeout
 from bkctl.source.dispatch.resolve_locks import OnlineCluster

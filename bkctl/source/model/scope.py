@@ -8,7 +8,7 @@ from msgspec import Struct, structs
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.store.datadir.store_ident import (
     API_NAMES,
     API_V1,

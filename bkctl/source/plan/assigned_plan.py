@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.regions.check import Mismatch
 from bkctl.regions.plan import Plan, make_plan
 from bkctl.regions.region_map import whole_key_space
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.source.model.key_coverage import limited_to
 from bkctl.source.model.key_lookup import KeyReasons
 from bkctl.source.plan.assignment import Assignment

@@ -19,7 +19,7 @@ from bkctl.source.model.range_progress import keys_span
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
     from bkctl.regions.plan import Plan
-    from bkctl.repository.backupmeta.key_set import ContentDigest
+    from bkctl.repository.backupmeta.covered_keys import ContentDigest
 
 
 def prefer_base_stores(

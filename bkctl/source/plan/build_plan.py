@@ -9,9 +9,10 @@ from msgspec import Struct, structs
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.check import Mismatch, find_mismatches
 from bkctl.regions.plan import BackupRange, Plan, make_plan
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.dispatch.unchanged_files import FindChanges, find_changes_here, without_unchanged

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from bkctl.errors import CorruptionError
-from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
+from bkctl.keys import KeyRange
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -14,9 +14,9 @@ from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.source.model.range_progress import keys_span
 from bkctl.store.snapshot.probe_process import reader_death_error
 

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec.structs import replace
 
 from bkctl.errors import GcPassedError
-from bkctl.repository.backupmeta.key_set import KeyRange, UncoveredKeys
+from bkctl.keys import KeyRange
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 
 if TYPE_CHECKING:
     from bkctl.source.model.request import SourceRequest

@@ -30,10 +30,11 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.source.plan.settled_regions import settled_regions
 from bkctl.store.datadir.last_write import state_of_files
 

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.model.key_coverage import disjoint_lost_keys
 from bkctl.source.model.key_lookup import KeyReasons
 from bkctl.source.model.range_progress import keys_span

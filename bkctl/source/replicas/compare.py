@@ -21,8 +21,9 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import compose
 from bkctl.errors import LowSpaceError
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.process.events import DoneRange, Listener, Routine
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.source.model.context import Reading, RunContext
 from bkctl.source.model.output import ScanOutput

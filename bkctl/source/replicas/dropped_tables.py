@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from bkctl.errors import CorruptionError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.source.plan.tidb_safe_point import latest_pairs
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import SchemaReader

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.source.model.key_coverage import limited_to
 from bkctl.source.plan.build_plan import plan_regions
 

@@ -11,8 +11,8 @@ from msgspec import Struct, field, msgpack
 from msgspec.structs import asdict, replace
 
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, LowSpaceError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.plan import BackupRange, make_plan
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.source.dispatch.coalesce_ranges import as_one, join, members_of
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.split_ranges import Sizes

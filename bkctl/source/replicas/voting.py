@@ -8,8 +8,8 @@ from itertools import pairwise
 
 from msgspec import Struct, field
 
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import decode_data_key
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.model.replica_check import Difference, DifferingKey, StoredVersion
 from bkctl.source.replicas.messages import Chunk, ReplicaKeyState
 from bkctl.source.replicas.replica_sets import ReplicaSet

@@ -11,10 +11,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.check import NOT_LEADER
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.model.context import ReadPlan
 

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import Again
 from bkctl.source.dispatch.range_failure import RangeFailure

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
 from bkctl.repository.backup_dir.report import RangeError
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.key_coverage import disjoint_lost_keys
 from bkctl.source.plan.absent_stores import absent_store_notes

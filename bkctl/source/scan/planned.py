@@ -13,7 +13,7 @@ from bkctl.source.scan.run import scan_plan
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
-    from bkctl.repository.backupmeta.key_set import UncoveredKeys
+    from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
     from bkctl.source.dispatch.dispatcher import RunResult
     from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.context import Reading, ReadPlan, RunContext

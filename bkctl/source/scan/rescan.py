@@ -11,9 +11,9 @@ from msgspec import Struct, structs
 from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError, UsageError
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
 from bkctl.regions.check import EPOCH_NOT_MATCH
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeySet
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.source.dispatch.range_failure import RangeFailure

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.process.shortage import cores
 from bkctl.raft.regions import ClusterRegions
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.source.dispatch.coalesce_ranges import members_of
 from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult

@@ -8,11 +8,11 @@ from functools import cache
 from itertools import count, islice
 
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import decode_data_key, encode_ts
 from bkctl.mvcc.format.lock import parse_lock
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.source.worker.key_routes import Routes
 from bkctl.source.worker.messages import RangeJob
 from bkctl.store.db.database import Database

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.keys import KeyRange
 from bkctl.ui.pages import html
 from bkctl.ui.pages.html import Bar, BarSpan, ChartColumn
 from bkctl.ui.pages.timeline import Timeline

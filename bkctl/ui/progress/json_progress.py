@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import asdict
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import DoneRange, JobRange
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.ui.progress.lines import failure_line
 from bkctl.ui.progress.periodic import PeriodicListener
 from bkctl.ui.terminal import log

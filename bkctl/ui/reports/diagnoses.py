@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from bkctl.codec.tso import compose, format_ts
 from bkctl.doctor.affected_tables import find_affected
-from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.keys import KeySet
 from bkctl.store.datadir.store_ident import API_NAMES
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.lost_rows import known_tables, range_documents, row_lines
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from bkctl.doctor.restart import Restart
     from bkctl.doctor.store_check import StoreCheck
     from bkctl.doctor.trial import Trial
-    from bkctl.repository.backupmeta.key_set import UncoveredKeys
+    from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
     from bkctl.ui.terminal.output import Page
 
 _MOST_LINES, _MOST_NAMES, _KEY_WIDTH = 10, 20, 60

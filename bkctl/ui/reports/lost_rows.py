@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
+from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal import table_names as naming

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import physical_ms
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.file_stats import file_column_family, parse_origin

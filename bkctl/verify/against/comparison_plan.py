@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.lock_summary import LocksByKey
 from bkctl.raft.raft_apply.replica_status import raise_for_replay_errors
 from bkctl.raft.regions import ClusterRegions
@@ -23,7 +24,7 @@ from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.regions.region_map import is_before_end, whole_key_space
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupMeta
 from bkctl.repository.catalog.summary import parse_claim
 from bkctl.source.dispatch.executor import Executor

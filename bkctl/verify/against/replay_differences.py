@@ -22,7 +22,7 @@ from bkctl.codec.batch_join import aligned
 from bkctl.codec.sorted_strings import search, unequal
 from bkctl.codec.strings import I64, U64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.tidb.schema.counters import KINDS
 from bkctl.tidb.tablecodec import META, META_END, part_of, split_hash_key

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
 from bkctl.tidb.schema.table_info_header import PUBLIC
 from bkctl.tidb.schema.table_names import TableNames

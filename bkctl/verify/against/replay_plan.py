@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.errors import UsageError
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.schemas import has_meta_keys
@@ -18,7 +19,6 @@ from bkctl.pitr.replay.schemas import schemas_after
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.loaded_chain import load_chain

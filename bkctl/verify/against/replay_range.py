@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.keys import KeySet
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.regions.plan import to_data_bounds
-from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.file_batches import pairs_of_records

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
 from bkctl.verify.against.causes import DifferenceCause

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec import Struct
 
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.tidb.tablecodec import TABLE, TablePart
 from bkctl.verify.rows.messages import ROWS, FingerprintBalance, FirstPassTotals, PartId
 from bkctl.verify.rows.report import (

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.verify.rows.compare import Suspect, TableFindings, combined
 from bkctl.verify.rows.messages import MOST_EXAMPLES, ListedRow, PartId
 from bkctl.verify.rows.report import FaultExample, IndexFinding, RowFault, RowReport

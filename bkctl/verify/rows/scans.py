@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import asdict, replace
 
 from bkctl.errors import CancelledError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.process.folders import PrivateFolder, temp_file_errors
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import keys_span
 from bkctl.storage.url import StorageSpec, open_storage

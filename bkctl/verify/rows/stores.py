@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import IN_FLIGHT, compose
 from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, LowSpaceError
-from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.source.dispatch.lock_retry import LOCKED
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.plan.gc_check import check_gc

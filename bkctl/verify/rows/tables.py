@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.tidb.schema.counters import has_separate_counters
 from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from tests.support.backup_schedule import LONG, Nights, Pairs, at
 from tests.support.console import bkctl
 from tests.support.soak import some

@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
+from bkctl.keys import KeyRange
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.backupmeta.key_set import ContentDigest, KeyRange
+from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.source.dispatch.digest_ranges import cut_by_sums
 
 CELLS = 7

@@ -13,10 +13,10 @@ from rocksdict import AccessType, Options, Rdict
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import compose
 from bkctl.errors import UsageError
+from bkctl.keys import KeyRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import KeyState, open_chain
 from bkctl.repository.retention.delete import plan_deletion
 from bkctl.restore.directory.run import restore

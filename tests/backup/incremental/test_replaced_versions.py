@@ -9,10 +9,10 @@ from rocksdict import Options, SstFileWriter
 
 from bkctl.backup import pipeline
 from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
+from bkctl.keys import NO_KEYS
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan import changed_segments
 from bkctl.mvcc.scan.changed_values import ValueComparison
-from bkctl.repository.backupmeta.key_set import NO_KEYS
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.run import restore_into_cluster

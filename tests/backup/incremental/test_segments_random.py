@@ -14,12 +14,12 @@ import pytest
 from bkctl.backup import pipeline
 from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from bkctl.codec.cipher import random_cipher
+from bkctl.keys import NO_KEYS
 from bkctl.mvcc.entries import key_digest
 from bkctl.mvcc.entries.key_digest import SegmentSums
 from bkctl.mvcc.scan import changed_scan
 from bkctl.mvcc.scan.changed_files import RangeFileReader
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.backupmeta.key_set import NO_KEYS
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.ui.terminal import redaction

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.keys import KeySet
 from bkctl.tidb.tablecodec import SCHEMAS
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop

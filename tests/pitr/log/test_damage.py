@@ -14,11 +14,11 @@ from bkctl.codec.proto.log_backup_pb2 import Metadata
 from bkctl.codec.tso import compose, to_datetime
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import DamagedBackupError, StorageError
+from bkctl.keys import KeySet
 from bkctl.pitr.log import unlisted
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
-from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.storage.local import LocalStorage
 from tests.pitr.log.test_backup import KEY, LONG, read
 from tests.support.br.log_writer import LogWriter

@@ -9,11 +9,11 @@ import pytest
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.history.sources.log import log_history
+from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
 from bkctl.pitr.replay.witnesses import Witness
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.schema.ingest_record import IngestRecord

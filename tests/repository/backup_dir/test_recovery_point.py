@@ -7,8 +7,9 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
-from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 
 CELLS = [KeyRange(*bounds) for bounds in pairwise((b"", b"b", b"c", b"cc", b"d", b"x", b""))]
 KEYS = [b"a", b"b", b"c", b"cc", b"dd", b"y"]

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from bkctl.errors import StorageError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
-from bkctl.repository.backupmeta.key_set import CoveredKeys
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.repository.catalog.file_stats import (
     FileOrigin,

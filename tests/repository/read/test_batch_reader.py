@@ -11,9 +11,9 @@ import pytest
 
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode, encode
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_ts
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.repository.read.chain_excerpt import Excerpts

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from bkctl.errors import DamagedBackupError, UsageError
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import Answer, ChainReader, KeyState, open_chain
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest

@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.chain_salvage import salvaging

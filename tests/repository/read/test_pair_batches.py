@@ -9,8 +9,8 @@ import pytest
 
 from bkctl.codec import batch_join
 from bkctl.errors import CorruptionError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.read import backup_reader
 from bkctl.repository.read.backup_reader import BackupSnapshot, batches_of_chain
 from bkctl.sst.write import table_builder

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.keys import KeyRange
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.restore.tidb.rewrite_worker import Slice
 from bkctl.tidb.rewrite.id_mapping import moved_parts

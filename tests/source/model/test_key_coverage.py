@@ -20,12 +20,12 @@ from rocksdict import AccessType, Options, Rdict
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.errors import UsageError
+from bkctl.keys import KeySet
 from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.restore.directory.run import RestoreResult, restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage

@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 
 from bkctl.backup.incremental import content_digests as contents
 from bkctl.codec.memcomparable import encode
+from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.source.model import key_coverage as cover
 

@@ -11,8 +11,8 @@ from msgspec import structs
 
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.memcomparable import encode
+from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.store.format.manifest import read_manifest
 from examples.tikv_store import TikvStore
 from tests.backup.layered import LayeredStore

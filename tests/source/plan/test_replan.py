@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
 from bkctl.source.model.key_coverage import compute_coverage
 from bkctl.source.plan.build_plan import CheckedPlan
 from bkctl.source.plan.replan import PlanInput, plan_and_check

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.source.model.replica_check import Difference, ReplicaCheck
 from tests.source.replicas.clusters import (
     DROPPED,

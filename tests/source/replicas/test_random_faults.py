@@ -7,9 +7,9 @@ import random
 import pytest
 
 from bkctl.commands.options.region_map import own_regions_loader
+from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.process.events import Listener
-from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.request import SourceRequest

@@ -35,6 +35,7 @@ from bkctl.backup.pipeline import take_backup
 from bkctl.backup.request import BackupRequest
 from bkctl.bench.stores import END_TS, KINDS, make_store
 from bkctl.codec.memcomparable import encode
+from bkctl.keys import ALL_KEYS
 from bkctl.process.events import Listener
 from bkctl.regions import pd
 from bkctl.regions.plan import make_plan
@@ -42,7 +43,6 @@ from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.report import RangeCounts, Report
 from bkctl.repository.backup_dir.report_replica import ReplicaNote
-from bkctl.repository.backupmeta.key_set import ALL_KEYS
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.repository.backupmeta.names import (
     META_NAME,

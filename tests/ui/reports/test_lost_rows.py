@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.ui.terminal.keys import describe_ends, describe_key, with_names
 from examples.tikv_store import TikvStore
 from tests.source.plan.test_damaged_store import sst_files

@@ -1,6 +1,6 @@
 """A store is to be replaced only if the others are intact."""
 
-from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.keys import KeyRange
 from bkctl.source.model.replica_check import Difference, ReplicaCheck
 from bkctl.ui.reports.replicas import replica_lines
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import bkctl
-from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.keys import describe_key, with_names
 
