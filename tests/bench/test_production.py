@@ -16,10 +16,9 @@ from bkctl.bench.production import raft_files
 from bkctl.bench.production.generate import make_production_store
 from bkctl.bench.production.shape import FULL_ROWS, GeneratedFacts, StoreShape, description_of
 from bkctl.bench.production.stencil import INDEXES, FieldEncoding, Stencil, StencilField
-from bkctl.bench.production.steps import production_steps
+from bkctl.bench.production.steps import PeakSpace, production_steps
 from bkctl.bench.production.tables import make_regions
 from bkctl.bench.production.workload import Workload
-from bkctl.bench.space import PeakSpace
 from bkctl.bench.stores import END_TS
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2
 from bkctl.codec.varint import decode_uvarint, encode_uvarint

@@ -8,7 +8,6 @@ from msgspec.structs import asdict, replace
 
 from bkctl.codec.tso import IN_FLIGHT, parse_timestamp
 from bkctl.commands.backup.executors import DaskChoice, Executors
-from bkctl.commands.backup.part_options import Parts
 from bkctl.commands.framework.declare import (
     AllowGaps,
     FromClock,
@@ -44,6 +43,7 @@ from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.time_range import Window, check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.parsing.sizes_durations import duration
+from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
@@ -52,6 +52,43 @@ if TYPE_CHECKING:
     from bkctl.store.open_store import SourceOptions
 
 _Request = TypeVar("_Request", bound="SourceRequest")
+
+
+class Parts(OptionGroup, frozen=True):
+    """Per-store backups on several machines
+
+    The options for backing up a cluster by running bkctl separately on each store's machine.
+    """
+
+    part: Annotated[
+        bool,
+        option(
+            "--part",
+            help=(
+                "Back up only this machine's store, as part of a cluster backup. Run the same "
+                "command on every machine: the stores agree on the name and end timestamp, and "
+                "the last one finalizes the backup. With an absolute --end-ts, finalize it with "
+                "bkctl seal."
+            ),
+        ),
+    ] = False
+    wait: Annotated[
+        str | None,
+        option(
+            "--wait",
+            metavar="SPAN",
+            help=(
+                "With --part, how long to wait for bkctl to run on the other stores' machines, "
+                "such as 30m. bkctl needs their Raft states to decide which store backs up each "
+                "Region. Default: 5m, or no waiting with an absolute --end-ts."
+            ),
+        ),
+    ] = None
+
+    def check(self) -> None:
+        """Raise UsageError if --wait is used without --part."""
+        if not self.part and self.wait is not None:
+            raise UsageError("--wait requires --part; add --part, or remove --wait")
 
 
 class Following(OptionGroup, frozen=True):

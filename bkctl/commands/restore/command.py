@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -10,18 +11,25 @@ import typer
 from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import value_origin
-from bkctl.commands.options.topology import host_workers
-from bkctl.commands.restore.hosts import with_target_hosts
+from bkctl.commands.options.fill import filled, locate_older
+from bkctl.commands.options.topology import host_workers, with_tiup_certificates
 from bkctl.commands.restore.options import RestoreOptions
 from bkctl.commands.restore.overwrite import put_back
-from bkctl.commands.restore.source import restore_window, with_log, with_older_keys
 from bkctl.commands.restore.to_cluster import into_cluster
 from bkctl.commands.restore.to_directory import into_directory
 from bkctl.commands.restore.to_tidb import into_tidb
+from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
+    from bkctl.commands.options.key_range import KeysOfKeyspace
+    from bkctl.commands.options.log_backup import LogOptions
+    from bkctl.commands.restore.options import RestoreOptions
+    from bkctl.commands.restore.to_cluster import IntoCluster
+    from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.restore.cluster.request import ClusterRequest
+    from bkctl.restore.plan import RestoreRequest
+    from bkctl.security import Tls
 
 HELP = """\
 Select the backup by NAME, with latest (the default), or with --at TS for the newest backup that
@@ -164,3 +172,132 @@ def _target_pd(ctx: typer.Context, pd: str | None, to: Path | None) -> str | Non
             "--to and --pd cannot be used together; restore into either a directory or a cluster"
         )
     return pd
+
+
+def with_target_hosts(
+    ctx: typer.Context, options: RestoreOptions
+) -> tuple[RestoreOptions, RemoteCluster | None]:
+    """Return the options with the topology's PD and certificates, and the hosts of --topology.
+
+    Like --pd, only a topology on the command line counts: a configured one is the cluster that is
+    backed up. So are the configured hosts of --exclude-host.
+    """
+    hosts, fetching = options.hosts, options.fetching
+    if hosts.topology is None or value_origin(ctx, "topology"):
+        return options, None
+    if options.directory.to is not None and not value_origin(ctx, "to"):
+        raise UsageError(
+            "--to and --topology cannot be used together; restore into either a directory or a "
+            "cluster"
+        )
+    if options.cluster.as_new:
+        raise UsageError(
+            "--as-new compares the backup with the cluster on this machine, and cannot be used "
+            "with --topology; specify the cluster with --pd"
+        )
+    if value_origin(ctx, "exclude_host"):
+        hosts = replace(hosts, exclude_host=None)
+    pd = None if value_origin(ctx, "pd") else options.cluster.pd
+    remote = hosts.cluster(fetching.jobs, fetching.work_dir, pd, options.tls)
+    assert remote is not None
+    if (pd := pd or remote.topology.pd) is None:
+        raise UsageError(f"{remote.topology.path} lists no PD; specify the cluster's --pd")
+    tls = with_tiup_certificates(remote.topology, options.tls)
+    return replace(options, cluster=replace(options.cluster, pd=pd), tls=tls), remote
+
+
+def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes, bytes]:
+    """Convert --start-key and --end-key into the start and end of the key range to restore.
+
+    If they name a table, as in `shop.orders_r7`, its ID is looked up in the backup's schemas. With
+    --keyspace, both keys get the keyspace's prefix.
+    """
+    if not keys.named and keys.keyspace is None:
+        return keys.window()
+    from bkctl.repository.catalog.listing import read_catalog
+    from bkctl.repository.read.chain_reader import open_chain
+    from bkctl.repository.read.chain_salvage import salvaging
+    from bkctl.storage.url import open_storage
+
+    name, at, store_id = request.name, request.at, request.store_id
+    with open_storage(request.storage) as storage:
+        if not keys.named:
+            chain = read_catalog(storage).resolve(name, at, store_id=store_id)
+            return keys.window_of(None, None, is_raw=chain[-1].facts.mode == "raw")
+        reader = open_chain(storage, name, at, store_id=store_id, cipher=request.cipher)
+        skips_damaged = request.skips_damaged
+        with salvaging(reader, request.work_dir) if skips_damaged else nullcontext() as salvage:
+            reader = reader if salvage is None else salvage.schema_reader()[0]
+            return keys.resolve_named_range(reader.named_keys(*keys.named))
+
+
+@contextmanager
+def with_older_keys(
+    request: RestoreRequest, fill_from: str, keys: KeysOfKeyspace
+) -> Iterator[RestoreRequest]:
+    """Fill the lost keys from an older backup, and yield the request that restores the result."""
+    from bkctl.pitr.replay.backup import select_keys
+    from bkctl.pitr.replay.fill import FillRequest
+
+    wanted = FillRequest(
+        request.storage,
+        request.name,
+        request.at,
+        request.store_id,
+        request.cipher,
+        *locate_older(fill_from, request.storage),
+        select_keys(request.tables, keys.window_among),
+        request.skips_damaged,
+        request.work_dir,
+    )
+    with filled(wanted) as result:
+        yield replace(request, storage=result.storage, name=result.name, at=None)
+
+
+@contextmanager
+def with_log(
+    request: RestoreRequest,
+    log_backup: LogOptions,
+    keys: KeysOfKeyspace,
+    cluster: IntoCluster,
+    *,
+    has_tidb: bool,
+    tls: Tls | None,
+) -> Iterator[tuple[RestoreRequest, frozenset[tuple[int, int]]]]:
+    """Apply the log, and yield the request that restores the result and the indexes to rebuild."""
+    from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
+
+    if cluster.resume and request.at is None:
+        raise UsageError(
+            "--resume with --log requires --at, because the log's checkpoint may have advanced; "
+            "specify the time that the interrupted restore used"
+        )
+    wanted = ReplayRequest(
+        request.storage,
+        request.name,
+        request.at,
+        request.store_id,
+        request.cipher,
+        select_keys(request.tables, keys.window_among),
+        Indexes.REBUILD if has_tidb else Indexes.READ,
+        request.work_dir,
+    )
+    can_skip = not (request.update or cluster.as_new)
+    skips_damaged = request.skips_damaged if can_skip else None
+    advice = "Select other tables with --filter"
+    if not has_tidb:
+        advice += (
+            ", restore with --tidb, which rebuilds indexes, or pass --allow-gaps to restore "
+            "without these keys"
+        )
+    with replayed(
+        log_backup,
+        wanted,
+        allow_gaps=request.allow_gaps,
+        advice=advice,
+        skips_damaged=skips_damaged,
+        pd=cluster.pd,
+        tls=tls,
+    ) as replay:
+        replaced = replace(request, storage=replay.storage, name=replay.name, at=None)
+        yield replaced, replay.empty_indexes

@@ -1,4 +1,12 @@
-"""Generates the schema files of an export: CREATE statements in Dumpling's file layout."""
+"""Generates the schema files of an export: CREATE statements in Dumpling's file layout.
+
+A CREATE TABLE statement is adapted so that MariaDB can store the rows that TiDB had. TiDB reads
+the changed statement as it reads the original one.
+
+A sequence continues after its last allocated value through ALTER SEQUENCE … RESTART, which moves it
+in either direction. SETVAL does not: on a new sequence, TiDB compares the value with 0 and ignores
+it if it seems to be used already.
+"""
 
 from __future__ import annotations
 
@@ -7,16 +15,28 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
-from bkctl.export.formats.sql_comments import for_tidb, with_client_safe_comments
+from bkctl.export.formats.sql_comments import (
+    fits_in_comment,
+    for_mariadb,
+    for_tidb,
+    for_tidb_and_mysql,
+    with_client_safe_comments,
+)
 from bkctl.export.loading.placement_policy import create_policies, policies_of
-from bkctl.export.loading.portability import portable_statement
-from bkctl.export.loading.sequences import sequence_statements
 from bkctl.export.model.file_names import stem
 from bkctl.export.model.tables import ExportedTable
 from bkctl.tidb.schema.counters import MAX_SIGNED
-from bkctl.tidb.schema.ddl import create_database, create_statement, foreign_key_clause, quoted
+from bkctl.tidb.schema.ddl import (
+    create_database,
+    create_statement,
+    foreign_key_clause,
+    quoted,
+    type_of,
+)
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
+from bkctl.tidb.schema.sequences import last_value
 from bkctl.tidb.schema.table_info import Name, Table
+from bkctl.tidb.values.decode_column import VECTOR
 
 _HEAD = (
     "/*!40101 SET NAMES utf8mb4*/;\n"
@@ -152,3 +172,76 @@ def _high_counter(model: Table, name: str) -> Iterator[str]:
     """
     if model.auto_inc_id > MAX_SIGNED:
         yield for_tidb(f"ALTER TABLE {name} AUTO_INCREMENT={model.auto_inc_id}")
+
+
+def portable_statement(table: Table, statement: str) -> str:
+    """Adapt the CREATE TABLE `statement` of `table` so that it also runs on MariaDB.
+
+    On MariaDB, vector columns become text columns. CHECK constraints that TiDB does not enforce are
+    omitted there, because MariaDB would enforce them and might reject rows.
+    """
+    for column in table.columns:
+        if column.type.kind == VECTOR:
+            start, kind = f"\n  {quoted(column.name.text)} ", type_of(column.type)
+            either = f"{for_tidb(kind)} {for_mariadb('longtext')}"
+            statement = statement.replace(start + kind, start + either)
+    for constraint in table.constraints:
+        clause = f",\n  CONSTRAINT {quoted(constraint.name.text)} CHECK ({constraint.expr_string})"
+        if not constraint.enforced and fits_in_comment(clause):
+            hidden = for_tidb_and_mysql(f"{clause} NOT ENFORCED")
+            statement = statement.replace(f"{clause} /*!80016 NOT ENFORCED */", f" {hidden}")
+    return statement
+
+
+def sequence_statements(table: Table, name: str, create: str) -> Iterator[str]:
+    """Yield the SQL that creates a sequence and makes it continue after its last allocated value.
+
+    The statements are in comments that only TiDB and MariaDB run, because MySQL has no sequences.
+    `name` must be quoted already, and `create` is the CREATE SEQUENCE statement.
+    """
+    for statement in (create, *_positioning(table, name)):
+        if fits_in_comment(statement):
+            yield for_tidb(statement)
+            yield for_mariadb(statement)
+        else:
+            yield statement
+
+
+def _positioning(table: Table, name: str) -> Iterator[str]:
+    """Yield the SQL that makes a re-created sequence continue where the original stopped.
+
+    The SQL restarts the sequence only at values that the sequence itself could generate, because
+    MariaDB uses a RESTART WITH value exactly as given, and rejects one that is out of range.
+    """
+    assert table.sequence is not None
+    sequence, last = table.sequence, last_value(table)
+    step = sequence.increment
+    sign = 1 if step > 0 else -1
+    first, end = sequence.min_value, sequence.max_value
+    if step < 0:
+        first, end = end, first
+
+    def use_up(origin: int) -> Iterator[str]:
+        yield f"ALTER SEQUENCE {name} RESTART WITH {origin + (end - origin) // step * step}"
+        yield f"DO NEXTVAL({name})"
+
+    origin = sequence.start
+    is_before_start = sign * (last - origin) < 0
+    if table.sequence_round is not None:
+        has_cycled = table.sequence_round > 0
+    else:  # A backup of br does not record the round, so it is inferred from the last value.
+        is_off_step = (last - origin) % step != 0 and (last - first) % step == 0
+        has_cycled = last != origin - sign and (is_before_start or is_off_step)
+    if sequence.is_cycle and has_cycled:
+        # After a cycle, TiDB counts the steps from the first value of the range instead of from
+        # START, so the new sequence has to cycle too.
+        yield from use_up(origin)
+        yield f"DO NEXTVAL({name})"
+        origin = first
+    elif last == origin - sign:
+        return  # No value has been allocated.
+    following = origin + ((last - origin) // step + 1) * step
+    if sign * (following - end) > 0:
+        yield from use_up(origin)
+    else:
+        yield f"ALTER SEQUENCE {name} RESTART WITH {following}"

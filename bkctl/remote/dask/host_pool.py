@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import time
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -18,7 +19,6 @@ from bkctl.process import heartbeat
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.process.threads import Threads
 from bkctl.remote.dask.cluster_file import ClusterStore
-from bkctl.remote.dask.job_queue import JobQueue
 from bkctl.remote.dask.remote import RemoteAgent, close_agents
 from bkctl.remote.dask.scheduler import DaskWorker, Scheduler, run_in_daemon_thread
 from bkctl.remote.dask.sent_jobs import SentJobs, StorageFor, adapted
@@ -36,6 +36,42 @@ _STOPPING_SECONDS = 15.0
 _STEP_SECONDS = 0.5
 _QUEUED_PER_WORKER = 8
 _TAIL = 4096
+
+_T = TypeVar("_T")
+
+
+class JobQueue(Generic[_T]):
+    """A first-in, first-out queue whose jobs can prefer some stores, named by their addresses."""
+
+    def __init__(self) -> None:
+        self._jobs: OrderedDict[int, tuple[_T, Collection[str]]] = OrderedDict()
+        self._near: defaultdict[str, OrderedDict[int, None]] = defaultdict(OrderedDict)
+        self._count = 0
+
+    def __len__(self) -> int:
+        return len(self._jobs)
+
+    def add(self, job: _T, near: Collection[str] = ()) -> None:
+        """Queue a job that runs best on the host of one of the stores `near`."""
+        self._count += 1
+        self._jobs[self._count] = job, frozenset(near)
+        for address in near:
+            self._near[address][self._count] = None
+
+    def take_near(self, address: str) -> _T | None:
+        """Remove and return the oldest job that prefers this store, or return None."""
+        own = self._near.get(address)
+        return self._take(next(iter(own))) if own else None
+
+    def take_oldest(self) -> _T | None:
+        """Remove and return the oldest job, or return None."""
+        return self._take(next(iter(self._jobs))) if self._jobs else None
+
+    def _take(self, number: int) -> _T:
+        job, near = self._jobs.pop(number)
+        for address in near:
+            del self._near[address][number]
+        return job
 
 
 class _Attempts(Struct):

@@ -41,7 +41,6 @@ from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFil
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
-from bkctl.restore.overwrite.announce import Announcer
 from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
 from bkctl.source.dispatch.resolve_locks import OnlineCluster
@@ -50,6 +49,9 @@ from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage
 from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.ingest_record import IngestRecord
+from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.tablecodec import table_of
 
 MOST_KEYS, MOST_BYTES = 50_000, 32 << 20
 """The maximum number of keys and bytes in one transaction."""
@@ -59,6 +61,39 @@ _LOCKS_SECONDS = 60.0
 _TEMPORARY = "bkctl-as-new-"
 
 Warn = Callable[[str], None]
+
+
+class Announcer:
+    """Writes the `IngestRecord` of one restore, whose keys have the commit timestamp `ts`."""
+
+    def __init__(self, stores: StoreClient, tables: Sequence[TableInfo], ts: int) -> None:
+        self._stores, self._ts = stores, ts
+        self._known = {each for table in tables for each in table.physical_ids}
+        self._ids: set[int] = set()
+
+    def announced(self, changes: Iterator[PairBatch]) -> Iterator[PairBatch]:
+        """Yield each batch after recording its tables, so that a killed restore is known too."""
+        for batch in changes:
+            keys = batch.keys
+            ends = [keys[0], keys[len(keys) - 1]] if len(keys) else []
+            found = set(map(table_of, ends))
+            if len(found) > 1:
+                found = set(map(table_of, keys.tolist()))
+            if new := {each for each in found if each in self._known} - self._ids:
+                self._ids |= new
+                self._write(IngestRecord(self._ts, tuple(sorted(new))))
+            yield batch
+
+    def finish(self) -> None:
+        """Record all tables again, for a base backup that was taken meanwhile, and clean up."""
+        if self._ids:
+            record = IngestRecord(self._ts, tuple(sorted(self._ids)))
+            self._write(record)
+            self._write(record, deletes=True)
+
+    def _write(self, record: IngestRecord, *, deletes: bool = False) -> None:
+        change = record.key, None if deletes else record.value
+        Transaction(self._stores, self._stores.pd.tso(), [change], 1).run()
 
 
 class AsNewResult(Struct, frozen=True):

@@ -16,20 +16,25 @@ from itertools import count, pairwise
 from msgspec import Struct
 
 from bkctl.clients.importing import Guard
+from bkctl.clients.locks import LockResolver
+from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.splitting import split_and_scatter, split_regions
 from bkctl.clients.tikv import StoreClient
+from bkctl.clients.transaction import Transaction
+from bkctl.errors import ClusterError
 from bkctl.keys import KeyRange
 from bkctl.maintain.fetch.progress import Advance, FetchProgress
+from bkctl.process.deadline import RetryCause
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.ingest import loader_for, throttle
 from bkctl.restore.cluster.preflight import Layout, choose_split_keys
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
-from bkctl.restore.tidb.insert import Inserter
 from bkctl.restore.tidb.rewrite_pool import RewritePool
 from bkctl.restore.tidb.rewrite_worker import LocalSlice, Slice, SliceMade, load_slices, move_slice
 from bkctl.restore.tidb.select_tables import ChosenTable
@@ -44,6 +49,59 @@ LAYOUT = Layout(API_V1, False, WRITE)
 
 OnLoaded = Callable[[Slice, SliceMade], None]
 """Receives each slice once it is completely ingested, in the thread that runs the restore."""
+
+# An open transaction delays the checkpoints of all subscribers, so each one is short.
+_MOST_KEYS, _MOST_BYTES = 8192, 2 << 20
+
+
+class Inserter(Struct, frozen=True):
+    """Runs one transaction at a time, with up to `jobs` requests in flight.
+
+    `take` throttles the bytes, and `seconds` is how long to wait for another transaction's lock.
+    """
+
+    stores: StoreClient
+    jobs: int
+    seconds: float
+    take: Callable[[int], None] | None
+    guard: Guard
+
+    def insert(self, table: str, batches: Iterable[PairBatch]) -> None:
+        """Insert sorted pairs, except those that an interrupted run has committed.
+
+        Nothing is overwritten. Raise ClusterError if a key exists with another value.
+        """
+        for pairs, size in _transactions(batches):
+            if self.take is not None:
+                self.take(size)
+            start, end = next(iter(pairs)), next(reversed(pairs)) + b"\0"
+            ts, deadline = self.stores.pd.tso(), self.stores.pd.deadline(self.seconds)
+            while (lock := LockResolver(self.stores).resolve(start, end, ts)) is not None:
+                deadline.wait(RetryCause.BUSY, str(lock))
+            for key, value in pairs_of(pages_at(self.stores, ts, start, end)):
+                if pairs.pop(key, value) != value:
+                    raise ClusterError(
+                        f"another client has written key {key.hex().upper()} of table {table}, "
+                        "which the backup has too. Stop its writes, save the rows that you need, "
+                        "and drop the unfinished table"
+                    )
+            if pairs:
+                transaction = Transaction(self.stores, ts, list(pairs.items()), self.jobs)
+                transaction.run(lambda commit_ts: self.guard())
+
+
+def _transactions(batches: Iterable[PairBatch]) -> Iterator[tuple[dict[bytes, bytes], int]]:
+    """Yield the pairs of each transaction, and their size."""
+    pairs, size = dict[bytes, bytes](), 0
+    for batch in batches:
+        for key, value in zip(batch.keys.tolist(), batch.values.tolist(), strict=True):
+            pairs[key] = value
+            size += len(key) + len(value)
+            if size >= _MOST_BYTES or len(pairs) >= _MOST_KEYS:
+                yield pairs, size
+                pairs, size = {}, 0
+    if pairs:
+        yield pairs, size
 
 
 class Moving(Struct, frozen=True):

@@ -1,15 +1,24 @@
-"""Plan the key ranges of a backup, and the store snapshots and SST files to read them from."""
+"""Plan the key ranges of a backup, and the store snapshots and SST files to read them from.
+
+Each Region is read from the store that the base backup read it from, if that store is up to date.
+The base backup recorded the SST files of that store only. On any other, all of the Region's keys
+would have to be read to find its changes.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, structs
+from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.raft.replica_choice import Choice, ReplicaCandidate
+from bkctl.raft.spread import is_identical
 from bkctl.regions.check import Mismatch, find_mismatches
 from bkctl.regions.plan import BackupRange, Plan, make_plan
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
@@ -24,10 +33,9 @@ from bkctl.source.model.key_coverage import (
     since_base,
     without,
 )
-from bkctl.source.model.range_progress import group_by_store
+from bkctl.source.model.range_progress import group_by_store, keys_span
 from bkctl.source.plan.assigned_plan import describe_repairs, reassigned, refuse_doubtful
 from bkctl.source.plan.assignment import Assignment
-from bkctl.source.plan.base_stores import prefer_base_stores
 from bkctl.source.plan.replica_checks import chosen_notes, find_raft_log_failures, replica_notes
 from bkctl.source.worker.messages import StoreSnapshotRef
 from bkctl.store.datadir.column_families import BLOB_FAMILY
@@ -38,7 +46,9 @@ if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
     from bkctl.raft.regions import ClusterRegions
     from bkctl.raft.stores import Stores
+    from bkctl.regions.plan import Plan
     from bkctl.regions.region_map import Origin, RegionMap, SkippedRegion
+    from bkctl.repository.backupmeta.covered_keys import ContentDigest
     from bkctl.store.format.manifest import LiveFile
 
 
@@ -318,3 +328,42 @@ def _notes(origin: Origin, source: OpenStore) -> list[str]:
             "yet, may be missing"
         )
     ]
+
+
+def prefer_base_stores(
+    plan: Plan,
+    choices: dict[int, Choice],
+    sources: Sequence[OpenStore],
+    sums: Sequence[ContentDigest],
+) -> tuple[Plan, dict[int, Choice]]:
+    """Return the plan and the selected replicas, with Regions moved to the base backup's stores.
+
+    A Region is moved only to a replica that is identical to the selected one. `sums` are the base
+    backup's descriptions of its key ranges, in key order.
+    """
+    if len(sources) == 1:
+        return plan, choices
+    # Imported here because it loads NumPy, which planning a full backup does not need.
+    from bkctl.mvcc.scan.changed_segments import decode_segments
+
+    numbers = {source.ident.store_id: number for number, source in enumerate(sources)}
+    statuses = [{each.region_id: each for each in source.replica_statuses} for source in sources]
+    spans = [keys_span(each.keys, is_raw=False) for each in sums]
+    moved: dict[int, Choice] = {}
+    for brange in plan.ranges:
+        place = bisect_right(spans, brange.data_start_key, key=lambda span: span[1])
+        if place == len(spans) or (choice := choices.get(brange.region.id)) is None:
+            continue
+        number = numbers.get(decode_segments(sums[place].digest, *spans[place]).store_id)
+        if number is None or number == brange.view:
+            continue
+        status = statuses[number].get(choice.region_id)
+        if status is not None and is_identical(choice, number, status):
+            moved[choice.region_id] = replace(choice, best=ReplicaCandidate(number, status))
+    return _read_from(plan, moved), choices | moved
+
+
+def _read_from(plan: Plan, moved: Mapping[int, Choice]) -> Plan:
+    numbers = {region: each.best.number for region, each in moved.items() if each.best is not None}
+    ranges = (replace(each, view=numbers.get(each.region.id, each.view)) for each in plan.ranges)
+    return replace(plan, ranges=tuple(ranges))

@@ -78,7 +78,7 @@ class SelectedEntries(Struct):
     """Records chosen from SST data blocks, in key order, with the keys' prefix compression undone.
 
     - `keys`: the full keys, one per row, padded to the same width.
-    - `cells`: where to find each record's offset and lengths in the flattened `EntryOffsets` matrices.
+    - `cells`: where each record's offset and lengths are in the flattened `EntryOffsets` matrices.
     - `shared`: for each key, a number of leading bytes known to equal those of the previous key.
     """
 

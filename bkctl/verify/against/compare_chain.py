@@ -1,4 +1,7 @@
-"""Compare the data at the end of a backup chain with a store's data at the same timestamp."""
+"""Compare the data at the end of a backup chain with a store's data at the same timestamp.
+
+This deliberately shares no code with the scans that select the records for a backup.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +11,17 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
+import numpy as np
 from msgspec.structs import replace
 
-from bkctl.codec.strings import ByteStrings
+from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.sst.check.validation import BATCH_BYTES
-from bkctl.store.datadir.store_ident import API_V1
+from bkctl.store.datadir.store_ident import API_V1, API_V2, expired_by
 from bkctl.store.db.database import Database
 from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.verify.against.batches import Batch
@@ -33,7 +37,6 @@ from bkctl.verify.against.difference_counts import DifferenceCounter, KeyDiffere
 from bkctl.verify.against.differences import NOT_IN_STORE
 from bkctl.verify.against.feeds import BackupDamagedError, file_batches
 from bkctl.verify.against.segments import ChainPart, ComparedRange, Layer, SnapshotSpec
-from bkctl.verify.against.visibility import visible_records
 from bkctl.verify.files.file import DEFAULT, WRITE, Advance, Finding
 
 if TYPE_CHECKING:
@@ -44,6 +47,9 @@ _INCREMENTAL_BYTES = 16 << 20
 
 OpenBackup = Callable[[str], BackupDir]
 """Returns a backup's directory, given its name."""
+
+_EXPIRY_SIZE = 8
+_HAS_EXPIRY, _IS_DELETED = 1, 2
 
 
 def compare_chain(
@@ -283,3 +289,36 @@ class Histories:
             return False
         self._keys, self._values = read
         return True
+
+
+def visible_records(snapshot: SnapshotSpec, values: ByteStrings) -> Mask:
+    """Return a mask of the write records or RawKV values that are visible at `snapshot.end_ts`.
+
+    An empty write record counts as visible, so that it is reported as a difference. Raise
+    CorruptionError for a RawKV value that is invalid for the API version.
+    """
+    visible = np.ones(len(values), np.bool_)
+    if not snapshot.is_raw:
+        rows = np.flatnonzero(values.lengths)
+        visible[rows] = values.data.take(values.starts[rows]) == PUT
+    elif (by := expired_by(snapshot.end_ts, snapshot.api_version)) is not None:
+        visible = _live_raw_values(values, snapshot.api_version, by)
+    return visible
+
+
+def _live_raw_values(values: ByteStrings, api_version: int, by: int) -> Mask:
+    """Return a mask of the RawKV values that are neither deleted nor expired at Unix time `by`."""
+    flags_size = int(api_version == API_V2)
+    flags = np.full(len(values), _HAS_EXPIRY, np.uint8)
+    if flags_size:
+        rows = np.flatnonzero(values.lengths)
+        flags[rows] = values.take(rows).last(1).ravel()
+    expires = flags & _HAS_EXPIRY != 0
+    is_invalid = values.lengths < flags_size + _EXPIRY_SIZE * expires
+    is_invalid |= flags > _HAS_EXPIRY | _IS_DELETED
+    if is_invalid.any():
+        parse_raw_value(values[int(is_invalid.argmax())], api_version)  # raises with the reason
+    expiries = values.take(expires).trimmed(0, flags_size).words(-_EXPIRY_SIZE, ">")
+    live: Mask = flags & _IS_DELETED == 0
+    live[expires] &= (expiries == 0) | (expiries > by)
+    return live

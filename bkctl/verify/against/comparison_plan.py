@@ -2,6 +2,9 @@
 
 With several stores, the source selects the store for each Region, as it does for a backup. Keys
 without a usable replica are reported as not compared, and do not count as differences.
+
+br saves the rows and public indexes of the tables in its backupmeta, and no meta keys. A bkctl
+backup with `--filter` records its keys in its report. A store's other keys are no difference.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.lock_summary import LocksByKey
 from bkctl.raft.raft_apply.replica_status import raise_for_replay_errors
 from bkctl.raft.regions import ClusterRegions
@@ -24,18 +27,20 @@ from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.regions.region_map import is_before_end, whole_key_space
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.br_compat import is_by_br_of_tables
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupMeta
 from bkctl.repository.catalog.summary import parse_claim
+from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.model.key_lookup import KeyReasons
 from bkctl.source.model.request import RegionMapLoader, SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.assignment import Assignment
 from bkctl.source.stores import StoreSource
-from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.store.datadir.store_ident import API_V2, has_plain_keys
 from bkctl.store.open_store import SourceOptions
-from bkctl.verify.against.backup_scope import backup_scope
+from bkctl.tidb.tablecodec import TablePart
 from bkctl.verify.against.chain_plan import ChainPlan, ComparedChain
 from bkctl.verify.against.segments import ComparedRange, SnapshotSpec, split_into_segments
 from bkctl.verify.files.file import DEFAULT, WRITE
@@ -43,6 +48,8 @@ from bkctl.verify.files.metadata import CheckedMetadata
 
 _Keys = tuple[bytes, bytes]
 _Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]
+
+_KEYSPACE_SIZE = 4
 
 
 class Against(Struct, frozen=True):
@@ -403,3 +410,33 @@ def _windows(backup_dir: BackupDir, meta: BackupMeta, family: str) -> list[_Keys
         claim = None
     window = claim.window if claim is not None else None
     return [(b"", b"") if window is None else (window.start_key, window.end_key)]
+
+
+def backup_scope(backup_dir: BackupDir, meta: BackupMeta, report: Report | None) -> KeySet:
+    """Return the keys of a backup's selected tables, or all keys if it selected none."""
+    of_files = KeySet.of(file.keys for file in meta.files)
+    if is_by_br_of_tables(meta.br_version, is_raw_kv=meta.is_raw_kv, is_txn_kv=meta.is_txn_kv):
+        try:
+            of_tables = KeySet.of(_saved_by_br(backup_dir, meta))
+        except CorruptionError:
+            return of_files  # The check of the metadata reports the corrupt schemas.
+        is_empty_of_br = bool(meta.br_version) and not meta.files
+        return of_tables | of_files if of_tables or is_empty_of_br else ALL_KEYS
+    try:
+        claim = parse_claim(backup_dir.read_claim())
+    except CorruptionError:
+        claim = None
+    if not ((claim and claim.filter_rules) or (report and report.filter)):
+        return ALL_KEYS
+    return of_files if report is None else of_files | report.requested_keys
+
+
+def _saved_by_br(backup_dir: BackupDir, meta: BackupMeta) -> Iterator[KeyRange]:
+    first_key = meta.files[0].start_key if meta.files else b""
+    in_keyspace = meta.api_version == API_V2 and first_key.startswith(b"x")
+    keyspace = first_key[:_KEYSPACE_SIZE] if in_keyspace else b""
+    for table in tables_named_in(backup_dir):
+        for physical_id in table.physical_ids:
+            for index_id in (None, *(index.id for index in table.indexes)):
+                part = TablePart(physical_id, index_id)
+                yield KeyRange(keyspace + part.prefix, keyspace + part.end)

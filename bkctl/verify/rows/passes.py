@@ -89,7 +89,7 @@ class _Pass(RangeSummary):
 
 
 class Summing(_Pass):
-    """Returns `FirstPassTotals`. After a few keys of a table or index that do not decode, it skips it."""
+    """Returns `FirstPassTotals`. It skips a table or index after a few keys that do not decode."""
 
     def __init__(self, tables: CheckedTables, *, reads_all: bool) -> None:
         super().__init__(tables, reads_all=reads_all)

@@ -39,7 +39,7 @@ def sharing(
 ) -> Iterator[Callable[..., Specify]]:
     """Make the tables available to the workers.
 
-    Yield a function that takes fields of `RowCheckTask`, and returns the `ScanOutput.specify` for them.
+    Yield a function that returns the `ScanOutput.specify` for fields of `RowCheckTask`.
     """
     with PrivateFolder("bkctl-rows-", work_dir) as folder:
         path = folder / "tables"

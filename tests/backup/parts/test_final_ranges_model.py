@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup.parts.range_union import select_disjoint
+from bkctl.backup.parts.finished_ranges import select_disjoint
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
 from bkctl.backup.parts.state import PartState
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus

@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from bkctl.commands.history.transaction_ids import transaction_ids
+from bkctl.commands.history.selection import transaction_ids
 from bkctl.errors import UsageError
 from tests.support.console import bkctl
 

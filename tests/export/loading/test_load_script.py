@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.export.loading.load_data import load_data_statement
-from bkctl.export.loading.load_script import load_script
+from bkctl.export.loading.load_script import load_data_statement, load_script
 from bkctl.export.loading.schema_files import SchemaFiles
 from bkctl.export.model.request import ExportRequest
 from bkctl.storage.url import parse_storage

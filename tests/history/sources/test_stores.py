@@ -16,7 +16,8 @@ from bkctl.errors import (
     UsageError,
 )
 from bkctl.history.model import KeyHistory, Version
-from bkctl.history.sources import history_files, portions, store_snapshots, stores, write_records
+from bkctl.history.sources import history_files, store_snapshots, stores, write_records
+from bkctl.history.sources import stores as portions
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.open_store import Source
 from examples.tikv_store import TikvStore

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from bkctl.remote.dask.job_queue import JobQueue
+from bkctl.remote.dask.host_pool import JobQueue
 
 
 def test_each_job_is_taken_once_and_oldest_first_as_in_a_plain_list():

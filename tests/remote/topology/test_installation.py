@@ -13,9 +13,10 @@ import pytest
 
 from bkctl import __version__
 from bkctl.errors import UsageError
-from bkctl.remote.topology import deployment, installation, protocol, single_files
+from bkctl.remote.topology import deployment, installation, protocol
+from bkctl.remote.topology import installation as single_files
+from bkctl.remote.topology.installation import search_directories
 from bkctl.remote.topology.login import Login
-from bkctl.remote.topology.single_files import search_directories
 from bkctl.remote.topology.ssh import SshClient
 from bkctl.remote.topology.topology_file import read_topology
 from tests.source.plan.test_assignment import END_TS, KEYS, make_stores

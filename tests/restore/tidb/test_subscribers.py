@@ -6,7 +6,8 @@ import pytest
 
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError
-from bkctl.restore.tidb import insert, load_methods, statistics
+from bkctl.restore.tidb import load as insert
+from bkctl.restore.tidb import load_methods, statistics
 from tests.restore.tidb import test_run
 from tests.restore.tidb.test_run import expected_orders, in_use, restore, rows_of
 from tests.support.fake_cluster.importing import ImportService

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bkctl.source.plan import base_stores
+from bkctl.source.plan import build_plan as base_stores
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import write_rocksdb
 from tests.raft.test_replica_selection_simulated import play

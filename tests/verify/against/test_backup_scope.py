@@ -9,7 +9,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import TablePart, string_key
-from bkctl.verify.against.backup_scope import backup_scope
+from bkctl.verify.against.comparison_plan import backup_scope
 from tests.support.br.archives import BrArchive, schema
 from tests.support.br.table_backups import br_backup, copy_real, row_key
 from tests.support.console import bkctl

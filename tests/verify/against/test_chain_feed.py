@@ -11,8 +11,8 @@ import pytest
 from bkctl.mvcc.format.keys import TS_SIZE, versioned_key
 from bkctl.verify.against.batches import Batch
 from bkctl.verify.against.chain_feed import ChainFeed
+from bkctl.verify.against.compare_chain import visible_records
 from bkctl.verify.against.segments import SnapshotSpec
-from bkctl.verify.against.visibility import visible_records
 from tests.support.soak import rounds
 from tests.verify.against.test_batches import Record, batch_of, records_of
 

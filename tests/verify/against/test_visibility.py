@@ -9,8 +9,8 @@ from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2, expired_by
+from bkctl.verify.against.compare_chain import visible_records
 from bkctl.verify.against.segments import SnapshotSpec
-from bkctl.verify.against.visibility import visible_records
 
 NOW = 1_700_000_000
 END_TS = compose(NOW * 1000)
