@@ -155,7 +155,7 @@ def open_salvaged_stores(
     is_cancelled: Callable[[], bool],
     check: Check,
     *,
-    chooses: bool,
+    selects_replicas: bool,
     allow_minority: bool,
 ) -> SalvagedStores:
     """Open whatever can be opened of the stores, whose `options` must have `salvages` set.
@@ -164,7 +164,7 @@ def open_salvaged_stores(
     can be opened.
     """
     if len(options) == 1:
-        return _open_one(options[0], is_cancelled, check, chooses, allow_minority)
+        return _open_one(options[0], is_cancelled, check, selects_replicas, allow_minority)
     paths, combined = [each.path for each in options], combined_store_options(options)
     return salvage_stores(_LocalSalvager(paths, combined, is_cancelled, check, allow_minority))
 
@@ -227,13 +227,16 @@ def _open_one(
     options: SourceOptions,
     is_cancelled: Callable[[], bool],
     check: Check,
-    chooses: bool,
+    selects_replicas: bool,
     allow_minority: bool,
 ) -> SalvagedStores:
     try:
         with ExitStack() as stack:
             stores = open_stores(
-                [options], is_cancelled, chooses=chooses, allow_minority=allow_minority
+                [options],
+                is_cancelled,
+                selects_replicas=selects_replicas,
+                allow_minority=allow_minority,
             )
             source = stack.enter_context(stores.own[0])
             check(source)

@@ -167,7 +167,7 @@ class LocalStores(Stores):
         options: Sequence[SourceOptions],
         is_cancelled: Callable[[], bool] = lambda: False,
         *,
-        chooses: bool,
+        selects_replicas: bool,
         allow_minority: bool = False,
         elect: Elect | None = None,
         jobs: int = 1,
@@ -175,8 +175,8 @@ class LocalStores(Stores):
         """Snapshot the local stores, and apply their Raft logs.
 
         - `options`: one element per store, which says where the store is and how to open it.
-        - `chooses`: whether to select the replica to back up for each Region even if there is only
-          one store. With several stores, replicas are always selected.
+        - `selects_replicas`: whether to select the replica to back up for each Region even if there
+          is only one store. With several stores, replicas are always selected.
         - `allow_minority`: whether to use the newest available Raft log even without a quorum.
         - `elect`: a callback that takes over replica selection, in order to compare the store with
           stores that this object did not open. If it is passed, the attribute `choices` stays None.
@@ -187,7 +187,7 @@ class LocalStores(Stores):
         """
         super().__init__((), None, allow_minority=allow_minority)
         self._elect, self._is_cancelled = elect, is_cancelled
-        is_led = chooses or len(options) > 1
+        is_led = selects_replicas or len(options) > 1
         self.own: tuple[RaftSource, ...] = ()
         try:
             for each in combined_store_options(options):
@@ -275,7 +275,7 @@ def open_stores(
     options: Sequence[SourceOptions],
     is_cancelled: Callable[[], bool] = lambda: False,
     *,
-    chooses: bool,
+    selects_replicas: bool,
     allow_minority: bool = False,
     elect: Elect | None = None,
     jobs: int = 1,
@@ -290,7 +290,7 @@ def open_stores(
         stores = LocalStores(
             options,
             is_cancelled,
-            chooses=chooses,
+            selects_replicas=selects_replicas,
             allow_minority=allow_minority,
             elect=elect,
             jobs=jobs,
@@ -307,4 +307,4 @@ def open_source(options: SourceOptions) -> RaftSource:
 
     If the store is running and its logs are inconsistent, retry with a new snapshot.
     """
-    return open_stores([options], chooses=False).own[0]
+    return open_stores([options], selects_replicas=False).own[0]

@@ -100,7 +100,7 @@ def test_stores_on_disk_are_read_like_stores_in_memory(tmp_path: Path, seed: int
     played = play(seed, tmp_path)
     choices, regions, views = elect(played.lefts)
     options = [SourceOptions(write_rocksdb(left)) for left in played.lefts]
-    with LocalStores(options, chooses=True) as stores:
+    with LocalStores(options, selects_replicas=True) as stores:
         assert stores.choices == choices
         assert stores.regions == regions
         for source, view in zip(stores.sources, views, strict=True):
@@ -125,7 +125,7 @@ def test_backup_has_the_latest_values_or_fails(tmp_path: Path, seed: int) -> Non
         tmp_path / "repo",
         load_regions=lambda source: (whole_key_space(), []),
         others=tuple(others),
-        chooses=True,
+        selects_replicas=True,
         name="b",
         end_ts=played.cluster.ts,
     )

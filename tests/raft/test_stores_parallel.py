@@ -20,7 +20,7 @@ def test_stores_are_read_at_once_with_the_same_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = [SourceOptions(store) for store in unpack("dead3", tmp_path)]
-    with open_stores(options, chooses=True) as stores:
+    with open_stores(options, selects_replicas=True) as stores:
         expected = stores.choices
     together, read = threading.Barrier(len(options), timeout=60), RaftReplayer.read
 
@@ -29,6 +29,6 @@ def test_stores_are_read_at_once_with_the_same_result(
         return read(replayer)
 
     monkeypatch.setattr(RaftReplayer, "read", read_together)
-    with open_stores(options, chooses=True, jobs=len(options)) as stores:
+    with open_stores(options, selects_replicas=True, jobs=len(options)) as stores:
         assert expected
         assert stores.choices == expected

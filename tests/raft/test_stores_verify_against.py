@@ -35,7 +35,7 @@ def verify(repository: Path, paths: list[Path], *, allow_minority: bool = False)
         first,
         lambda source: (whole_key_space(), []),
         tuple(others),
-        chooses=True,
+        selects_replicas=True,
         allow_minority=allow_minority,
     )
     with Verifier(parse_storage(str(repository)), Level.SIZE, 1) as verifier:
@@ -52,7 +52,7 @@ def test_backup_of_several_stores_matches_the_stores(tmp_path: Path, seed: int) 
         tmp_path / "repo",
         load_regions=lambda source: (whole_key_space(), []),
         others=tuple(map(SourceOptions, others)),
-        chooses=True,
+        selects_replicas=True,
         allow_gaps=True,
         name="b",
         end_ts=played.cluster.ts,
@@ -82,7 +82,7 @@ def test_backup_chain_of_several_stores_matches_the_stores(seed: int, tmp_path: 
             tmp_path / "repo",
             load_regions=lambda source: (whole_key_space(), []),
             others=tuple(map(SourceOptions, others)),
-            chooses=True,
+            selects_replicas=True,
             allow_gaps=True,
             incremental=True,
             name="b" if ts == end_ts else f"b{number}",

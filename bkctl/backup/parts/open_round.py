@@ -103,7 +103,7 @@ def _read_identity(
         raise _Identified(identify(request, candidate, source), source.is_live)
 
     try:
-        open_stores((request.source,), is_cancelled, chooses=True, elect=stop).close()
+        open_stores((request.source,), is_cancelled, selects_replicas=True, elect=stop).close()
     except _Identified as found:
         return found.ident, found.is_live
     raise SourceError(

@@ -83,14 +83,14 @@ class Attempt(Struct, frozen=True):
     - `in_round`: whether the backup is a round, in which stores take over what others leave.
     - `takes_over`: whether the store backs up every unfinished range that it can.
     - `only`: the keys to which a retry is limited, so that it does not repeat other stores' work.
-    - `fineness`: as in `Job`; not 0 if an earlier snapshot has released its files.
+    - `split_factor`: as in `Job`; not 0 if an earlier snapshot has released its files.
     """
 
     timeout: Timeout | None
     in_round: bool = False
     takes_over: bool = False
     only: KeySet | None = None
-    fineness: int = 0
+    split_factor: int = 0
 
 
 def take_store_backup(
@@ -152,7 +152,7 @@ def _renewed(attempt: Attempt, renewals: Renewals, reason: str, *, has_progresse
     """Return the attempt for a new snapshot; raise ShortageError if it would be of no use."""
     if not renewals.begin(reason, has_progressed=has_progressed):
         raise ShortageError(f"{reason}; {STALLED}")
-    return structs.replace(attempt, fineness=renewals.fineness)
+    return structs.replace(attempt, split_factor=renewals.split_factor)
 
 
 def check_request(request: BackupRequest, *, in_round: bool = False) -> None:
@@ -162,7 +162,7 @@ def check_request(request: BackupRequest, *, in_round: bool = False) -> None:
             "--part backs up a single store; specify one --db, and run the command once for "
             "each store"
         )
-    if not request.chooses:
+    if not request.selects_replicas:
         raise UsageError(
             "--part requires the stores' own region metadata; specify --region-map store"
         )
@@ -233,8 +233,10 @@ def _take(
                 is_part=True,
                 has_schemas=_has_schemas(request, part.scope),
                 records=records_of(store_id),
-                fineness=attempt.fineness,
-                home=quorum.local_lookup_regions(store_id) if quorum.is_dead else None,
+                split_factor=attempt.split_factor,
+                lock_lookup_regions=quorum.local_lookup_regions(store_id)
+                if quorum.is_dead
+                else None,
                 running_quorums=running_quorums(
                     quorum.choices, {state.store_id for state in quorum.states if state.is_live}
                 ),
@@ -295,7 +297,7 @@ def _check_gc(job: Job, part: Joined, notify: Callable[[str], None]) -> None:
     scope = job.scope
     with noting_gc(part.folder):
         is_known = check_stored_safe_point(job.request, scope, job.stores)
-    if job.fineness:
+    if job.split_factor:
         try:
             require_gc_held(job, job.stores)
         except UnprotectedError as e:

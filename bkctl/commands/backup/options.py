@@ -345,7 +345,7 @@ class BackupOptions(OptionGroup, frozen=True):
         return SourceRequest(
             source=stores[0],
             others=tuple(stores[1:]),
-            chooses=self.regions_from == "store",
+            selects_replicas=self.regions_from == "store",
             allow_minority=self.access.allow_minority,
             load_regions=region_map_loader(self.regions_from, self.store_id, pd, tls),
             asks_pd=self.regions_from == "pd",

@@ -173,7 +173,7 @@ def ranges(
                 scope=scope,
                 asks_pd=choice == "pd",
                 store_id=store_id,
-                chooses=choice == "store",
+                selects_replicas=choice == "store",
                 allow_minority=access.allow_minority,
             )
             shows_names = not (output.json or csv)

@@ -276,7 +276,7 @@ def _store_request(sources: HistorySources, end_ts: int | None) -> SourceRequest
     return SourceRequest(
         source=first,
         others=tuple(others),
-        chooses=True,
+        selects_replicas=True,
         allow_minority=sources.access.allow_minority,
         load_regions=own_regions_loader(store_id),
         scope=Scope(0),

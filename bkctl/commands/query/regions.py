@@ -166,7 +166,7 @@ def _show_cluster(
     from bkctl.commands.query.regions_cluster import collect_cluster_regions, show_cluster
     from bkctl.raft.stores import open_stores
 
-    with open_stores(openings, chooses=True, allow_minority=allow_minority) as stores:
+    with open_stores(openings, selects_replicas=True, allow_minority=allow_minority) as stores:
         cluster_regions = collect_cluster_regions(stores)
         chosen = stores.regions
     if is_check and chosen is not None:
@@ -216,7 +216,9 @@ def _replicas(
 
     # A single store is shown as it is, without replica selection.
     is_several = len(openings) > 1
-    with open_stores(openings, chooses=is_several, allow_minority=allow_minority) as stores:
+    with open_stores(
+        openings, selects_replicas=is_several, allow_minority=allow_minority
+    ) as stores:
         replicas = list_replicas(stores)
         if not replicas:
             raise SourceError(

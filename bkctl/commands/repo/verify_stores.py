@@ -146,7 +146,7 @@ def _against(
         first,
         None if region_map is None else load,
         tuple(others),
-        chooses=region_map == "store",
+        selects_replicas=region_map == "store",
         allow_minority=allow_minority,
         safe_point=safe_point,
     )

@@ -170,7 +170,7 @@ def stores_to_read(
     return SourceRequest(
         source=first,
         others=tuple(others),
-        chooses=True,
+        selects_replicas=True,
         allow_minority=access.allow_minority,
         load_regions=own_regions_loader(store_id),
         scope=Scope(int(at), is_raw=raw.raw, family=raw.family()),

@@ -14,7 +14,7 @@ from bkctl.mvcc.format.keys import TS_SIZE, versioned_key
 from bkctl.mvcc.format.lock import PESSIMISTIC, Lock, parse_lock
 from bkctl.store.scan.rocksdb_scan import RecordReader
 
-Home = Callable[[bytes], RecordReader | None]
+FindStore = Callable[[bytes], RecordReader | None]
 """Returns the selected store for a raw user key, or None if no replica is known to be complete."""
 End = tuple[int | None]
 """A transaction's outcome: (commit_ts,), or (None,) if it was rolled back."""
@@ -22,13 +22,15 @@ FindEnd = Callable[[bytes, int], End | None]
 """Returns the outcome recorded on any store for (raw user key, start_ts), or None."""
 
 
-def infer_txn_outcome(primary: bytes, start_ts: int, home: Home, find_end: FindEnd) -> End | None:
+def infer_txn_outcome(
+    primary: bytes, start_ts: int, find_store: FindStore, find_end: FindEnd
+) -> End | None:
     """Work out from its locks whether an unfinished transaction counts as committed.
 
     Use this only if the cluster is offline and the transaction's primary key has no commit or
     rollback record. Only an async commit can count as committed then.
 
-    - `home`: a function that returns the store that holds a given key.
+    - `find_store`: a function that returns the store that holds a given key.
     - `find_end`: a function that looks up the transaction's commit or rollback record at a key.
 
     The result is one of:
@@ -37,7 +39,7 @@ def infer_txn_outcome(primary: bytes, start_ts: int, home: Home, find_end: FindE
     - `(None,)`: the transaction is rolled back.
     - `None`: the outcome is unknown, because the store of one of its keys is unavailable.
     """
-    is_known, lock = _find_lock(primary, start_ts, home)
+    is_known, lock = _find_lock(primary, start_ts, find_store)
     if not is_known:
         return None
     if lock is None or lock.lock_type == PESSIMISTIC or not lock.use_async_commit:
@@ -47,7 +49,7 @@ def infer_txn_outcome(primary: bytes, start_ts: int, home: Home, find_end: FindE
         end = find_end(secondary, start_ts)
         if end is not None:
             return end
-        is_known, own = _find_lock(secondary, start_ts, home)
+        is_known, own = _find_lock(secondary, start_ts, find_store)
         if not is_known:
             return None
         if own is None or own.lock_type == PESSIMISTIC or not own.use_async_commit:
@@ -56,13 +58,13 @@ def infer_txn_outcome(primary: bytes, start_ts: int, home: Home, find_end: FindE
     return (commit_ts,)
 
 
-def _find_lock(raw_key: bytes, start_ts: int, home: Home) -> tuple[bool, Lock | None]:
+def _find_lock(raw_key: bytes, start_ts: int, find_store: FindStore) -> tuple[bool, Lock | None]:
     """Look up the lock that the transaction `start_ts` holds on a key.
 
     Return a pair: whether the key's store is available, and the lock, or None if there is no such
     lock.
     """
-    database = home(raw_key)
+    database = find_store(raw_key)
     if database is None:
         return False, None
     value = database.get("lock", versioned_key(raw_key, 0)[:-TS_SIZE])

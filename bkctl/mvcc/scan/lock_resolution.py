@@ -32,7 +32,7 @@ from bkctl.mvcc.format.keys import (
 )
 from bkctl.mvcc.format.lock import DELETE, PUT, DecidedLock, Lock, UnreadableStatus, parse_lock
 from bkctl.mvcc.format.write import ROLLBACK, parse_write
-from bkctl.mvcc.scan.lock_inference import End, Home, infer_txn_outcome
+from bkctl.mvcc.scan.lock_inference import End, FindStore, infer_txn_outcome
 from bkctl.store.scan.rocksdb_scan import RecordReader, RecordScan
 
 _BATCH = 256
@@ -81,16 +81,16 @@ class LockDecider:
     """Determines the status of a lock's transaction by looking up its primary key in the stores."""
 
     def __init__(
-        self, open_stores: Callable[[], Iterable[RecordReader]], home: Home | None = None
+        self, open_stores: Callable[[], Iterable[RecordReader]], find_store: FindStore | None = None
     ) -> None:
         """Prepare to look up whether transactions committed or rolled back.
 
         - `open_stores`: a function that returns the stores to search.
-        - `home`: a function that returns the store that holds a given key. If it is passed,
+        - `find_store`: a function that returns the store that holds a given key. If it is passed,
           the outcome of an unfinished transaction is inferred from its locks. That is safe only
           if the cluster is offline.
         """
-        self._open_stores, self._home = open_stores, home
+        self._open_stores, self._find_store = open_stores, find_store
         self._known: dict[tuple[bytes, int], tuple[int | None, bool] | None] = {}
 
     def decide(self, raw_key: bytes, lock: Lock) -> DecidedLock | None:
@@ -100,8 +100,11 @@ class LockDecider:
             if len(self._known) >= _REMEMBERED:
                 self._known.clear()
             found, is_presumed = self._find_end(*asked), False
-            if found is None and self._home is not None:
-                found, is_presumed = infer_txn_outcome(*asked, self._home, self._find_end), True
+            if found is None and self._find_store is not None:
+                found, is_presumed = (
+                    infer_txn_outcome(*asked, self._find_store, self._find_end),
+                    True,
+                )
             self._known[asked] = None if found is None else (found[0], is_presumed)
         if (known := self._known[asked]) is None:
             return None

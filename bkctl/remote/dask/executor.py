@@ -223,7 +223,7 @@ class DaskExecutor:
         options: Sequence[SourceOptions],
         is_cancelled: Callable[[], bool],
         *,
-        chooses: bool,
+        selects_replicas: bool,
         allow_minority: bool,
     ) -> Stores:
         """Open the stores on their Dask workers, retrying if a worker is lost.

@@ -14,7 +14,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.mvcc.format.lock import DecidedLock, UnreadableStatus, parse_lock
-from bkctl.mvcc.scan.lock_inference import Home
+from bkctl.mvcc.scan.lock_inference import FindStore
 from bkctl.mvcc.scan.lock_resolution import LockDecider
 from bkctl.regions.plan import BackupRange
 from bkctl.remote.dask.remote import RemoteSource
@@ -60,7 +60,7 @@ def decide_locks(
     Only locks within `ranges` are examined, and those with an unknown outcome are omitted. For an
     offline cluster, `routes` map each key to the store that has its selected replica.
     """
-    decider = LockDecider(lambda: sources, None if routes is None else _home(routes, sources))
+    decider = LockDecider(lambda: sources, None if routes is None else _find_store(routes, sources))
     found = []
     for source, own in zip(sources, group_by_store(ranges, len(sources)), strict=True):
         spans = list(map(span_of, own))
@@ -80,11 +80,11 @@ def decide_locks(
     return RemoteLockDecisions(found)
 
 
-def _home(routes: Sequence[BackupRange], sources: Sequence[RemoteSource]) -> Home:
+def _find_store(routes: Sequence[BackupRange], sources: Sequence[RemoteSource]) -> FindStore:
     found = Routes.of(routes)
 
-    def home(raw_key: bytes) -> RemoteSource | None:
+    def find_store(raw_key: bytes) -> RemoteSource | None:
         view = found.view_of(raw_key)
         return None if view is None else sources[view]
 
-    return home
+    return find_store

@@ -111,7 +111,7 @@ class Executor(Workers, Protocol):
         options: Sequence[SourceOptions],
         is_cancelled: Callable[[], bool],
         *,
-        chooses: bool,
+        selects_replicas: bool,
         allow_minority: bool,
     ) -> Stores:
         """Snapshot the stores of one cluster and apply their Raft logs.

@@ -124,17 +124,21 @@ class LocalExecutor:
         options: Sequence[SourceOptions],
         is_cancelled: Callable[[], bool],
         *,
-        chooses: bool,
+        selects_replicas: bool,
         allow_minority: bool,
     ) -> Stores:
         if options[0].salvages:
             return open_salvaged_stores(
-                options, is_cancelled, check_store, chooses=chooses, allow_minority=allow_minority
+                options,
+                is_cancelled,
+                check_store,
+                selects_replicas=selects_replicas,
+                allow_minority=allow_minority,
             )
         stores = open_stores(
             options,
             is_cancelled,
-            chooses=chooses,
+            selects_replicas=selects_replicas,
             allow_minority=allow_minority,
             elect=self._elect,
             jobs=self._jobs,
@@ -151,7 +155,7 @@ class LocalExecutor:
         self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
     ) -> Stores:
         own = [source.options for source in earlier if isinstance(source, RaftSource)]
-        return self.open_stores(own, is_cancelled, chooses=True, allow_minority=False)
+        return self.open_stores(own, is_cancelled, selects_replicas=True, allow_minority=False)
 
     def watch_locks(self, source: OpenStore) -> LockWatch:
         assert isinstance(source, RaftSource)

@@ -64,11 +64,11 @@ class Reading(Struct, frozen=True, kw_only=True):
     - `may_omit`: whether keys that turn out to be unreadable during the scan are omitted.
     - `keeps_files`: whether the snapshots are read at other keys after the planned ranges.
     - `is_resumable`: whether the command can continue a failed scan with `--resume`.
-    - `fineness`: 0 on the first snapshots. After they have released their files, how many times
+    - `split_factor`: 0 on the first snapshots. After they have released their files, how many times
       smaller than usual the ranges are made.
     - `is_part`: whether the cluster's other stores are read on other machines (`--part`).
-    - `home`: the Regions of an offline cluster in which transaction status can be looked up
-      locally, if they differ from those selected among `stores`.
+    - `lock_lookup_regions`: the Regions of an offline cluster in which transaction status can be
+      looked up locally, if they differ from those selected among `stores`.
     - `running_quorums`: with `is_part`, the IDs of the Regions that have a quorum of running
       stores among the parts, if known.
     """
@@ -84,9 +84,9 @@ class Reading(Struct, frozen=True, kw_only=True):
     may_omit: bool = False
     keeps_files: bool = False
     is_resumable: bool = True
-    fineness: int = 0
+    split_factor: int = 0
     is_part: bool = False
-    home: ClusterRegions | None = None
+    lock_lookup_regions: ClusterRegions | None = None
     running_quorums: frozenset[int] | None = None
 
 

@@ -40,8 +40,8 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     - `load_regions`: returns the current Region map once the store is open.
     - `asks_pd`: whether `load_regions` queries PD.
     - `store_id`: None to use the store's own ID.
-    - `chooses`: take the Regions from the stores' own metadata, and read each from the replica
-      with the newest Raft log.
+    - `selects_replicas`: take the Regions from the stores' own metadata, and read each from the
+      replica with the newest Raft log.
     - `allow_minority`: accept Regions without a Raft quorum, which are otherwise rejected.
     - `allow_gaps`: go on even if some requested keys are missing, because no Region contains
       them or they belong to another store.
@@ -78,7 +78,7 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     others: tuple[SourceOptions, ...] = ()
     asks_pd: bool = False
     store_id: int | None = None
-    chooses: bool = False
+    selects_replicas: bool = False
     allow_minority: bool = False
     allow_gaps: bool = False
     uncertain: tuple[UncoveredKeys, ...] = ()

@@ -20,5 +20,5 @@ def open_salvaged(
     """Open the stores as --skip-damaged does; raise an error only if none can be opened."""
     salvaging = [replace(each, salvages=True) for each in options]
     return open_salvaged_stores(
-        salvaging, is_cancelled, check_store, chooses=True, allow_minority=False
+        salvaging, is_cancelled, check_store, selects_replicas=True, allow_minority=False
     )

@@ -97,11 +97,14 @@ def _open_or_repair(
 
     def opened(*, repairs: bool) -> Stores:
         own = [replace(each, salvages=True) for each in options] if repairs else options
-        how = {"chooses": request.chooses, "allow_minority": request.allow_minority}
+        how = {
+            "selects_replicas": request.selects_replicas,
+            "allow_minority": request.allow_minority,
+        }
         with ExitStack() as stack:
             stores = stack.enter_context(executor.open_stores(own, is_cancelled, **how))
             # The stores of a per-store backup select their replicas later, among themselves.
-            is_part = request.chooses and stores.choices is None
+            is_part = request.selects_replicas and stores.choices is None
             if is_part or not stores.needs_raft_logs:
                 stack.pop_all()
                 return stores

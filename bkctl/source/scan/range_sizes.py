@@ -25,7 +25,7 @@ def with_file_sections(
     read: ReadPlan, job: Reading, task: BackupTask, context: RunContext
 ) -> ReadPlan:
     """Return the plan with the large SST files of local stores divided, for size estimates."""
-    if (job.base.contents or job.base.sums) and job.fineness <= 1:
+    if (job.base.contents or job.base.sums) and job.split_factor <= 1:
         return read  # The ranges keep the bounds of the base backup's digests.
     if task.cipher is not None:
         return read  # The report would reveal keys from inside the files.
@@ -48,9 +48,9 @@ def _division(job: Reading, task: BackupTask, view: int, context: RunContext) ->
         piece_size = max(piece_size, _MIN_ENCRYPTED_PIECE_SIZE)
     if not job.stores.sources[view].is_live:
         return jobs, piece_size
-    fineness = max(1, job.fineness)
-    return max(2, jobs) * fineness, min(
-        piece_size, max(_MIN_RENEWED_PIECE_SIZE, piece_size // fineness)
+    split_factor = max(1, job.split_factor)
+    return max(2, jobs) * split_factor, min(
+        piece_size, max(_MIN_RENEWED_PIECE_SIZE, piece_size // split_factor)
     )
 
 
@@ -68,7 +68,7 @@ def balance_ranges(
     """
     found: list[BackupRange] = []
     # A range with a digest is not split, and may be too large to finish on one snapshot.
-    keeps_digests = job.fineness <= 1
+    keeps_digests = job.split_factor <= 1
     for view, own in enumerate(group_by_store(ranges, len(read.reads))):
         if job.base.contents and keeps_digests:
             own = list(cut_by_contents(own, job.base.contents))
@@ -76,7 +76,7 @@ def balance_ranges(
             own = cut_by_sums(own, job.base.sums)
         reads, (jobs, piece_size) = read.reads[view], _division(job, task, view, context)
         parts = balance(own, reads.files, jobs, piece_size, reads.blobs)
-        if job.request.batch_size is None and job.fineness <= 1:
+        if job.request.batch_size is None and job.split_factor <= 1:
             parts = join(parts, Sizes(reads.files, reads.blobs), jobs)
         found += parts
     return found

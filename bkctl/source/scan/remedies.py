@@ -48,10 +48,10 @@ def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Rem
     return remedies
 
 
-def _rescan_finer(rescan: Rescan, ranges: list[BackupRange], fineness: int) -> RunResult:
+def _rescan_finer(rescan: Rescan, ranges: list[BackupRange], split_factor: int) -> RunResult:
     job = rescan.job
     stores = frozenset(number for each in ranges for number in stores_of(job.stores, each))
-    return replace(rescan, job=replace(job, fineness=fineness))(ranges, stores)
+    return replace(rescan, job=replace(job, split_factor=split_factor))(ranges, stores)
 
 
 class _OtherHosts:

@@ -43,13 +43,13 @@ STALLED = (
 class Renewals:
     """Counts a run's new snapshots, so that it stops if they bring no progress.
 
-    `fineness` is how many times smaller the ranges must be to finish within one snapshot.
+    `split_factor` is how many times smaller the ranges must be to finish within one snapshot.
     """
 
     def __init__(self, notify: Callable[[str], None], *, has_plain_keys: bool) -> None:
         self._warns, self._notify = has_plain_keys, notify
         self._stalls = 0
-        self.fineness = 1
+        self.split_factor = 1
 
     def begin(self, reason: str, *, has_progressed: bool) -> bool:
         """Announce a new snapshot and return True, or return False if it would be of no use."""
@@ -57,7 +57,7 @@ class Renewals:
         if self._stalls >= _MOST_STALLS:
             return False
         if self._stalls:
-            self.fineness *= _PIECES_PER_STALL
+            self.split_factor *= _PIECES_PER_STALL
         self._notify(Routine(f"{reason}; taking a new snapshot"))
         if self._warns:
             self._warns = False
@@ -68,7 +68,7 @@ class Renewals:
 class NewSnapshots:
     """The remedy for ranges whose files were released.
 
-    `again` scans ranges in new snapshots, divided with the given fineness.
+    `again` scans ranges in new snapshots, divided with the given split factor.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class NewSnapshots:
         if not self._renewals.begin(reason, has_progressed=has_progressed):
             return _given_up(failed, f"{reason}; {STALLED}")
         try:
-            return self._again(ranges_of(failed), self._renewals.fineness)
+            return self._again(ranges_of(failed), self._renewals.split_factor)
         except UnprotectedError as e:
             return _given_up(failed, f"{reason}; {e}")
 

@@ -76,7 +76,7 @@ class Rescan(Struct):
             found = plan_and_check(
                 opened, build_plan_input(job.request, job.scope, job.store_id, cancelled)
             )
-            if job.fineness:
+            if job.split_factor:
                 require_gc_held(job, opened.stores)
             # Only the first snapshots were checked for changes that timestamps do not show.
             base = (
@@ -97,7 +97,7 @@ class Rescan(Struct):
             views = tuple(each.view for each in read.reads)
             parts = [part for _, own in split for part in own]
             task = replace(self.task, views=views, routes=None, bypassed=bypassed_transactions(job))
-            if job.fineness:
+            if job.split_factor:
                 parts = balance_ranges(
                     parts,
                     with_file_sections(read, job, task, self.context),
@@ -107,7 +107,7 @@ class Rescan(Struct):
                 )
             task = prepare_lock_resolution(job, task, parts, self.context, read)
             again = partial(scan_once, job, task, context=self.context)
-            result = again(parts, size_of=size_estimator(read) if job.fineness else None)
+            result = again(parts, size_of=size_estimator(read) if job.split_factor else None)
             result = retry_failures(result, other_replicas(read.current, again))
             result.repairs += read.repairs
             result.failures = renumbered(result.failures, opened.stores, self.job.stores)

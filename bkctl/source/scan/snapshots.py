@@ -82,13 +82,13 @@ def prepare_lock_resolution(
     """
     if not job.request.resolve_locks or job.scope.is_raw:
         return task
-    home, stores = job.home, job.stores
-    if home is None and stores.is_final:
-        home = stores.regions
+    regions, stores = job.lock_lookup_regions, job.stores
+    if regions is None and stores.is_final:
+        regions = stores.regions
     cluster = job.request.cluster
-    if home is not None and cluster is not None and not cluster.is_stopped():
-        home = None  # The stores may be copies, or the only ones that are stopped.
-    routes = None if home is None else _routes(home, job.request.allow_minority)
+    if regions is not None and cluster is not None and not cluster.is_stopped():
+        regions = None  # The stores may be copies, or the only ones that are stopped.
+    routes = None if regions is None else _routes(regions, job.request.allow_minority)
     if routes is not None and (read.doubtful or any(read.moved)):
         moved = KeySet.of(keys for each in read.moved for keys in each.ranges)
         certain = within(routes, ALL_KEYS - read.doubtful, job)
@@ -143,7 +143,7 @@ def scan_once(
 ) -> RunResult:
     """Scan `ranges` in the open snapshots, without retrying those that fail."""
     # The ranges of a batch share a scan, which reads ahead before the first one is finished.
-    batch_size = 1 if job.fineness > 1 else job.request.batch_size
+    batch_size = 1 if job.split_factor > 1 else job.request.batch_size
     # In salvage mode, failed ranges are read again from the same snapshots, in any store.
     keeps_all = job.keeps_files or isinstance(job.stores, SalvagedStores)
     needed = NeededFiles(job.stores.sources, task, ranges, keeps_all=keeps_all)

@@ -115,11 +115,11 @@ class _Opened:
             self._routes = Routes.read(task.routes)
         routes = self._routes
 
-        def home(raw_key: bytes) -> Database | None:
+        def find_store(raw_key: bytes) -> Database | None:
             number = routes.view_of(raw_key)
             return None if number is None else list(open_stores())[number]
 
-        return LockDecider(open_stores, home)
+        return LockDecider(open_stores, find_store)
 
     def bypass(self, task: BackupTask, own_view: int) -> Bypass:
         """Return the transactions whose locks a scan of the store `own_view` ignores.

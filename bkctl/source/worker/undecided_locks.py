@@ -34,11 +34,11 @@ def find_undecided_locks(job: RangeJob) -> Iterator[list[KeyRange]]:
 
         routes = Routes(()) if task.routes is None else Routes.read(task.routes)
 
-        def home(raw_key: bytes) -> Database | None:
+        def find_store(raw_key: bytes) -> Database | None:
             number = routes.view_of(raw_key)
             return None if number is None else store(number)
 
-        decider: Decider = LockDecider(lambda: map(store, range(len(task.views))), home)
+        decider: Decider = LockDecider(lambda: map(store, range(len(task.views))), find_store)
         if job.decided is not None:  # The other stores are on other machines.
             decider = DecidedLocks(job.decided)
         numbers = count()

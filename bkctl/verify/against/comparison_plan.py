@@ -58,7 +58,7 @@ class Against(Struct, frozen=True):
     - `source`, `others`: the first store, and further stores of the same cluster.
     - `load_regions`: loads the list of Regions, which reveals key ranges that the backup
       missed. Without it, only the key ranges of the backup's files are compared.
-    - `chooses`: pick one replica of each Region by the same rules as `bkctl backup`, and
+    - `selects_replicas`: pick one replica of each Region by the same rules as `bkctl backup`, and
       compare with that replica. This is always done if there are several stores.
     - `allow_minority`: accept Regions without a Raft quorum.
     - `safe_point`: returns the GC safe point, or None if it is unknown.
@@ -67,7 +67,7 @@ class Against(Struct, frozen=True):
     source: SourceOptions
     load_regions: RegionMapLoader | None = None
     others: tuple[SourceOptions, ...] = ()
-    chooses: bool = False
+    selects_replicas: bool = False
     allow_minority: bool = False
     safe_point: Callable[[], int | None] = lambda: None
     remote: Executor | None = None
@@ -112,7 +112,7 @@ def source_request(against: Against, meta: BackupMeta, jobs: int) -> SourceReque
         others=tuple(others),
         load_regions=against.load_regions or (lambda source: (whole_key_space(), [])),
         scope=scope.of_version(meta.api_version),
-        chooses=against.chooses,
+        selects_replicas=against.selects_replicas,
         allow_minority=against.allow_minority,
         allow_gaps=True,
         jobs=jobs,

@@ -61,7 +61,7 @@ def measure(store: Path, executor: Executor) -> tuple[float, int]:
     request = BackupRequest(
         source=SourceOptions(store),
         load_regions=lambda source: load_region_map("store", source),
-        chooses=True,
+        selects_replicas=True,
         storage=parse_storage("noop://"),
         scope=Scope(100),
         jobs=2,

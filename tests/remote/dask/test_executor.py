@@ -361,7 +361,7 @@ def taken(
         source=first,
         others=tuple(others),
         load_regions=lambda source: load_region_map("store", source),
-        chooses=True,
+        selects_replicas=True,
         storage=parse_storage(str(repository)),
         scope=Scope(int(str(window("full2")["end_ts"]))),
         rate_limit=2 << 20,

@@ -27,7 +27,7 @@ def test_regions_return_to_identical_replicas_of_the_base(seed, tmp_path, monkey
             tmp_path / repository,
             load_regions=whole,
             others=tuple(map(SourceOptions, stores[1:])),
-            chooses=True,
+            selects_replicas=True,
             allow_gaps=True,
             incremental=True,
             end_ts=ts,

@@ -40,7 +40,7 @@ def compare(paths):
         others=tuple(others),
         load_regions=own_regions_loader(None),
         scope=Scope(1 << 50),
-        chooses=True,
+        selects_replicas=True,
     )
     with backup_workers(1) as executor:
         return compare_replicas(request, RunContext(executor, Listener(), lambda: False))

@@ -281,8 +281,8 @@ def test_ranges_shrink_and_the_run_ends_if_new_snapshots_bring_no_progress() -> 
     brange = BackupRange(Region(2, b"", b"", RegionEpoch(1, 1)), b"", b"", is_raw=False)
     asked: list[int] = []
 
-    def again(ranges: list[BackupRange], fineness: int) -> RunResult:
-        asked.append(fineness)
+    def again(ranges: list[BackupRange], split_factor: int) -> RunResult:
+        asked.append(split_factor)
         failures = [RangeFailure(brange, "low_space", "released")]
         return RunResult(done=int(len(asked) == 3), failures=failures)
 

@@ -118,7 +118,7 @@ def prepare(name: str, folder: Path) -> None:
     locked: set[bytes] = set()
     families: dict[str, str] = {}
     each = [SourceOptions(store, folder, master_key=master_key(name)) for store in stores]
-    opened = open_stores(each, chooses=True)
+    opened = open_stores(each, selects_replicas=True)
     with opened:
         for store, source in zip(stores, opened.own, strict=True):
             families |= {f"{store.name}/db/{f.name}": f.family for f in source.live_files()}
