@@ -10,8 +10,7 @@ from msgspec import field
 from bkctl.errors import UsageError
 from bkctl.repository.backupmeta.names import check_new_name
 from bkctl.source.model.request import SourceRequest, WindowReader
-from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE
-from bkctl.sst.write.writer import Compression
+from bkctl.sst.write.writer import SstFormat
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.table_filter import TableFilter
 
@@ -57,8 +56,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
     tables: TableFilter | None = None
     read_window: WindowReader | None = None
     name: str | None = None
-    compression: Compression = field(default_factory=Compression)
-    sst_max_size: int = DEFAULT_SST_MAX_SIZE
+    sst: SstFormat = field(default_factory=SstFormat)
     cipher: Cipher | None = None
     schemas: bool | None = None
     rate_limit: int | None = None

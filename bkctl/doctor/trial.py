@@ -26,7 +26,7 @@ from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
-from bkctl.source.model.output import ScanOutput
+from bkctl.source.model.output import TEMPORARY_SST, ScanOutput
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.build_plan import may_have_schemas_in
@@ -43,12 +43,11 @@ from bkctl.source.scan.outcome import (
 )
 from bkctl.source.scan.run import scan_plan
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
-from bkctl.sst.write.writer import Compression
+from bkctl.source.worker.consumer import Consumer
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.schema.table_names import TableNames
 from bkctl.verify.rows.report import RowReport
-from bkctl.verify.rows.scans import Specify
 from bkctl.verify.rows.stores import FirstPass
 
 _NOT_FINDINGS = (CancelledError, ShortageError, AccessError, WorkerDiedError)
@@ -207,11 +206,11 @@ def _read(
     rows = FirstPass(source, found, job, read) if has_tables else None
     if read.is_damaged:
         job = allow_omission(job)
-    with contextlib.nullcontext() if rows is None else rows.summing(source.context) as specify:
-        result = _scan(job, read, source.context, specify)
+    with contextlib.nullcontext() if rows is None else rows.summing(source.context) as consumer:
+        result = _scan(job, read, source.context, consumer)
         if has_unreadable_keys(job, result):
             job = allow_omission(job)
-            result = _scan(job, read, source.context, specify)
+            result = _scan(job, read, source.context, consumer)
     trial.newest_ts = 0 if result.newest_ts == MAX_TS else result.newest_ts
     outcome = outcome_of(job, read, result)
     if rows is not None and (totals := rows.take(result, trial.newest_ts)):
@@ -219,11 +218,12 @@ def _read(
     return outcome, rows
 
 
-def _scan(job: Reading, read: ReadPlan, context: RunContext, specify: Specify | None) -> RunResult:
+def _scan(
+    job: Reading, read: ReadPlan, context: RunContext, consumer: Consumer | None
+) -> RunResult:
     """Scan the plan, and discard any files; raise an error if a host made that fail."""
     with open_storage(_NOWHERE) as storage:
-        output = ScanOutput(storage, _NOWHERE, "trial", compression=Compression("lz4"))
-        output = output if specify is None else replace(output, specify=specify)
+        output = ScanOutput(storage, _NOWHERE, "trial", sst=TEMPORARY_SST, consumer=consumer)
         result = scan_plan(job, read, output, (), context)
     if result.cancelled:
         raise CancelledError(0)

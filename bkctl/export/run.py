@@ -11,8 +11,6 @@ import contextlib
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -26,7 +24,7 @@ from bkctl.export.output.check_destination import split_destination
 from bkctl.export.output.destination import Destination, Wide
 from bkctl.export.output.row_files import DAMAGED, TooNarrowColumnError
 from bkctl.export.sources.source import Contents
-from bkctl.export.sources.task import ExportTask
+from bkctl.export.sources.task import RowExporter
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import Listener, Routine
 from bkctl.process.folders import PrivateFolder
@@ -42,7 +40,6 @@ from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import finished_span
 from bkctl.source.scan.chain import PlannedChain
-from bkctl.source.worker.messages import BackupTask
 from bkctl.storage.base import map_concurrently
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.tablecodec import META, META_END, TablePart, table_of
@@ -230,10 +227,9 @@ class _ExportRun:
         with PrivateFolder("bkctl-export-", request.work_dir) as folder:
             self.tables.save(folder / "tables.json")
             context.workers.share_file(folder / "tables.json")
-
-            def specify(task: BackupTask) -> BackupTask:
-                return _task(task, request, folder / "tables.json", _next_number(files))
-
+            exporter = RowExporter(
+                folder / "tables.json", request.files, _next_number(files), request.skips_damaged
+            )
             destination, spec = self._destination, split_destination(request.to)[0]
             result = contents.run(
                 ScanOutput(
@@ -241,7 +237,7 @@ class _ExportRun:
                     spec,
                     destination.name,
                     rate_limit=request.rate_limit,
-                    specify=specify,
+                    consumer=exporter,
                 ),
                 [
                     finished_span(record, contents.source.scope.has_plain_keys)
@@ -250,21 +246,6 @@ class _ExportRun:
                 context,
             )
         return result, [*files, *result.files]
-
-
-def _task(task: BackupTask, request: ExportRequest, tables: Path, first_number: int) -> ExportTask:
-    known: dict[str, Any] = {name: getattr(task, name) for name in task.__struct_fields__}
-    known |= {
-        "tables": tables,
-        "file_format": request.file_format,
-        "file_compression": request.compression,
-        "file_size": request.file_size,
-        "first_number": first_number,
-        "time_zone": request.time_zone,
-        "key_format": request.key_format,
-        "skips_damaged": request.skips_damaged,
-    }
-    return ExportTask(**known)
 
 
 def _next_number(files: Iterable[BackupFile]) -> int:
@@ -338,7 +319,7 @@ def _report(
     return ExportReport(
         to=str(request.to),
         end_ts=contents.source.scope.end_ts,
-        file_format=request.file_format,
+        file_format=request.files.file_format,
         tables=tuple(counts),
         notes=(
             *contents.schemas.notes,
@@ -366,7 +347,7 @@ def _table_notes(contents: Contents) -> Iterator[str]:
 
 
 def _computed(request: ExportRequest, contents: Contents) -> Iterator[str]:
-    if request.file_format != "sql":
+    if request.files.file_format != "sql":
         for table in contents.tables.tables:
             if table.is_computed:
                 yield (

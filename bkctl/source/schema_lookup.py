@@ -34,7 +34,7 @@ from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.lock_retry import LOCKED
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.key_coverage import compute_coverage
-from bkctl.source.model.output import ScanOutput
+from bkctl.source.model.output import TEMPORARY_SST, ScanOutput
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.build_plan import (
     CheckedPlan,
@@ -44,7 +44,6 @@ from bkctl.source.plan.build_plan import (
     plan_regions,
 )
 from bkctl.source.scan.run import scan_plan
-from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.schema.meta_reader import SchemaReader
@@ -82,7 +81,7 @@ def open_store_schemas(
     with PrivateFolder(_FOLDER, job.request.source.work_dir) as folder:
         spec = StorageSpec("local", path=str(folder / "files"))
         with open_storage(spec) as storage:
-            output = ScanOutput(storage, spec, _NAME, compression=Compression("lz4"), cipher=cipher)
+            output = ScanOutput(storage, spec, _NAME, sst=TEMPORARY_SST, cipher=cipher)
             with phase("reading the table definitions"):
                 result = scan_plan(job, read, output, (), context, renews=False)
             _check(result)

@@ -21,9 +21,9 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 from bkctl.source.worker.uploader import Saver
-from bkctl.sst.write.writer import Compression, FinishedSst, SstWriter
+from bkctl.sst.write.writer import Compression, FinishedSst, SstFormat, SstWriter
 from bkctl.storage.noop import NoopStorage
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.db.database import Database
@@ -243,14 +243,13 @@ def test_staged_file_is_decrypted_in_memory(tmp_path: Path) -> None:
 
 
 def test_task_repr_hides_the_encryption_key(tmp_path: Path) -> None:
-    task = BackupTask(
+    task = ScanTask(
         views=(),
         start_ts=0,
         end_ts=1,
         is_raw=False,
         family="default",
-        compression=Compression(),
-        sst_max_size=1,
+        sst=SstFormat(),
         storage=parse_storage("noop://"),
         name="b",
         staging=tmp_path,

@@ -19,6 +19,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.request import RegionMapLoader
 from bkctl.source.model.scope import Scope
+from bkctl.sst.write.writer import SstFormat
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions
 from tests.support.forked import worker_ids
@@ -65,6 +66,13 @@ def whole(source: object) -> tuple[RegionMap, list[Any]]:
     return whole_key_space(), []
 
 
+def with_sst_format(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options with `compression` and `sst_max_size` joined as a request has them."""
+    names = {"compression": "compression", "sst_max_size": "max_size"}
+    sst = SstFormat(**{names[name]: options[name] for name in options if name in names})
+    return {"sst": sst} | {name: options[name] for name in options if name not in names}
+
+
 def request(store: Path, repository: Path, **options: Any) -> BackupRequest:
     map_file = store.parent / f"{store.name}.regions.json"
     options.setdefault("load_regions", regions_from(map_file) if map_file.exists() else whole)
@@ -73,7 +81,7 @@ def request(store: Path, repository: Path, **options: Any) -> BackupRequest:
         source=SourceOptions(store),
         storage=parse_storage(str(repository)),
         scope=Scope(**of),
-        **options,
+        **with_sst_format(options),
     )
 
 

@@ -70,7 +70,7 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         cluster_id=job.stores.ident.cluster_id,
         ranges=RangeCounts(len(plan.ranges), done, failed, len(plan.skipped)),
         storage=str(request.storage),
-        codec=request.compression.codec,
+        codec=request.sst.compression.codec,
         started_at=job.start_time,
         resumed=resumed,
         base=job.base.name,
@@ -188,7 +188,7 @@ def failed_report(request: BackupRequest, error: BkctlError, start_time: float) 
         seconds=round(time.time() - start_time, 3),
         errors=(RangeError(0, scope.start_key, scope.end_key, error.kind, str(error)),),
         storage=str(request.storage),
-        codec=request.compression.codec,
+        codec=request.sst.compression.codec,
         started_at=start_time,
     )
 

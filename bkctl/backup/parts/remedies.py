@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE
+from bkctl.sst.write.writer import DEFAULT_SST_MAX_SIZE
 from bkctl.store.datadir.priority import Priority
 
 if TYPE_CHECKING:

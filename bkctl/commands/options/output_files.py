@@ -10,7 +10,7 @@ from bkctl.commands.parsing.sizes_durations import size
 from bkctl.process.files import access
 
 if TYPE_CHECKING:
-    from bkctl.sst.write.writer import Compression
+    from bkctl.sst.write.writer import SstFormat
 
 
 class SstFiles(OptionGroup, frozen=True):
@@ -54,15 +54,12 @@ class SstFiles(OptionGroup, frozen=True):
         ),
     ] = "144MiB"
 
-    def codec(self) -> Compression:
-        """Return the block compression settings, or raise UsageError if they are invalid."""
-        from bkctl.sst.write.writer import Compression
+    def format(self) -> SstFormat:
+        """Return the settings of the files, or raise UsageError if they are invalid."""
+        from bkctl.sst.write.writer import Compression, SstFormat
 
-        return Compression(self.compression, self.compression_level, self.recompress)
-
-    def max_size(self) -> int:
-        """Return --sst-max-size in uncompressed bytes, or raise UsageError if it is invalid."""
-        return size("--sst-max-size", self.sst_max_size)
+        compression = Compression(self.compression, self.compression_level, self.recompress)
+        return SstFormat(compression, size("--sst-max-size", self.sst_max_size))
 
 
 def _use_group_readable(group_readable: bool) -> bool:

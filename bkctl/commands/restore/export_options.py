@@ -230,6 +230,7 @@ class ExportOptions(OptionGroup, frozen=True):
         from bkctl.export.formats.time_zone import time_zone_converter
         from bkctl.export.model.raw_kv import ExportKeyFormat
         from bkctl.export.model.request import ExportRequest
+        from bkctl.export.model.settings import RowFormat
 
         time_zone_converter(files.time_zone)
         if files.format is not ExportFormat.CSV and files.time_zone != "UTC":
@@ -238,12 +239,14 @@ class ExportOptions(OptionGroup, frozen=True):
             )
         return ExportRequest(
             to=parse_storage_option(to),
-            file_format=files.format.value,
-            compression=files.codec(),
-            file_size=size("--file-size", files.file_size),
+            files=RowFormat(
+                file_format=files.format.value,
+                compression=files.codec(),
+                file_size=size("--file-size", files.file_size),
+                time_zone=files.time_zone,
+                key_format=ExportKeyFormat(files.key_format.value),
+            ),
             tables=table_filter(self.tables),
-            time_zone=files.time_zone,
-            key_format=ExportKeyFormat(files.key_format.value),
             jobs=jobs,
             rate_limit=parse_rate_limit(self.rate_limit),
             work_dir=self.access.work_dir,

@@ -35,7 +35,7 @@ def load_files(
 
     Return an empty dictionary for a Parquet export, which has neither file.
     """
-    if request.file_format == "parquet":
+    if request.files.file_format == "parquet":
         return {}
     by_stem: dict[str, list[BackupFile]] = {}
     for file in sorted(files, key=lambda file: file.name):
@@ -54,7 +54,7 @@ def lightning_config(request: ExportRequest, tables: Iterable[ExportedTable]) ->
         "[tidb]\n"
         f"sql-mode = {_string(SQL_MODE)}\n\n"
         "[tidb.session-vars]\n"
-        f"time_zone = {_string(sql_time_zone(request.time_zone))}\n\n"
+        f"time_zone = {_string(sql_time_zone(request.files.time_zone))}\n\n"
         "[mydumper]\n"
         "default-file-rules = false\n"
     ) + "".join(_file_rule(request, table) for table in tables)
@@ -62,17 +62,17 @@ def lightning_config(request: ExportRequest, tables: Iterable[ExportedTable]) ->
 
 def _file_rule(request: ExportRequest, table: ExportedTable) -> str:
     stem = _PATTERN_SPECIAL.sub(r"\\\g<0>", table.stem)
-    ending = f".{request.file_format}{ENDINGS[request.compression]}".replace(".", r"\.")
+    ending = f".{request.files.file_format}{ENDINGS[request.files.compression]}".replace(".", r"\.")
     settings = {
         "pattern": rf"^{stem}\.([0-9]+){ending}$",
         # In these two, $ would refer to a group of the pattern.
         "schema": table.database.replace("$", "$$"),
         "table": table.name.replace("$", "$$"),
-        "type": request.file_format,
+        "type": request.files.file_format,
         "key": "$1",
     }
-    if request.compression != "none":
-        settings["compression"] = request.compression
+    if request.files.compression != "none":
+        settings["compression"] = request.files.compression
     lines = (f"{name} = {_string(value)}\n" for name, value in settings.items())
     return "\n[[mydumper.files]]\n" + "".join(lines)
 

@@ -212,9 +212,9 @@ def _table_commands(
     yield _create(table, schema_file)
     if table.model.view is not None or table.model.sequence is not None:
         return
-    is_csv = request.file_format == "csv"
+    is_csv = request.files.file_format == "csv"
     statements = [
-        _csv_statements(table, request.time_zone, is_tidb=is_tidb) if is_csv and files else ""
+        _csv_statements(table, request.files.time_zone, is_tidb=is_tidb) if is_csv and files else ""
         for is_tidb in (False, True)
     ]
     rows = str(sum(file.total_kvs for file in files))
@@ -268,9 +268,9 @@ def _warnings(request: ExportRequest, table: ExportedTable) -> Iterator[str]:
     if names := [each.name.text for each in columns if holds_unchecked_bytes(each)]:
         warning = _command("warn", f"{where} {', '.join(names)}: {_UNCONVERTED}.")
         yield f'{{ [ "$is_tidb" = 1 ] || {warning}; }}'
-    if request.file_format != "csv":
+    if request.files.file_format != "csv":
         return
-    limits = _CSV_LIMITS | ({} if is_fixed_offset(request.time_zone) else _AMBIGUOUS_TIMES)
+    limits = _CSV_LIMITS | ({} if is_fixed_offset(request.files.time_zone) else _AMBIGUOUS_TIMES)
     for kind, limit in limits.items():
         if names := [each.name.text for each in columns if each.type.kind == kind]:
             remedy = "Export with --format sql to keep such values."

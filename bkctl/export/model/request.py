@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, field
 
-from bkctl.export.model.raw_kv import ExportKeyFormat
 from bkctl.export.model.schemas import BorrowedSchemas
+from bkctl.export.model.settings import RowFormat
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.table_filter import TableFilter
 
-DEFAULT_FILE_SIZE = 256 << 20
 PIECE_SIZE = 8 << 20
 """The minimum size for splitting key ranges; a row takes longer to export than to back up."""
 
@@ -30,12 +29,8 @@ class ExportRequest(Struct, frozen=True):
     """
 
     to: StorageSpec
-    file_format: str = "csv"
-    compression: str = "none"
-    file_size: int = DEFAULT_FILE_SIZE
+    files: RowFormat = field(default_factory=RowFormat)
     tables: TableFilter | None = None
-    time_zone: str = ""
-    key_format: ExportKeyFormat = ExportKeyFormat.HEX
     jobs: int = 1
     rate_limit: int | None = None
     work_dir: Path | None = None
@@ -48,12 +43,12 @@ class ExportRequest(Struct, frozen=True):
     def settings(self) -> dict[str, object]:
         """Return the settings that must be unchanged when the export is resumed."""
         return {
-            "format": self.file_format,
-            "compression": self.compression,
-            "file_size": self.file_size,
+            "format": self.files.file_format,
+            "compression": self.files.compression,
+            "file_size": self.files.file_size,
             "filter": list(self.tables.texts) if self.tables is not None else [],
-            "time_zone": self.time_zone,
-            "key_format": self.key_format.value,
+            "time_zone": self.files.time_zone,
+            "key_format": self.files.key_format.value,
             "skip_damaged": self.skips_damaged,
             **({} if self.borrowed is None else {"schemas_from": self.borrowed.origin}),
         }

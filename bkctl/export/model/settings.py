@@ -1,38 +1,49 @@
-"""Defines the settings that export workers receive in addition to a backup task."""
+"""Defines the settings that export workers receive with the scan."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 from pathlib import Path
+from typing import ClassVar
+
+from msgspec import Struct
 
 from bkctl.export.model.raw_kv import ExportKeyFormat
 from bkctl.export.model.tables import ExportedTables
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.consumer import Consumer
+
+DEFAULT_FILE_SIZE = 256 << 20
 
 
-class ExportSettings(BackupTask, frozen=True):
+class RowFormat(Struct, frozen=True):
+    """The format of an export's data files.
+
+    - `file_size`: the size in bytes after which a new data file is started.
+    - `time_zone`: the time zone in which TIMESTAMPs are written; UTC if it is empty.
+    """
+
+    file_format: str = "csv"
+    compression: str = "none"
+    file_size: int = DEFAULT_FILE_SIZE
+    time_zone: str = ""
+    key_format: ExportKeyFormat = ExportKeyFormat.HEX
+
+
+class ExportSettings(Consumer, frozen=True):
     """The settings that tell worker processes what to export and how to write the files.
 
     Fields:
     - `tables`: the path of a JSON file that lists the tables to export.
-    - `file_size`: the size in bytes after which a new data file is started.
     - `first_number`: the number that the first key range gets in the names of its files.
-    - `time_zone`: the time zone in which TIMESTAMPs are written; UTC if it is empty.
     - `skips_damaged`: skip and list corrupt rows instead of failing.
     """
 
-    tables: Path = Path()
-    file_format: str = "csv"
-    file_compression: str = "none"
-    file_size: int = 0
-    first_number: int = 0
-    time_zone: str = ""
-    key_format: ExportKeyFormat = ExportKeyFormat.HEX
-    skips_damaged: bool = False
+    is_resumable: ClassVar[bool] = True
 
-    @property
-    def sums_keys(self) -> bool:
-        return False
+    tables: Path
+    files: RowFormat
+    first_number: int
+    skips_damaged: bool
 
     @property
     def exported(self) -> ExportedTables:

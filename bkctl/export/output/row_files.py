@@ -7,7 +7,6 @@ range; with `--skip-damaged` the row is skipped instead, and listed in a separat
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
@@ -34,7 +33,8 @@ from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.source.worker.uploader import PendingFile, Saver
+from bkctl.source.worker.consumer import RangeScan
+from bkctl.source.worker.uploader import PendingFile
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.tablecodec import META, RECORD_SIZE, TablePart
@@ -42,8 +42,6 @@ from bkctl.tidb.values.table_decoder import TableRows, data_columns
 
 if TYPE_CHECKING:
     from bkctl.export.model.settings import ExportSettings
-    from bkctl.regions.plan import BackupRange
-    from bkctl.store.db.database import Database
 
 DAMAGED = "damaged-rows"
 """The name prefix, and the placeholder table name, of the files that list skipped rows."""
@@ -70,12 +68,11 @@ class RowFiles:
 
     room = _BATCH_BYTES
 
-    def __init__(
-        self, task: ExportSettings, number: int, brange: BackupRange, saver: Saver
-    ) -> None:
-        self._task, self._saver, self._range = task, saver, brange
-        self._number = task.first_number + number
-        self._tables = task.exported
+    def __init__(self, settings: ExportSettings, scan: RangeScan) -> None:
+        self._task, self._saver, self._range = scan.task, scan.saver, scan.brange
+        self._format, self._skips_damaged = settings.files, settings.skips_damaged
+        self._number = settings.first_number + scan.number
+        self._tables = settings.exported
         self._table: ExportedTable | None = None
         self._file: RowsFile | None = None
         self._files: list[PendingFile] = []
@@ -102,7 +99,7 @@ class RowFiles:
                     self._write_segment(self._tables.pairs, segment, long_values, part.table_id)
                 continue
             table = self._tables.of(part)
-            if table is None or (self._task.file_format != "sql" and table.is_computed):
+            if table is None or (self._format.file_format != "sql" and table.is_computed):
                 continue
             for segment in piece.segments:
                 self._write_segment(table, segment, long_values)
@@ -142,7 +139,7 @@ class RowFiles:
         """
         if error.raw_key is None:
             raise error
-        if not self._task.skips_damaged:
+        if not self._skips_damaged:
             advised = CorruptionError(f"{error}; pass --skip-damaged to skip corrupt rows")
             advised.raw_key = error.raw_key
             raise advised from None
@@ -160,7 +157,7 @@ class RowFiles:
         table = self._tables.of(None)
         assert table is not None
         task = self._task
-        pairs = raw_pairs(keys, values, task.api_version, task.key_format)
+        pairs = raw_pairs(keys, values, task.api_version, self._format.key_format)
         self._write_rows(table, pairs)
 
     def finish(self) -> list[PendingFile]:
@@ -195,7 +192,7 @@ class RowFiles:
         if rows.others:
             assert self._tables.pairs is not None
             others = np.array(rows.others, np.int64)
-            keys = self._task.key_format.format_keys(raw_keys.take(others))
+            keys = self._format.key_format.format_keys(raw_keys.take(others))
             commit_ts = decode_timestamps(entries.keys)[others]
             self._write_rows(self._tables.pairs, Pairs(keys, stored.take(others), commit_ts))
 
@@ -210,7 +207,7 @@ class RowFiles:
                 raw_keys, stored = raw_keys.take(others), stored.take(others)
                 commit_ts = commit_ts[others]
             if len(raw_keys):
-                keys = self._task.key_format.format_keys(raw_keys)
+                keys = self._format.key_format.format_keys(raw_keys)
                 self._write_rows(table, Pairs(keys, stored, commit_ts))
             return
         self._write_table(table, raw_keys, stored)
@@ -229,7 +226,7 @@ class RowFiles:
                 self._write_rows(table, rows)
             except DamagedRowError as e:
                 row_and_reason = f"{_row_name(table, raw_keys[e.row])}: {e}"
-                if not self._task.skips_damaged:
+                if not self._skips_damaged:
                     error = CorruptionError(
                         f"row {row_and_reason}; this table row cannot be exported; "
                         "pass --skip-damaged to skip corrupt rows"
@@ -259,25 +256,26 @@ class RowFiles:
             raise TooNarrowColumnError(ids) from None
         self._rows += len(rows)
         self.total_kvs += len(rows)
-        if self._file.size >= self._task.file_size:
+        if self._file.size >= self._format.file_size:
             self._save()
 
     def _begin(self, table: ExportedTable) -> RowsFile:
-        task = self._task
-        ending = task.file_format
+        ending = self._format.file_format
         if ending != "parquet":
-            ending += ENDINGS[task.file_compression]
+            ending += ENDINGS[self._format.compression]
         self._name = file_name(table.database, table.name, self._number, self._count, ending)
         self._count += 1
         output = self._stage(self._name)
         columns = data_columns(table.model)
-        if task.file_format == "parquet":
-            compression, size = task.file_compression, task.file_size
+        if self._format.file_format == "parquet":
+            compression, size = self._format.compression, self._format.file_size
             return ParquetFile(output, columns, table.wide, compression, size)
-        kind = CsvRows if task.file_format == "csv" else SqlRows
+        kind = CsvRows if self._format.file_format == "csv" else SqlRows
         is_random = table.model.auto_random_bits > 0
-        text = kind(table.name, columns, time_zone_converter(task.time_zone), is_random=is_random)
-        return TextFile(output, text, task.file_compression)
+        text = kind(
+            table.name, columns, time_zone_converter(self._format.time_zone), is_random=is_random
+        )
+        return TextFile(output, text, self._format.compression)
 
     def _save(self) -> None:
         if self._file is None:
@@ -344,26 +342,19 @@ class _List:
         self._output.abandon()
 
 
-def export_raw(
-    task: ExportSettings,
-    number: int,
-    brange: BackupRange,
-    database: Database,
-    saver: Saver,
-    advance: Callable[[int, int], None],
-) -> list[PendingFile]:
+def export_raw(settings: ExportSettings, scan: RangeScan) -> list[PendingFile]:
     """Write the RawKV data of the key range `brange` to export files, and return these files.
 
     `number` is the range's number, which appears in the file names. `saver` saves finished files to
     the destination. `advance` receives the numbers of pairs and bytes written so far. Errors from
     writing the files or from `advance` propagate to the caller.
     """
-    files = RowFiles(task, number, brange, saver)
+    task, brange, files = scan.task, scan.brange, RowFiles(settings, scan)
     bounds = brange.data_start_key, brange.data_end_key
-    scanner = RawScanner(database, task.family, *bounds, task.raw_layout)
+    scanner = RawScanner(scan.database, task.family, *bounds, task.raw_layout)
     try:
         while (batch := scanner.scan_batch()) is not None:
-            advance(files.total_kvs, files.total_bytes)
+            scan.advance(files.total_kvs, files.total_bytes)
             files.write_raw(*batch)
         return files.finish()
     except BaseException as e:

@@ -72,7 +72,7 @@ def tables_to_export(
     if request.tables is not None:
         databases = databases_of(info for info, _ in chosen)
         return ExportedTables(tables, has_schemas=True), databases
-    pairs = pairs_as_table(request.key_format, tables, is_raw=is_raw, api_version=api_version)
+    pairs = pairs_as_table(request.files.key_format, tables, is_raw=is_raw, api_version=api_version)
     databases = [each for each in schemas.databases if not each.is_system]
     exported = ExportedTables(tables, pairs, bool(schemas.databases), skips_meta=schemas.is_locked)
     is_rescue = not is_raw and (request.skips_damaged or request.allow_gaps)

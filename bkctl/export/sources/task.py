@@ -1,39 +1,25 @@
-"""Defines the worker task of an export: a backup task that writes rows instead of SST files."""
+"""Defines the consumer of an export, with which the workers write rows instead of SST files."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from bkctl.export.model.settings import ExportSettings
 
 if TYPE_CHECKING:
-    from bkctl.regions.plan import BackupRange
-    from bkctl.source.worker.messages import RangeOutput
-    from bkctl.source.worker.uploader import PendingFile, Saver
-    from bkctl.store.db.database import Database
+    from bkctl.source.worker.consumer import RangeOutput, RangeScan
+    from bkctl.source.worker.uploader import PendingFile
 
 
-class ExportTask(ExportSettings, frozen=True):
-    """A worker task that writes key ranges as CSV, SQL or Parquet files."""
+class RowExporter(ExportSettings, frozen=True):
+    """A consumer that writes key ranges as CSV, SQL or Parquet files."""
 
-    @property
-    def reused_codec(self) -> str:
-        return ""
-
-    def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput:
+    def begin_range(self, scan: RangeScan) -> RangeOutput:
         from bkctl.export.output.row_files import RowFiles
 
-        return RowFiles(self, number, brange, saver)
+        return RowFiles(self, scan)
 
-    def write_raw(
-        self,
-        number: int,
-        brange: BackupRange,
-        database: Database,
-        saver: Saver,
-        advance: Callable[[int, int], None],
-    ) -> list[PendingFile]:
+    def write_raw(self, scan: RangeScan) -> list[PendingFile]:
         from bkctl.export.output.row_files import export_raw
 
-        return export_raw(self, number, brange, database, saver, advance)
+        return export_raw(self, scan)

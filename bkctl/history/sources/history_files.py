@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain, groupby, repeat, starmap
 from operator import itemgetter
@@ -30,15 +30,15 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.source.worker.all_versions import AllVersionsTask
+from bkctl.source.worker.consumer import AllVersionsConsumer
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.writer import FinishedSst, SstWriter
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.mvcc.scan.snapshot_scan import EntryScanner
-    from bkctl.regions.plan import BackupRange
-    from bkctl.source.worker.uploader import PendingFile, Saver
+    from bkctl.source.worker.consumer import RangeScan
+    from bkctl.source.worker.uploader import PendingFile
     from bkctl.storage.base import RandomReader
 
 _CHUNK_BYTES = 128 << 10
@@ -49,7 +49,7 @@ _Entry = tuple[bytes, bytes | None, list[Version], str]
 _ENCODER, _DECODER = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(list[_Entry])
 
 
-class HistoryTask(AllVersionsTask, frozen=True):
+class HistoryWriter(AllVersionsConsumer, frozen=True):
     """Writes the keys that have a version in (`start_ts`, `end_ts`].
 
     For a range with `takes_all`, it instead writes all keys as of `start_ts`, without versions.
@@ -59,19 +59,14 @@ class HistoryTask(AllVersionsTask, frozen=True):
     may_lack_values: bool = False
 
     def write_versions(
-        self,
-        number: int,
-        brange: BackupRange,
-        scanner: EntryScanner,
-        saver: Saver,
-        advance: Callable[[int, int], None],
+        self, scan: RangeScan, scanner: EntryScanner
     ) -> tuple[list[PendingFile], int]:
-        newest_ts = 0
+        task, brange, newest_ts = scan.task, scan.brange, 0
 
         def writes() -> Iterator[Batch]:
             nonlocal newest_ts
             for keys, values in scanner.reads():
-                advance(0, 0)
+                scan.advance(0, 0)
                 commits = decode_timestamps(keys)
                 newest_ts = int(commits.max(initial=newest_ts, where=commits < MAX_TS))
                 yield keys, values
@@ -81,18 +76,20 @@ class HistoryTask(AllVersionsTask, frozen=True):
             writes(), partial(fetch_remaining, fetch) if self.may_lack_values else fetch
         )
         if brange.takes_all:
-            pairs = visible_pairs(records, self.start_ts)
+            pairs = visible_pairs(records, task.start_ts)
             found = _in_chunks((KeyHistory(key, value, []), value) for key, value in pairs)
         else:
-            found = history_batches(records, self.start_ts, self.end_ts, self.staging)
+            found = history_batches(records, task.start_ts, task.end_ts, task.staging)
         chunks = _with_hot_keys_divided(found)
         if (first := next(chunks, None)) is None:
             return [], newest_ts
-        name, cipher = f"{number}-{self.writer}.sst", self.cipher or self.staging_cipher
-        sst = SstWriter(self.staging / name, self.compression, None, cipher, has_free_core=False)
+        name, cipher = f"{scan.number}-{task.writer}.sst", task.cipher or task.staging_cipher
+        sst = SstWriter(
+            task.staging / name, task.sst.compression, None, cipher, has_free_core=False
+        )
         try:
             for place, (chunk, is_hot) in enumerate(chain([first], chunks)):
-                advance(0, 0)
+                scan.advance(0, 0)
                 key = encode(chunk[-1].key) + _SUFFIX.pack(place, is_hot)
                 sst.write([key], [_ENCODER.encode(chunk)])
         except BaseException:
@@ -105,8 +102,8 @@ class HistoryTask(AllVersionsTask, frozen=True):
                 sha256=finished.sha256,
                 start_key=brange.raw_start_key,
                 end_key=brange.raw_end_key,
-                start_version=self.start_ts,
-                end_version=self.end_ts,
+                start_version=task.start_ts,
+                end_version=task.end_ts,
                 crc64xor=0,
                 total_kvs=0,
                 total_bytes=0,
@@ -115,7 +112,7 @@ class HistoryTask(AllVersionsTask, frozen=True):
                 cipher_iv=finished.cipher_iv,
             )
 
-        return [saver.save(sst, describe)], newest_ts
+        return [scan.saver.save(sst, describe)], newest_ts
 
 
 def _with_hot_keys_divided(
@@ -155,7 +152,7 @@ def _hot_key(record: tuple[bytes, bytes]) -> bytes:
 def read_histories(
     stored: RandomReader, file: BackupFile, cipher: Cipher | None, keys: KeyRange
 ) -> Iterator[Iterable[KeyHistory]]:
-    """Yield the histories of `keys` in a file that a `HistoryTask` has written, in batches."""
+    """Yield the histories of `keys` in a file that a `HistoryWriter` has written, in batches."""
     sst = SstReader(plain_reader(stored, file, cipher), file.name)
     records = sst.entries(encode(keys.start_key), ahead=False)
     for hot_key, group in groupby(records, _hot_key):

@@ -12,19 +12,18 @@ import time
 import weakref
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
 from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from bkctl.clients.settled_tso import take_settled_tso
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
 from bkctl.errors import BkctlError, KeyIsLockedError, StorageError, UsageError
 from bkctl.history.model import KeyHistory, Schemas, Version
-from bkctl.history.sources.history_files import HistoryTask, read_histories
+from bkctl.history.sources.history_files import HistoryWriter, read_histories
 from bkctl.history.sources.remains import remains_of, split_oldest
 from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_history
 from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unreadable
@@ -42,15 +41,13 @@ from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, LOCKED, 
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.model.context import RunContext
-from bkctl.source.model.output import ScanOutput
+from bkctl.source.model.output import TEMPORARY_SST, ScanOutput
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.open_stores import can_repair
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
 from bkctl.source.scan.renewal import have_released, require_gc_held
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
-from bkctl.source.worker.messages import BackupTask
-from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
@@ -353,12 +350,6 @@ def _error_for(failure: RangeFailure) -> BkctlError:
     )
 
 
-def _history_task(task: BackupTask, *, may_lack_values: bool) -> BackupTask:
-    return HistoryTask(
-        **asdict(replace(task, writes_checkpoints=False)), may_lack_values=may_lack_values
-    )
-
-
 @contextlib.contextmanager
 def store_history(
     request: SourceRequest,
@@ -387,10 +378,8 @@ def store_history(
     with holding_gc(request), PrivateFolder("bkctl-history-", request.source.work_dir) as folder:
         spec = StorageSpec("local", path=str(folder / "files"))
         with open_storage(spec) as storage:
-            task = partial(_history_task, may_lack_values=intact_ts > start_ts)
-            output = ScanOutput(
-                storage, spec, "changes", compression=Compression("lz4"), specify=task
-            )
+            writer = HistoryWriter(may_lack_values=intact_ts > start_ts)
+            output = ScanOutput(storage, spec, "changes", sst=TEMPORARY_SST, consumer=writer)
             history = StoreHistory(request, context, output, start_ts, end_ts)
             with contextlib.closing(history):
                 yield history

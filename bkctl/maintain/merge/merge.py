@@ -50,8 +50,8 @@ from bkctl.source.model.range_progress import finished_span
 from bkctl.source.model.scope import Scope
 from bkctl.source.scan.chain import PlannedChain
 from bkctl.source.scan.checkpoints import claim_info, keep_finished
-from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE, ChainRef
-from bkctl.sst.write.writer import Compression
+from bkctl.source.worker.messages import ChainRef
+from bkctl.sst.write.writer import SstFormat
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.table_filter import TableFilter
@@ -79,8 +79,7 @@ class MergeRequest(Struct, frozen=True):
     storage: StorageSpec
     chain: str | None = None
     name: str | None = None
-    compression: Compression = field(default_factory=Compression)
-    sst_max_size: int = DEFAULT_SST_MAX_SIZE
+    sst: SstFormat = field(default_factory=SstFormat)
     jobs: int = 1
     resume: bool = False
     rate_limit: int | None = None
@@ -160,8 +159,7 @@ def merge(
             storage,
             request.storage,
             name,
-            compression=request.compression,
-            sst_max_size=request.sst_max_size,
+            sst=request.sst,
             cipher=request.cipher,
             rate_limit=request.rate_limit,
             by_table=chain.has_schemas,
@@ -256,9 +254,7 @@ def _settings(request: MergeRequest, chain: MergeChain) -> dict[str, object]:
         "end_ts": facts.end_ts or 0,
         "mode": "raw" if chain.is_raw else "txn",
         "cf": chain.family,
-        "compression": request.compression.codec,
-        "compression_level": request.compression.level,
-        "sst_max_size": request.sst_max_size,
+        **request.sst.settings(),
         "merged_from": list(chain.names),
         MERGED_SHA256: _chain_hash(chain),
         **({"filter": list(facts.filter_rules)} if facts.filter_rules else {}),
@@ -331,7 +327,7 @@ def _report(
         gaps=chain.gaps,
         storage=str(request.storage),
         started_at=started_at,
-        codec=request.compression.codec,
+        codec=request.sst.compression.codec,
         resumed=len(finished),
         merged_from=chain.names,
         merged_sha256=facts.sha256,

@@ -42,7 +42,7 @@ from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.unchanged_files import Changes
 from bkctl.source.model.range_progress import group_by_store
-from bkctl.source.worker.messages import BackupTask, RangeJob
+from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions
 
@@ -192,11 +192,11 @@ class DaskExecutor:
 
     def route_locks(
         self,
-        task: BackupTask,
+        task: ScanTask,
         ranges: Sequence[BackupRange],
         stores: Stores,
         routes: Sequence[BackupRange] | None,
-    ) -> BackupTask:
+    ) -> ScanTask:
         """Determine the outcome of the transaction locks in the key `ranges` before they are
         scanned.
 
@@ -208,7 +208,7 @@ class DaskExecutor:
         return task
 
     def find_undecided_keys(
-        self, task: BackupTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
+        self, task: ScanTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
     ) -> list[KeyRange]:
         found: list[KeyRange] = []
         readers = self._readers

@@ -28,7 +28,7 @@ from bkctl.source.dispatch import unchanged_files as changes
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.local_executor import check_store, has_store_files, list_undecided_keys
 from bkctl.source.dispatch.unchanged_files import Changes
-from bkctl.source.worker.messages import BackupTask, RangeJob
+from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.storage.url import RELAY
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
@@ -80,7 +80,7 @@ class WorkerStore:
         self.lowers_priority = False
         self._folder: Path | None = None
         self._received: dict[Path, Path] = {}
-        self._tasks: tuple[BackupTask, BackupTask] | None = None
+        self._tasks: tuple[ScanTask, ScanTask] | None = None
 
     def open(self, options: SourceOptions, place: str) -> bool:
         """Take a snapshot of the TiKV store, and return whether the store has a Raft log.
@@ -269,7 +269,7 @@ class WorkerStore:
             self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)
         return structs.replace(job, task=self._tasks[1])
 
-    def _local_task(self, task: BackupTask, number: int) -> BackupTask:
+    def _local_task(self, task: ScanTask, number: int) -> ScanTask:
         copies: dict[str, Any] = {
             name: self._received[value]
             for name, value in structs.asdict(task).items()
@@ -294,7 +294,7 @@ class WorkerStore:
         task = structs.replace(task, views=views)
         return self._writing_here(task, source.db_dir.parent, source.options.work_dir)
 
-    def _writing_here(self, task: BackupTask, own: Path, work_dir: Path | None) -> BackupTask:
+    def _writing_here(self, task: ScanTask, own: Path, work_dir: Path | None) -> ScanTask:
         """Return `task` with its rate limit's file in `own`, and its staging in `work_dir`."""
         storage, staging = task.storage, task.staging
         if storage.rate_limit is not None:

@@ -34,7 +34,6 @@ from bkctl.source.dispatch.executor import Runner, Workers
 from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.worker.messages import (
-    BackupTask,
     Omitted,
     RangeAdvanced,
     RangeDone,
@@ -43,6 +42,7 @@ from bkctl.source.worker.messages import (
     RangeJob,
     RangesEnded,
     RangeStarted,
+    ScanTask,
     StorageUsed,
 )
 
@@ -171,7 +171,7 @@ class BackupRun:
     def __init__(
         self,
         pool: Runner,
-        task: BackupTask,
+        task: ScanTask,
         progress: Forward,
         listener: Listener,
         *,

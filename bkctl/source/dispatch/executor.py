@@ -20,7 +20,7 @@ from bkctl.raft.open_store import OpenStore
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.unchanged_files import Changes
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 from bkctl.store.open_store import SourceOptions
 
 
@@ -138,11 +138,11 @@ class Executor(Workers, Protocol):
 
     def route_locks(
         self,
-        task: BackupTask,
+        task: ScanTask,
         ranges: Sequence[BackupRange],
         stores: Stores,
         routes: Sequence[BackupRange] | None,
-    ) -> BackupTask:
+    ) -> ScanTask:
         """Prepare to resolve the transaction locks in the key `ranges` before workers scan them.
 
         Return the workers' settings, `task`, updated if necessary. An implementation can look up
@@ -153,7 +153,7 @@ class Executor(Workers, Protocol):
         """
 
     def find_undecided_keys(
-        self, task: BackupTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
+        self, task: ScanTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
     ) -> list[KeyRange]:
         """Return the keys in `ranges` whose locks cannot be resolved, after `route_locks`."""
 

@@ -23,7 +23,7 @@ from bkctl.source.dispatch.unchanged_files import Changes, find_changes_here
 from bkctl.source.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.source.worker.key_routes import NAME as ROUTES
 from bkctl.source.worker.key_routes import encode_routes
-from bkctl.source.worker.messages import BackupTask, RangeJob
+from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.store.open_store import SourceOptions
 from bkctl.store.snapshot.probe_process import reader_death_error
 
@@ -179,11 +179,11 @@ class LocalExecutor:
 
     def route_locks(
         self,
-        task: BackupTask,
+        task: ScanTask,
         ranges: Sequence[BackupRange],
         stores: Stores,
         routes: Sequence[BackupRange] | None,
-    ) -> BackupTask:
+    ) -> ScanTask:
         """Tell the workers which store to consult for the status of each key's transaction.
 
         `routes` are key ranges that each name such a store. They are written to a file, and the
@@ -195,7 +195,7 @@ class LocalExecutor:
         return replace(task, routes=self.add_file(stores, ROUTES, encode_routes(routes)))
 
     def find_undecided_keys(
-        self, task: BackupTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
+        self, task: ScanTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
     ) -> list[KeyRange]:
         return list_undecided_keys(RangeJob(task, tuple(enumerate(ranges))), is_cancelled)
 

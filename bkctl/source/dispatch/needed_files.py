@@ -18,7 +18,7 @@ from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
     from bkctl.regions.plan import BackupRange
-    from bkctl.source.worker.messages import BackupTask
+    from bkctl.source.worker.messages import ScanTask
 
 TRANSACTION_DATA = ("write", "default")
 
@@ -121,7 +121,7 @@ class NeededFiles(UnfinishedRanges):
     def __init__(
         self,
         sources: Sequence[OpenStore],
-        task: BackupTask,
+        task: ScanTask,
         ranges: Collection[BackupRange],
         *,
         keeps_all: bool = False,

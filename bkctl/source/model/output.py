@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
-from bkctl.source.worker.messages import DEFAULT_SST_MAX_SIZE, BackupTask
-from bkctl.sst.write.writer import Compression
+from bkctl.source.worker.messages import ScanTask
+from bkctl.sst.write.writer import Compression, SstFormat
+from bkctl.storage.limit import RateLimit
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.source.model.scope import Scope
+    from bkctl.source.worker.consumer import Consumer
     from bkctl.storage.base import Storage
     from bkctl.storage.url import StorageSpec
+
+TEMPORARY_SST = SstFormat(Compression("lz4"))
+"""The format of files that the command reads back at once, or discards."""
 
 
 class ScanOutput(Struct, frozen=True):
@@ -28,19 +35,44 @@ class ScanOutput(Struct, frozen=True):
     - `records`: the subdirectory for checkpoints.
     - `rate_limit`: limits writes, in bytes per second across all workers.
     - `by_table`: whether each SST file holds the rows or one index of one table.
-    - `specify`: can replace the workers' task with one that writes another format than SST.
+    - `consumer`: receives the data. Without one, the workers write the SST files of a backup.
     """
 
     storage: Storage
     spec: StorageSpec
     name: str
     records: str = CHECKPOINT_FOLDER
-    compression: Compression = field(default_factory=Compression)
-    sst_max_size: int = DEFAULT_SST_MAX_SIZE
+    sst: SstFormat = field(default_factory=SstFormat)
     cipher: Cipher | None = None
     rate_limit: int | None = None
     by_table: bool = False
-    specify: Callable[[BackupTask], BackupTask] = lambda task: task
+    consumer: Consumer | None = None
+
+    def task(self, scope: Scope, staging: Path, limit_dir: Path) -> ScanTask:
+        """Return the workers' settings for `scope`, to which the caller adds what they read.
+
+        The workers share the rate limit through a file in `limit_dir`.
+        """
+        spec = self.spec
+        if self.rate_limit is not None:
+            spec = replace(spec, rate_limit=RateLimit(self.rate_limit, limit_dir / "rate-limit"))
+        return ScanTask(
+            views=(),
+            start_ts=scope.start_ts,
+            end_ts=scope.end_ts,
+            is_raw=scope.is_raw,
+            family=scope.family,
+            api_version=scope.api_version,
+            sst=self.sst,
+            storage=spec,
+            name=self.name,
+            staging=staging,
+            cipher=self.cipher,
+            records=self.records,
+            by_table=self.by_table,
+            consumer=self.consumer,
+            writes_checkpoints=self.consumer is None or self.consumer.is_resumable,
+        )
 
     @property
     def staging_name(self) -> str:

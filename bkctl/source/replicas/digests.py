@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import numpy as np
-from msgspec import Struct
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest, xxh3_128
 
@@ -28,11 +28,12 @@ from bkctl.mvcc.format.write import DELETE
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.source.replicas.messages import Chunk, Detail, ReplicaKeyState, ReplicaSummary
+from bkctl.source.worker.consumer import RangeScan, StoredRangeConsumer
 
 if TYPE_CHECKING:
     from bkctl.mvcc.entries.entry_batch import EntrySegment
     from bkctl.regions.plan import BackupRange
-    from bkctl.source.worker.messages import BackupTask
+    from bkctl.source.worker.messages import ScanTask
     from bkctl.store.db.database import Database
 
 CHUNK_KEYS = 1 << 12
@@ -85,7 +86,7 @@ class _Digest:
 
 
 def summarize_replica(
-    task: BackupTask,
+    task: ScanTask,
     detail: Detail,
     brange: BackupRange,
     database: Database,
@@ -126,7 +127,7 @@ def _counted(batches: Iterator[_Batch], advance: Callable[[int, int], None]) -> 
 
 
 def _batches(
-    task: BackupTask, detail: Detail, brange: BackupRange, database: Database, lost: list[bytes]
+    task: ScanTask, detail: Detail, brange: BackupRange, database: Database, lost: list[bytes]
 ) -> Iterator[_Batch]:
     """Yield the visible versions; for a key list, add those without a value to `lost`."""
     lower, upper = brange.data_start_key, brange.data_end_key
@@ -154,9 +155,7 @@ def _noting_losses(
     return kept
 
 
-def _locks(
-    task: BackupTask, brange: BackupRange, database: Database
-) -> Iterator[tuple[bytes, Lock]]:
+def _locks(task: ScanTask, brange: BackupRange, database: Database) -> Iterator[tuple[bytes, Lock]]:
     if task.is_raw:
         return
     scan = database.scan("lock", brange.data_start_key, brange.data_end_key)
@@ -197,3 +196,14 @@ def _key_states(
             newest_ts=max(state.newest_ts, lock.start_ts),
         )
     return list(found.values())
+
+
+class ReplicaSummarizer(StoredRangeConsumer, frozen=True):
+    """A consumer that describes the data visible at `end_ts`, and the locks that block it."""
+
+    detail: Detail = Detail.RANGE
+
+    def summarize(self, scan: RangeScan) -> bytes:
+        return msgpack.encode(
+            summarize_replica(scan.task, self.detail, scan.brange, scan.database, scan.advance)
+        )

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import Struct, field, msgpack
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, LowSpaceError
 from bkctl.keys import KeyRange, KeySet
@@ -28,9 +28,9 @@ from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.replica_check import Difference
 from bkctl.source.plan.build_plan import Regions, plan_store_reads
 from bkctl.source.plan.tidb_safe_point import latest_pairs
+from bkctl.source.replicas.digests import ReplicaSummarizer
 from bkctl.source.replicas.messages import Detail, ReplicaSummary
 from bkctl.source.replicas.replica_sets import ReplicaSet, with_same_stores
-from bkctl.source.replicas.task import ReplicaTask
 from bkctl.source.replicas.voting import VoteCollector, differing_spans
 from bkctl.source.scan.snapshots import build_task, scan_once
 from bkctl.store.datadir.store_ident import API_V2
@@ -142,7 +142,7 @@ class SnapshotComparison:
         _, reads = plan_store_reads(replace(plan, ranges=()), job)
         self._sizes = [Sizes(each.files, each.blobs) for each in reads]
         task = build_task(job, ReadPlan(plan, reads, Cover((), ())), output, staging)
-        self._task = ReplicaTask(**asdict(replace(task, decides_locks=False)))
+        self._task = replace(task, decides_locks=False)
         covered = KeySet.of(_keys(each) for each in plan.ranges if not job.scope.is_raw)
         self._dropped = DroppedTables(job.stores.sources, job.scope.end_ts, covered)
 
@@ -213,7 +213,7 @@ class SnapshotComparison:
         if not ranges:
             return answers
         ranges.sort(key=lambda each: (each.view, each.start_key))
-        task = replace(self._task, detail=detail)
+        task = replace(self._task, consumer=ReplicaSummarizer(detail))
         result = scan_once(
             self._job, task, ranges, self._context, lambda each: self._sizes[each.view].of(each)
         )

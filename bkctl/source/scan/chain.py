@@ -24,8 +24,7 @@ from bkctl.source.dispatch.dispatcher import BackupRun, FairShares, RunResult
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE, Sizes, balance
 from bkctl.source.model.range_progress import Span, subtract_spans
 from bkctl.source.model.scope import Scope
-from bkctl.source.worker.messages import BackupTask, ChainRef
-from bkctl.storage.limit import RateLimit
+from bkctl.source.worker.messages import ChainRef
 from bkctl.store.format.manifest import LiveFile
 from bkctl.tidb.tablecodec import META, table_of
 
@@ -82,7 +81,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
         ranges = balance(left, self._live_files, self.jobs, self.piece_size)
         executor, listener = context.workers, context.listener
         with output.staging(self.work_dir) as staging:
-            task = output.specify(self._task(output, staging))
+            task = replace(output.task(self.scope, staging, staging), chain=self.ref, start_ts=0)
             listener.started(len(ranges), None, executor.staff(len(ranges)))
             try:
                 return BackupRun(
@@ -96,29 +95,6 @@ class PlannedChain(Struct, frozen=True, dict=True):
                 ).run()
             finally:
                 listener.finished()
-
-    def _task(self, output: ScanOutput, staging: Path) -> BackupTask:
-        storage, scope = output.spec, self.scope
-        if output.rate_limit is not None:
-            limit = RateLimit(output.rate_limit, staging / "rate-limit")
-            storage = replace(storage, rate_limit=limit)
-        return BackupTask(
-            views=(),
-            chain=self.ref,
-            start_ts=0,
-            end_ts=scope.end_ts,
-            is_raw=scope.is_raw,
-            family=scope.family,
-            api_version=scope.api_version,
-            compression=output.compression,
-            sst_max_size=output.sst_max_size,
-            storage=storage,
-            name=output.name,
-            staging=staging,
-            cipher=output.cipher,
-            records=output.records,
-            by_table=output.by_table,
-        )
 
     @cached_property
     def _live_files(self) -> list[LiveFile]:

@@ -18,7 +18,7 @@ from bkctl.source.model.range_progress import keys_span
 from bkctl.source.plan.damaged_store import hide
 from bkctl.source.scan.retry import ranges_of, retry_failures
 from bkctl.source.scan.snapshots import scan_once
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
@@ -37,7 +37,7 @@ _UNDECIDED = (
 
 
 def omit_unreadable_keys(
-    result: RunResult, job: Reading, task: BackupTask, read: ReadPlan, context: RunContext
+    result: RunResult, job: Reading, task: ScanTask, read: ReadPlan, context: RunContext
 ) -> RunResult:
     """Retry the failed ranges without the keys that caused the failures, which are then lost."""
     undecided = _OmitUndecided(job, task, read, context)
@@ -67,7 +67,7 @@ def _omits_locked_keys(job: Reading) -> bool:
 class _OmitUndecided:
     """Retries locked ranges without the keys whose locks cannot be resolved."""
 
-    def __init__(self, job: Reading, task: BackupTask, read: ReadPlan, context: RunContext) -> None:
+    def __init__(self, job: Reading, task: ScanTask, read: ReadPlan, context: RunContext) -> None:
         self._job, self._task, self._read, self._context = job, task, read, context
         self._is_open = _omits_locked_keys(job)
 

@@ -14,7 +14,7 @@ from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.range_progress import (
     group_by_store,
 )
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 
 # The report is not encrypted, and each split of a range adds a user key to it.
 _MIN_ENCRYPTED_PIECE_SIZE = 64 << 20
@@ -22,7 +22,7 @@ _MIN_RENEWED_PIECE_SIZE = 256 << 10
 
 
 def with_file_sections(
-    read: ReadPlan, job: Reading, task: BackupTask, context: RunContext
+    read: ReadPlan, job: Reading, task: ScanTask, context: RunContext
 ) -> ReadPlan:
     """Return the plan with the large SST files of local stores divided, for size estimates."""
     if (job.base.contents or job.base.sums) and job.split_factor <= 1:
@@ -37,7 +37,7 @@ def with_file_sections(
     return replace(read, reads=tuple(reads))
 
 
-def _division(job: Reading, task: BackupTask, view: int, context: RunContext) -> tuple[int, int]:
+def _division(job: Reading, task: ScanTask, view: int, context: RunContext) -> tuple[int, int]:
     """Return the number of workers for which to split a store's ranges, and the least piece size.
 
     A running store's ranges are split for one worker too, because only a finished range releases
@@ -58,7 +58,7 @@ def balance_ranges(
     ranges: Iterable[BackupRange],
     read: ReadPlan,
     job: Reading,
-    task: BackupTask,
+    task: ScanTask,
     context: RunContext,
 ) -> list[BackupRange]:
     """Resize the key ranges so that the workers get similar amounts of data.

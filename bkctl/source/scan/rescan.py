@@ -37,7 +37,7 @@ from bkctl.source.scan.snapshots import (
     within,
 )
 from bkctl.source.scan.some_stores import open_for_retry, renumbered
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 
 
 class Rescan(Struct):
@@ -48,7 +48,7 @@ class Rescan(Struct):
     """
 
     job: Reading
-    task: BackupTask
+    task: ScanTask
     context: RunContext
     doubtful: KeySet
     minority: KeySet

@@ -35,7 +35,7 @@ from bkctl.source.scan.snapshots import (
     prepare_lock_resolution,
     scan_once,
 )
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 
 # The number of segments that the ranges share, which bounds the report's size.
 _SEGMENTS = 1 << 15
@@ -57,7 +57,7 @@ def scan_plan(
     """
     scope = job.scope
     with output.staging(job.request.source.work_dir) as staging:
-        task = output.specify(build_task(job, read, output, staging))
+        task = build_task(job, read, output, staging)
         left = subtract_spans(read.ranges, finished)
         read = with_file_sections(read, job, task, context)
         ranges = balance_ranges(left, read, job, task, context)
@@ -80,11 +80,11 @@ def scan_plan(
 
 def _scan_first(
     job: Reading,
-    task: BackupTask,
+    task: ScanTask,
     ranges: Sequence[BackupRange],
     context: RunContext,
     read: ReadPlan,
-) -> tuple[RunResult, BackupTask]:
+) -> tuple[RunResult, ScanTask]:
     """Scan `ranges` once; return the result, and `task` as prepared for resolving their locks."""
     try:
         task = prepare_lock_resolution(job, task, ranges, context, read)

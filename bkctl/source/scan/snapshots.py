@@ -22,37 +22,21 @@ from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.key_coverage import limited_to
 from bkctl.source.model.output import ScanOutput
-from bkctl.source.worker.messages import BackupTask
-from bkctl.storage.limit import RateLimit
+from bkctl.source.worker.messages import ScanTask
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 
-def build_task(job: Reading, read: ReadPlan, output: ScanOutput, staging: Path) -> BackupTask:
+def build_task(job: Reading, read: ReadPlan, output: ScanOutput, staging: Path) -> ScanTask:
     """Return the workers' settings for scanning the plan `read` into `output`."""
     request, scope, stores = job.request, job.scope, job.stores
-    storage = output.spec
-    if output.rate_limit is not None:
-        limit = RateLimit(output.rate_limit, stores.first.db_dir.parent / "rate-limit")
-        storage = replace(storage, rate_limit=limit)
-    return BackupTask(
+    return replace(
+        output.task(scope, staging, stores.first.db_dir.parent),
         views=tuple(each.view for each in read.reads),
-        start_ts=scope.start_ts,
-        end_ts=scope.end_ts,
-        is_raw=scope.is_raw,
-        family=scope.family,
-        compression=output.compression,
-        sst_max_size=output.sst_max_size,
-        storage=storage,
-        name=output.name,
-        staging=staging,
         decides_locks=request.resolve_locks,
-        cipher=output.cipher,
         api_version=stores.ident.api_version,
         staging_cipher=_staging_cipher(job.stores, output),
-        records=output.records,
-        by_table=output.by_table,
         base_mark=job.base.mark,
         has_free_core=request.jobs < cores(),
         bypassed=bypassed_transactions(job),
@@ -67,11 +51,11 @@ def bypassed_transactions(job: Reading) -> tuple[int, ...]:
 
 def prepare_lock_resolution(
     job: Reading,
-    task: BackupTask,
+    task: ScanTask,
     ranges: Sequence[BackupRange],
     context: RunContext,
     read: ReadPlan,
-) -> BackupTask:
+) -> ScanTask:
     """Return the workers' settings (`task`), prepared for resolving transaction locks in `ranges`.
 
     The settings are unchanged if lock resolution is disabled. For an offline cluster, workers are
@@ -136,7 +120,7 @@ def _staging_cipher(stores: Stores, output: ScanOutput) -> Cipher | None:
 
 def scan_once(
     job: Reading,
-    task: BackupTask,
+    task: ScanTask,
     ranges: Sequence[BackupRange],
     context: RunContext,
     size_of: Callable[[BackupRange], int] | None = None,

@@ -21,7 +21,7 @@ from bkctl.store.titan.stored import StoredValues
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.read.chain_excerpt import ChainExcerpt
-    from bkctl.source.worker.messages import BackupTask, ChainRef
+    from bkctl.source.worker.messages import ChainRef, ScanTask
     from bkctl.source.worker.uploader import PendingFile, Saver
     from bkctl.sst.read.key_expansion import Suffixes
 
@@ -31,7 +31,7 @@ _GROUP = 9
 class ChainView(Database):
     """A read-only adapter that lets a worker scan a backup chain as if it were a store."""
 
-    def __init__(self, ref: ChainRef, task: BackupTask) -> None:
+    def __init__(self, ref: ChainRef, task: ScanTask) -> None:
         """Open the chain's storage; raise UsageError or StorageError."""
         self._ref, self.reused_codec = ref, task.reused_codec
         self._is_plain = has_plain_keys(task.is_raw, task.api_version)

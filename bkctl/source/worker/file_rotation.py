@@ -24,7 +24,7 @@ from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.process import heartbeat
 from bkctl.regions.plan import BackupRange
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 from bkctl.source.worker.sst_pair_writer import BackupWriter
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.tidb.tablecodec import TablePart
@@ -37,7 +37,7 @@ class RangeFiles:
     `abandon` to close it.
     """
 
-    def __init__(self, task: BackupTask, saver: Saver, backup_range: BackupRange) -> None:
+    def __init__(self, task: ScanTask, saver: Saver, backup_range: BackupRange) -> None:
         self._task, self._saver, self._range = task, saver, backup_range
         self._start, self._end = backup_range.raw_start_key, backup_range.raw_end_key
         self._part: TablePart | None = None

@@ -28,7 +28,6 @@ from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.source.worker.chain_view import ChainView
 from bkctl.source.worker.key_routes import Routes
 from bkctl.source.worker.messages import (
-    BackupTask,
     Omitted,
     RangeAdvanced,
     RangeDone,
@@ -36,6 +35,7 @@ from bkctl.source.worker.messages import (
     RangeJob,
     RangesEnded,
     RangeStarted,
+    ScanTask,
     StorageUsed,
 )
 from bkctl.source.worker.txn_range import Advance, BaseChain, Ranges
@@ -62,7 +62,7 @@ class _Opened:
     """
 
     def __init__(self) -> None:
-        self._task: BackupTask | None = None
+        self._task: ScanTask | None = None
         self._databases: dict[int, Database] = {}
         self._storage: Storage | None = None
         self._saver: Saver | None = None
@@ -72,7 +72,7 @@ class _Opened:
         self.storage_metrics = Metrics()
         self.lock_counts = LockCounts()
 
-    def get(self, task: BackupTask, view: int) -> tuple[Database, Storage, Saver]:
+    def get(self, task: ScanTask, view: int) -> tuple[Database, Storage, Saver]:
         if self._task != task or not (self._storage and self._saver):
             self.close()
             self._storage = open_storage(task.storage, self.storage_metrics)
@@ -98,7 +98,7 @@ class _Opened:
         self._base.excerpts = excerpts
         return self._base
 
-    def decider(self, task: BackupTask) -> LockDecider | None:
+    def decider(self, task: ScanTask) -> LockDecider | None:
         """Return an object that resolves transaction locks from the status in the store snapshots.
 
         Return None if lock resolution is disabled in the backup's settings, `task`.
@@ -121,7 +121,7 @@ class _Opened:
 
         return LockDecider(open_stores, find_store)
 
-    def bypass(self, task: BackupTask, own_view: int) -> Bypass:
+    def bypass(self, task: ScanTask, own_view: int) -> Bypass:
         """Return the transactions whose locks a scan of the store `own_view` ignores.
 
         Primary locks are looked up in that store, and in the others unless they are remote.
@@ -133,7 +133,7 @@ class _Opened:
             lambda: (self._whole_store(task, number) for number in (own_view, *others)),
         )
 
-    def _whole_store(self, task: BackupTask, number: int) -> Database:
+    def _whole_store(self, task: ScanTask, number: int) -> Database:
         if number not in self._deciding:
             view = task.views[number]
             self._deciding[number] = open_database(view.deciding_dir, view.source)
@@ -177,7 +177,7 @@ class _Scanned(Struct, frozen=True):
 
 def _record(
     storage: Storage,
-    task: BackupTask,
+    task: ScanTask,
     scanned: Sequence[_Scanned],
     saved: Sequence[tuple[int, tuple[BackupFile, ...]]],
 ) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -13,24 +13,18 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.store.db.open_database import open_database
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from bkctl.codec.cipher import Cipher
-    from bkctl.mvcc.entries.entry_batch import EntryBatch
     from bkctl.mvcc.format.lock import BlockingLock, DecidedLock, UnreadableStatus
-    from bkctl.mvcc.scan.default_cf_values import LongValues
     from bkctl.mvcc.scan.raw_scan import RawLayout
     from bkctl.process.events import OperationCounts, PhaseSeconds
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.backupmeta.meta import BackupFile
     from bkctl.repository.read.chain_excerpt import ChainExcerpt
-    from bkctl.source.worker.uploader import PendingFile, Saver
-    from bkctl.sst.write.writer import Compression
+    from bkctl.source.worker.consumer import Consumer
+    from bkctl.sst.write.writer import SstFormat
     from bkctl.storage.url import StorageSpec
     from bkctl.store.db.database import Database
     from bkctl.store.format.ingest_history import StoreMark
-
-DEFAULT_SST_MAX_SIZE = 144 << 20
 
 
 class StoreSnapshotRef(Struct, frozen=True):
@@ -65,44 +59,8 @@ class ChainRef(Struct, frozen=True):
     advice: str = ""
 
 
-class RangeOutput(Protocol):
-    """An interface for writing the transactional data of one key range to files.
-
-    Call `finish` or `abandon` to close it.
-    """
-
-    @property
-    def room(self) -> int:
-        """The uncompressed bytes left in the current file; at most 0 if the next batch needs a new
-        file.
-        """
-
-    @property
-    def total_kvs(self) -> int:
-        """The number of entries written so far, across all files."""
-
-    @property
-    def total_bytes(self) -> int:
-        """The uncompressed bytes written so far, across all files."""
-
-    def write(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Write a batch of MVCC entries, whose keys must follow those already written.
-
-        `long_values` supplies the values that are stored in the default CF.
-        """
-
-    def finish(self) -> list[PendingFile]:
-        """Save the last file, and return all files, which may still be uploading."""
-
-    def abandon(self) -> None:
-        """Delete the unfinished file."""
-
-    def discard(self) -> None:
-        """Delete the files that were already saved, because the range will be backed up again."""
-
-
-class BackupTask(Struct, frozen=True):
-    """The settings that worker processes use for every key range of one backup.
+class ScanTask(Struct, frozen=True):
+    """The settings that worker processes use for every key range of one scan.
 
     Timestamps are TSOs, and sizes are bytes.
 
@@ -128,6 +86,7 @@ class BackupTask(Struct, frozen=True):
       them are listed for each range.
     - `most_segments`: each range's share of the segments that the report records.
     - `chain`: the backup chain to read if there are no `views`.
+    - `consumer`: receives the data. Without one, the workers write the SST files of a backup.
     """
 
     views: tuple[StoreSnapshotRef, ...]
@@ -135,8 +94,7 @@ class BackupTask(Struct, frozen=True):
     end_ts: int
     is_raw: bool
     family: str
-    compression: Compression
-    sst_max_size: int
+    sst: SstFormat
     storage: StorageSpec
     name: str
     staging: Path
@@ -156,6 +114,7 @@ class BackupTask(Struct, frozen=True):
     most_omitted: int = 0
     most_segments: int = 1
     chain: ChainRef | None = None
+    consumer: Consumer | None = None
 
     @property
     def raw_layout(self) -> RawLayout:
@@ -175,7 +134,7 @@ class BackupTask(Struct, frozen=True):
     @property
     def sums_keys(self) -> bool:
         """Whether to compute a digest of each range's visible keys, for use by later backups."""
-        return True
+        return self.consumer is None
 
     @property
     def records_files(self) -> bool:
@@ -188,29 +147,7 @@ class BackupTask(Struct, frozen=True):
 
         It is empty if the task writes no SST files.
         """
-        return self.compression.reused_codec
-
-    def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput | None:
-        """Return a writer for a custom output format, or None to write ordinary backup SST files.
-
-        The writer receives the transactional data of one key range. This implementation returns
-        None, and subclasses override it.
-        """
-        return None
-
-    def write_raw(
-        self,
-        number: int,
-        brange: BackupRange,
-        database: Database,
-        saver: Saver,
-        advance: Callable[[int, int], None],
-    ) -> list[PendingFile] | None:
-        """Let a subclass write a RawKV key range in a custom output format, and return the files.
-
-        This implementation returns None, which means that ordinary backup SST files are written.
-        """
-        return None
+        return self.sst.compression.reused_codec if self.consumer is None else ""
 
     def store_id(self, view: int) -> int:
         """Return the ID of the store whose data the ranges with index `view` have."""
@@ -241,7 +178,7 @@ class RangeJob(Struct, frozen=True):
     `excerpts` have the files of the chain that the ranges are read from, or are compared with.
     """
 
-    task: BackupTask
+    task: ScanTask
     ranges: tuple[tuple[int, BackupRange], ...]
     decided: tuple[DecidedLock | UnreadableStatus, ...] | None = None
     excerpts: tuple[ChainExcerpt, ...] = ()

@@ -18,7 +18,7 @@ from bkctl.mvcc.scan.changed_scan import ChangedRawScanner
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.read.batch_reader import ChainRecords
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 from bkctl.source.worker.sst_pair_writer import RawWriter
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.store.datadir.store_ident import has_plain_keys
@@ -29,9 +29,7 @@ PLAIN_FILE_SIZE = 16 << 20
 Advance = Callable[[int, int], None]
 
 
-def is_unchanged(
-    task: BackupTask, brange: BackupRange, database: Database, advance: Advance
-) -> bool:
+def is_unchanged(task: ScanTask, brange: BackupRange, database: Database, advance: Advance) -> bool:
     """Return whether a range's key-value pairs match the digest from the base backup, if it has
     one.
 
@@ -48,7 +46,7 @@ def is_unchanged(
 
 
 def backup_raw(
-    task: BackupTask,
+    task: ScanTask,
     brange: BackupRange,
     database: Database,
     saver: Saver,
@@ -69,7 +67,7 @@ def backup_raw(
         base = open_base().scan(*bounds)
         scanner = ChangedRawScanner(database, task.family, *bounds, task.raw_layout, base)
     is_plain = has_plain_keys(task.is_raw, task.api_version)
-    limit = min(PLAIN_FILE_SIZE, task.sst_max_size) if is_plain else None
+    limit = min(PLAIN_FILE_SIZE, task.sst.max_size) if is_plain else None
     writer = RawWriter(task, saver, brange, brange.raw_start_key)
     files: list[PendingFile] = []
     kvs = plain_bytes = 0
@@ -91,7 +89,7 @@ def backup_raw(
         raise
 
 
-def _scanner(task: BackupTask, brange: BackupRange, database: Database) -> RawScanner:
+def _scanner(task: ScanTask, brange: BackupRange, database: Database) -> RawScanner:
     layout = task.raw_layout
     if brange.takes_all:
         layout = replace(layout, start_ts=0)

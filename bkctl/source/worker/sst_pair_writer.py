@@ -19,7 +19,7 @@ from bkctl.mvcc.scan.raw_scan import account_raw
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupFile, open_end
 from bkctl.repository.backupmeta.names import backup_file_name
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.sst.write.writer import FinishedSst, SstWriter
 
@@ -31,7 +31,7 @@ class FamilyFile:
 
     def __init__(
         self,
-        task: BackupTask,
+        task: ScanTask,
         saver: Saver,
         brange: BackupRange,
         raw_start_key: bytes,
@@ -63,7 +63,7 @@ class FamilyFile:
             task = self._task
             self._sst = SstWriter(
                 task.staging / self._name,
-                task.compression,
+                task.sst.compression,
                 self._saver.grown,
                 task.cipher or task.staging_cipher,
                 has_free_core=task.has_free_core,
@@ -125,10 +125,10 @@ class BackupWriter:
     """
 
     def __init__(
-        self, task: BackupTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
+        self, task: ScanTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
     ) -> None:
         unix_ms = time.time_ns() // 1_000_000
-        self._limit = task.sst_max_size
+        self._limit = task.sst.max_size
         self._write = FamilyFile(task, saver, brange, raw_start_key, unix_ms, "write")
         self._default = FamilyFile(task, saver, brange, raw_start_key, unix_ms, "default")
 
@@ -194,7 +194,7 @@ class RawWriter:
     """A writer of a RawKV range's records to one SST file."""
 
     def __init__(
-        self, task: BackupTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
+        self, task: ScanTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
     ) -> None:
         unix_ms = time.time_ns() // 1_000_000
         self._file = FamilyFile(task, saver, brange, raw_start_key, unix_ms, task.family)

@@ -24,10 +24,15 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.source.worker import raw_range as raw_ranges
-from bkctl.source.worker.all_versions import AllVersionsTask
+from bkctl.source.worker.consumer import (
+    AllVersionsConsumer,
+    RangeOutput,
+    RangeScan,
+    RangeSummary,
+    StoredRangeConsumer,
+)
 from bkctl.source.worker.file_rotation import RangeFiles
-from bkctl.source.worker.messages import BackupTask, Omitted, RangeOutput
-from bkctl.source.worker.summaries import RangeSummary, StoredRangeTask
+from bkctl.source.worker.messages import Omitted, ScanTask
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import has_plain_keys
@@ -48,7 +53,7 @@ class BaseChain:
     The files that can be read are those of `excerpts`, which each job replaces.
     """
 
-    def __init__(self, storage: Storage, task: BackupTask) -> None:
+    def __init__(self, storage: Storage, task: ScanTask) -> None:
         self._storage, self._task = storage, task
         self._records: dict[str, ChainRecords] = {}
         self.excerpts: Sequence[ChainExcerpt] = ()
@@ -93,7 +98,7 @@ class Ranges:
 
     def __init__(
         self,
-        task: BackupTask,
+        task: ScanTask,
         numbered: Sequence[tuple[int, BackupRange]],
         open_base: Callable[[], BaseChain],
     ) -> None:
@@ -139,23 +144,24 @@ class Ranges:
         Raise KeyIsLockedError, CorruptionError, StorageError, or any error of `advance`.
         """
         task, brange = self._task, self._ranges[place]
-        if isinstance(task, StoredRangeTask):
-            self.content = task.summarize(brange, database, advance)
+        consumer = task.consumer
+        scan = RangeScan(task, self._numbers[place], brange, database, saver, advance)
+        if isinstance(consumer, StoredRangeConsumer):
+            self.content = consumer.summarize(scan)
             return []
         if task.is_raw:
-            written = task.write_raw(self._numbers[place], brange, database, saver, advance)
-            if written is not None:
-                return written
+            if consumer is not None:
+                return consumer.write_raw(scan)
             pending, newest_ts = raw_ranges.backup_raw(
                 task, brange, database, saver, advance, self._open_base().records
             )
             self.newest_ts = max(self.newest_ts, newest_ts)
             return pending
-        if isinstance(task, AllVersionsTask):
-            bounds, number = (brange.data_start_key, brange.data_end_key), self._numbers[place]
+        if isinstance(consumer, AllVersionsConsumer):
+            bounds = brange.data_start_key, brange.data_end_key
             whole = EntryScanner(database, *bounds, 0, task.end_ts)
             whole.check_locks(decider, bypass)
-            pending, newest_ts = task.write_versions(number, brange, whole, saver, advance)
+            pending, newest_ts = consumer.write_versions(scan, whole)
             self.newest_ts = max(self.newest_ts, newest_ts)
             return pending
         if place >= self._stop:
@@ -165,7 +171,7 @@ class Ranges:
         budget = SegmentBudget(task.most_segments, limit)
         recorder = Recorder(database, task.end_ts, task.content_key, budget, task.records_files)
         if self._shared is not None:
-            files = self._open_output(place, saver)
+            files = _open_output(scan)
             try:
                 return self._fill(files, self._shared, brange, recorder, advance)
             except CancelledError:
@@ -192,7 +198,7 @@ class Ranges:
         sieve = None
         if task.most_omitted:
             scanner.sieve = sieve = ValueSieve(database, brange.data_end_key, task.most_omitted)
-        files = self._open_output(place, saver)
+        files = _open_output(scan)
         pending = self._fill(files, scanner, brange, recorder, advance)
         if sieve is not None:
             self.omitted = Omitted(tuple(sieve.lost), sieve.rest, sieve.rest_count)
@@ -201,11 +207,6 @@ class Ranges:
         if decided is not None:
             decided.extend(locks)
         return pending
-
-    def _open_output(self, place: int, saver: Saver) -> RangeOutput:
-        task, brange = self._task, self._ranges[place]
-        files = task.begin_range(self._numbers[place], brange, saver)
-        return RangeFiles(task, saver, brange) if files is None else files
 
     def is_unchanged(self, place: int, database: Database, advance: Advance) -> bool:
         """Return whether a RawKV range matches the base backup, and so need not be backed up.
@@ -295,3 +296,9 @@ def _is_next(brange: BackupRange, other: BackupRange) -> bool:
         other.takes_all,
         other.is_compared,
     )
+
+
+def _open_output(scan: RangeScan) -> RangeOutput:
+    if scan.task.consumer is None:
+        return RangeFiles(scan.task, scan.saver, scan.brange)
+    return scan.task.consumer.begin_range(scan)

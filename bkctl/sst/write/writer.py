@@ -15,7 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CorruptionError, StorageError, UsageError
@@ -39,6 +39,7 @@ _OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
 
 # One output thread, started on first use, serves all files of the process.
 _output_thread = Threads(1, thread_name_prefix="output")
+DEFAULT_SST_MAX_SIZE = 144 << 20
 
 
 class Compression(Struct, frozen=True):
@@ -77,6 +78,21 @@ class Compression(Struct, frozen=True):
         records of every block to be encoded again.
         """
         return "" if self.recompress or self.level is not None else _ROCKSDB_NAMES[self.codec]
+
+
+class SstFormat(Struct, frozen=True):
+    """The compression of a backup's SST files, and the uncompressed bytes at which a file ends."""
+
+    compression: Compression = field(default_factory=Compression)
+    max_size: int = DEFAULT_SST_MAX_SIZE
+
+    def settings(self) -> dict[str, object]:
+        """Return the settings as an incomplete backup records them, for `--resume` to compare."""
+        return {
+            "compression": self.compression.codec,
+            "compression_level": self.compression.level,
+            "sst_max_size": self.max_size,
+        }
 
 
 class FinishedSst(Struct, frozen=True):

@@ -7,52 +7,35 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import asdict, replace
-
 from bkctl.errors import CancelledError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.range_progress import keys_span
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.verify.rows.task import RowCheckTask
+from bkctl.verify.rows.task import RowCheckPass
 
 if TYPE_CHECKING:
     from bkctl.source.dispatch.dispatcher import RunResult
     from bkctl.source.model.context import RunContext
     from bkctl.source.scan.planned import PlannedSource
-    from bkctl.source.worker.messages import BackupTask
     from bkctl.verify.rows.tables import CheckedTables
 
 _NOWHERE = StorageSpec("noop")
 
 Scan = Callable[..., "RunResult"]
-"""Scans a `KeySet`; keyword arguments are fields of `RowCheckTask`."""
-
-
-Specify = Callable[["BackupTask"], "BackupTask"]
+"""Scans a `KeySet`; keyword arguments are fields of `RowCheckPass`."""
 
 
 @contextlib.contextmanager
-def sharing(
-    tables: CheckedTables, context: RunContext, work_dir: Path | None
-) -> Iterator[Callable[..., Specify]]:
-    """Make the tables available to the workers.
-
-    Yield a function that returns the `ScanOutput.specify` for fields of `RowCheckTask`.
-    """
+def sharing(tables: CheckedTables, context: RunContext, work_dir: Path | None) -> Iterator[Path]:
+    """Make the tables available to the workers, and yield the path of their file."""
     with PrivateFolder("bkctl-rows-", work_dir) as folder:
         path = folder / "tables"
         with temp_file_errors(folder):
             path.write_bytes(tables.encode())
         context.workers.share_file(path)
-
-        def specifier(**fields: Any) -> Specify:
-            return lambda task: RowCheckTask(
-                **asdict(replace(task, writes_checkpoints=False)), tables=path, **fields
-            )
-
-        yield specifier
+        yield path
 
 
 @contextlib.contextmanager
@@ -63,11 +46,11 @@ def scanning(
 
     The function raises CancelledError, and the error of a host that made a range fail.
     """
-    with sharing(tables, context, work_dir) as specifier, open_storage(_NOWHERE) as storage:
+    with sharing(tables, context, work_dir) as path, open_storage(_NOWHERE) as storage:
 
         def scan(keys: KeySet, **fields: Any) -> RunResult:
             others = [keys_span(each, is_raw=False) for each in (ALL_KEYS - keys).ranges]
-            output = ScanOutput(storage, _NOWHERE, "rows", specify=specifier(**fields))
+            output = ScanOutput(storage, _NOWHERE, "rows", consumer=RowCheckPass(path, **fields))
             result = source.scan(output, others, context)
             if result.cancelled:
                 raise CancelledError(0)

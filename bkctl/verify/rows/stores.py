@@ -28,8 +28,9 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 from bkctl.verify.rows.compare import Summed, TableFindings, combined, judge, summed
 from bkctl.verify.rows.locate import located
 from bkctl.verify.rows.report import DAMAGED_SCHEMAS, RowReport, Skip, SkippedCheck
-from bkctl.verify.rows.scans import Specify, scanning, sharing
+from bkctl.verify.rows.scans import scanning, sharing
 from bkctl.verify.rows.tables import CheckedTables, tables_in_meta_keys
+from bkctl.verify.rows.task import RowCheckPass
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
@@ -69,13 +70,13 @@ class FirstPass:
             self._report = _failed(e)
 
     @contextlib.contextmanager
-    def summing(self, context: RunContext) -> Iterator[Specify | None]:
-        """Yield the `Output.specify` for the scan, or None if the schemas could not be read."""
+    def summing(self, context: RunContext) -> Iterator[RowCheckPass | None]:
+        """Yield the consumer for the scan, or None if the schemas could not be read."""
         if self._tables is None:
             yield None
             return
-        with sharing(self._tables, context, self._job.request.source.work_dir) as specifier:
-            yield specifier(reads_all=True)
+        with sharing(self._tables, context, self._job.request.source.work_dir) as path:
+            yield RowCheckPass(path, reads_all=True)
 
     def take(self, result: RunResult, newest_ts: int) -> tuple[int, int] | None:
         """Judge the tables; return the number and bytes of all keys if `summing` has read them."""

@@ -1,20 +1,18 @@
-"""Define the workers' task for the passes of the check."""
+"""Define what the workers do in the passes of the check."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.source.worker.summaries import SummaryTask
+from bkctl.source.worker.consumer import Consumer
 
 if TYPE_CHECKING:
-    from bkctl.regions.plan import BackupRange
-    from bkctl.source.worker.messages import RangeOutput
-    from bkctl.source.worker.uploader import Saver
+    from bkctl.source.worker.consumer import RangeOutput, RangeScan
     from bkctl.verify.rows.messages import PartId
 
 
-class RowCheckTask(SummaryTask, frozen=True):
+class RowCheckPass(Consumer, frozen=True):
     """Sums up all tables in the file `tables`, or examines some indexes.
 
     - `reads_all`: whether the keys of no table are read and counted too, as a backup does.
@@ -22,12 +20,12 @@ class RowCheckTask(SummaryTask, frozen=True):
     - `listed`: the indexes whose rows and entries to list, each with their shortened targets.
     """
 
-    tables: Path = Path()
+    tables: Path
     reads_all: bool = False
     sketched: tuple[PartId, ...] = ()
     listed: tuple[tuple[PartId, tuple[int, ...]], ...] = ()
 
-    def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput:
+    def begin_range(self, scan: RangeScan) -> RangeOutput:
         from bkctl.verify.rows.passes import Listing, Sketching, Summing
         from bkctl.verify.rows.tables import load_tables
 

@@ -18,7 +18,7 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.run import restore_into_cluster
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.source.worker.messages import BackupTask
+from bkctl.source.worker.messages import ScanTask
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions
 from bkctl.verify.against.comparison_plan import Against
@@ -122,7 +122,7 @@ def test_only_the_replaced_versions_are_backed_up(nights, event, monkeypatch):
     if event not in ("none", "compaction"):
         nights.restart()
     if event == "other store":
-        monkeypatch.setattr(BackupTask, "store_id", lambda *_: 2)
+        monkeypatch.setattr(ScanTask, "store_id", lambda *_: 2)
     assert nights.back_up("two", 20).total_kvs == CHANGED
     assert nights.shown("two") == nights.there
 
@@ -153,7 +153,7 @@ def test_values_are_compared_only_where_they_can_have_been_replaced(nights, comp
     nights.restart()
     nights.back_up("restarted", 30)
     assert compared == []
-    monkeypatch.setattr(BackupTask, "store_id", lambda *_: 2)
+    monkeypatch.setattr(ScanTask, "store_id", lambda *_: 2)
     assert nights.back_up("moved", 40).total_kvs == 0
     imported = [key for key, value in BEFORE.items() if len(value or b"") > 255]
     assert compared == [versioned_key(key, IMPORTED) for key in imported]

@@ -12,7 +12,7 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.storage.url import parse_storage
 from tests.support.oracles import require_shared
-from tests.support.take_backup import Quiet, backup, files_of
+from tests.support.take_backup import Quiet, backup, files_of, with_sst_format
 
 FIRST, END = 440000000000000000, 440000000001000000
 WEEK = [0, *(FIRST + day * (END - FIRST) // 7 for day in range(1, 7)), END]
@@ -45,7 +45,7 @@ def shared_chain(name: str, repository: Path | str, **options: Any) -> list[str]
 
 
 def merged(repository: Path | str, **options: Any) -> MergeResult:
-    return merge(MergeRequest(parse_storage(str(repository)), **options), Quiet())
+    return merge(MergeRequest(parse_storage(str(repository)), **with_sst_format(options)), Quiet())
 
 
 def report_of(result: MergeResult) -> Report:

@@ -21,7 +21,7 @@ from bkctl.remote.dask.remote import RemoteSource, difference
 from bkctl.repository.backupmeta.names import MAX_WRITER, backup_file_name
 from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.source.dispatch.dispatcher import BackupRun, FairShares, RunResult
-from bkctl.source.worker.messages import BackupTask, RangeDone, RangeStarted
+from bkctl.source.worker.messages import RangeDone, RangeStarted, ScanTask
 from bkctl.store.datadir.store_ident import StoreIdent
 
 
@@ -77,7 +77,7 @@ def run(losses: list[Again], views: list[int]) -> tuple[RunResult, Losing]:
     executor = Losing(losses)
     executor.busy = False
     given = cast(Any, executor)
-    task = cast(BackupTask, None)
+    task = cast(ScanTask, None)
     shares = FairShares(ranges, given)
     return BackupRun(given, task, shares, Listener(), batch_size=8).run(), executor
 
