@@ -1,14 +1,14 @@
 """Generates docs/reference.md from the program's help output: `make reference`.
 
 Everything comes from `--help` as a user sees it, so the page cannot describe anything that the
-program does not have.
+program does not have. An option that means the same in several commands is described once.
 """
 
 from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 from typer.testing import CliRunner
@@ -19,16 +19,19 @@ from tests.support.oracles import ROOT
 PAGE = ROOT / "docs" / "reference.md"
 _WIDE = 1 << 20
 _OPTION = re.compile(r"  (\S.*?)(?:  +(\S.*))?")
+_NAME = re.compile(r"(?<![\w`-])(--[a-z][a-z0-9]*(?:[.-][a-z0-9]+)*)")
 # What Typer says of an argument's type.
 _TYPE = re.compile(r" <(?:str|list\[str\])>$")
 _HEADING = re.compile(r"^([A-Z].*):\n(?=  )", re.M)
 _HEAD = """\
 # Reference
 
-Every command with its options, defaults and exit codes. `make reference` writes this page from the
-program's own help, and a test holds it to that.
+This page lists every command with its options, defaults and exit codes. Options that several
+commands have are described once, under [Shared options](#shared-options). `make reference`
+generates the page from the program's help; `--help-all` prints all options of one command.
 """
-_VARIABLES = "Dots and dashes are underscores there: `BKCTL_CRYPTER_KEY_FILE`.\n"
+_VARIABLES = "In a variable's name, dots and dashes become underscores: `BKCTL_CRYPTER_KEY_FILE`.\n"
+_EVERY_COMMAND = "Options of every command"
 
 Options = dict[str, str]
 """What each option means, by how it is written."""
@@ -42,6 +45,15 @@ class Help(Struct, frozen=True):
     examples: str
     exit_codes: str
     options: Mapping[str, Options]
+
+
+class SharedOption(Struct, frozen=True):
+    """An option that has the same description in several commands, and its section on the page."""
+
+    usage: str
+    description: str
+    section: str
+    commands: tuple[str, ...]
 
 
 def read_help(*command: str) -> Help:
@@ -87,24 +99,22 @@ def _options(text: str) -> Iterator[tuple[str, str]]:
 
 
 def reference() -> str:
-    """The whole page."""
+    """Return the text of the page."""
     helps = {name: read_help(name) for name in sorted(COMMANDS)}
-    first, *others = (_joined(each.options) for each in helps.values())
-    common = {name: first[name] for name in first if all(name in each for each in others)}
+    shared = _find_shared_options(helps)
     program = read_help()
     parts = [
         _HEAD,
         *map(_prose, program.paragraphs[1:]),
         _VARIABLES,
-        _table("command", ((f"[{name}](#bkctl-{name})", _text(COMMANDS[name])) for name in helps)),
-        "Exit codes of all commands; each says below which are its own:\n",
+        _table("Command", ((f"[{name}](#bkctl-{name})", _text(COMMANDS[name])) for name in helps)),
+        "These are the exit codes. Each command's section says what they mean for that command.\n",
         _exit_codes(program.exit_codes),
-        "## Options of every command\n",
-        _option_tables({"": common}),
     ]
     for name, each in helps.items():
+        linked = {option.usage: option for option in shared if name in option.commands}
         own = {
-            heading: {name: text for name, text in options.items() if name not in common}
+            heading: {usage: text for usage, text in options.items() if usage not in linked}
             for heading, options in each.options.items()
         }
         parts += [
@@ -113,9 +123,57 @@ def reference() -> str:
             *map(_prose, each.paragraphs),
             _examples(each.examples) if each.examples else "",
             _option_tables(own),
+            _link_shared_options(linked.values()),
+            "Exit codes:\n",
             _exit_codes(each.exit_codes),
         ]
+    parts.append("## Shared options\n")
+    for section, members in _group_by_section(shared).items():
+        parts += [f"### {section}\n", _describe_shared_options(members)]
     return "\n".join(part for part in parts if part)
+
+
+def _find_shared_options(helps: Mapping[str, Help]) -> list[SharedOption]:
+    """Return the options that several commands describe alike, each under its first heading."""
+    uses: dict[tuple[str, str], dict[str, str]] = {}
+    for command, each in helps.items():
+        for heading, options in each.options.items():
+            for option in options.items():
+                uses.setdefault(option, {})[command] = heading
+    shared = []
+    for (usage, description), headings in uses.items():
+        if len(headings) > 1 and usage.startswith("-"):
+            named = next((each for each in headings.values() if each != "Options"), "General")
+            section = _EVERY_COMMAND if len(headings) == len(helps) else named
+            shared.append(SharedOption(usage, description, section, tuple(headings)))
+    return shared
+
+
+def _group_by_section(options: Iterable[SharedOption]) -> dict[str, list[SharedOption]]:
+    sections: dict[str, list[SharedOption]] = {}
+    for option in sorted(options, key=lambda each: each.section != _EVERY_COMMAND):
+        sections.setdefault(option.section, []).append(option)
+    return sections
+
+
+def _link_shared_options(options: Iterable[SharedOption]) -> str:
+    """Return a list that names a command's shared options, and links to their descriptions."""
+    lines = ["Shared options:\n\n"]
+    for section, members in _group_by_section(options).items():
+        link = f"[{section}](#{section.lower().replace(' ', '-')})"
+        names = ", ".join(f"`{name}`" for each in members for name in _NAME.findall(each.usage))
+        lines.append(f"- {link}\n" if section == _EVERY_COMMAND else f"- {link}: {names}\n")
+    return "".join(lines)
+
+
+def _describe_shared_options(options: Sequence[SharedOption]) -> str:
+    """Return a section's table. An option with several meanings has a row for each."""
+    names = [option.usage.split()[0] for option in options]
+    rows = []
+    for name, option in sorted(zip(names, options, strict=True), key=lambda x: names.index(x[0])):
+        scope = f"**In {', '.join(option.commands)}:** " if names.count(name) > 1 else ""
+        rows.append((_code(option.usage), scope + _meaning(option.description)))
+    return _table("Option", rows)
 
 
 def _examples(told: str) -> str:
@@ -132,8 +190,8 @@ def _exit_codes(told: str) -> str:
     return f"{listed}\n{_prose(rest)}" if rest else listed
 
 
-def _joined(groups: Mapping[str, Options]) -> Options:
-    return {name: text for options in groups.values() for name, text in options.items()}
+def _code(usage: str) -> str:
+    return f"`{usage}`".replace("|", r"\|")
 
 
 def _option_tables(groups: Mapping[str, Options]) -> str:
@@ -142,15 +200,13 @@ def _option_tables(groups: Mapping[str, Options]) -> str:
     for heading, options in groups.items():
         if options and heading not in ("", "Options", "Arguments"):
             rows.append((f"**{heading}**", ""))
-        rows += [
-            (f"`{name}`".replace("|", r"\|"), _meaning(text)) for name, text in options.items()
-        ]
-    return _table("option", rows) if rows else ""
+        rows += [(_code(usage), _meaning(text)) for usage, text in options.items()]
+    return _table("Option", rows) if rows else ""
 
 
 def _table(of: str, rows: Iterable[tuple[str, str]]) -> str:
     lines = (f"| {name} | {text} |\n" for name, text in rows)
-    return f"| {of} | |\n|---|---|\n{''.join(lines)}"
+    return f"| {of} | Description |\n|---|---|\n{''.join(lines)}"
 
 
 def _meaning(text: str) -> str:
@@ -177,7 +233,7 @@ def _prose(text: str) -> str:
 def _text(text: str) -> str:
     """Plain text as Markdown, with options as code."""
     text = re.sub(r"([*<|\\])", r"\\\1", text)
-    return re.sub(r"(?<![\w`-])(--[a-z][a-z0-9]*(?:[.-][a-z0-9]+)*)", r"`\1`", text)
+    return _NAME.sub(r"`\1`", text).replace(r"`-\*", "-*`")
 
 
 if __name__ == "__main__":
