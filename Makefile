@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
-.PHONY: azurite demo test thorough collect soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference rescue rescue-lock proto clean
+.PHONY: azurite demo test thorough collect soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -94,6 +94,9 @@ bench-docs: $(STAMP)  ## generate the benchmark page's tables and chart from doc
 
 reference: $(STAMP)  ## generate docs/reference.md from the --help output
 	$(BIN)/python -m tests.docs.reference
+
+picture: $(STAMP)  ## generate docs/progress.svg from the terminal output of a real backup
+	$(BIN)/python -m tests.docs.picture
 
 # The CPU architectures of the single file: x86_64, aarch64 or both.
 MACHINE ?= x86_64
