@@ -6,7 +6,7 @@
 4. plan      compute the key ranges to read
 5. claim     reserve the backup name, or resume an incomplete backup
 6. run       back up the ranges on the workers
-7. finalize  write backupmeta, or a report of the errors
+7. publish   write backupmeta, or a report of the errors
 """
 
 from __future__ import annotations
@@ -107,13 +107,13 @@ def take_backup(
     executor: Executor | None = None,
     notify: Callable[[str], None] = lambda message: None,
 ) -> Report:
-    """Run a backup on the workers of `executor`, finalize it if all ranges succeed, and return its
+    """Run a backup on the workers of `executor`, publish it if all ranges succeed, and return its
     report.
 
     The store's repository lock is held throughout. The workers are dismissed at the end.
 
-    The report's status is `ok` (finalized), `partial` or `failed` (not finalized; the report lists
-    the errors), or `cancelled`. With `--skip-damaged`, a `partial` backup can be finalized too
+    The report's status is `ok` (published), `partial` or `failed` (not published; the report lists
+    the errors), or `cancelled`. With `--skip-damaged`, a `partial` backup can be published too
     (`is_published`), without its `lost` keys. If no Region covers some of the requested keys, the
     backup fails before it starts, unless the request allows gaps. `notify` receives warnings,
     including those about the repository lock.
@@ -247,7 +247,7 @@ def _describe_refused_ranges(read: ReadPlan) -> str:
     more = f" (and {len(read.refused) - 1:,} more)" if len(read.refused) > 1 else ""
     return (
         f"region {first.backup_range.region.id} cannot be backed up{more}, so the backup will not "
-        f"be finalized: {first.message}. The other regions are backed up now, so that --resume "
+        f"be published: {first.message}. The other regions are backed up now, so that --resume "
         "can continue from them"
     )
 
@@ -490,7 +490,7 @@ def _publish(
     lock: RepositoryLock,
     notify: Callable[[str], None],
 ) -> Report:
-    """Finalize the backup if all ranges succeeded, otherwise write only its report; return the
+    """Publish the backup if all ranges succeeded, otherwise write only its report; return the
     report.
     """
     is_partial = report.is_damaged and not (result.failures or result.cancelled)
@@ -513,7 +513,7 @@ def _publish(
     report = claimed.backup_dir.publish(meta, report, lock.check)
     if request.gc_hold is not None:
         request.gc_hold.move_on()
-    with contextlib.suppress(StorageError):  # the backup is already finalized
+    with contextlib.suppress(StorageError):  # the backup is already published
         claimed.backup_dir.remove_unnamed({file.name for file in meta.files})
     with contextlib.suppress(StorageError):
         remove_checkpoints(job.storage, job.name)

@@ -58,7 +58,7 @@ class Trial(Struct):
     """The outcome of a trial backup.
 
     - `outcome`: what the backup saves, or None if it does not start.
-    - `error`: why it was not finalized, or "" if it was.
+    - `error`: why it was not published, or "" if it was.
     - `regions`: the number of Regions, or None if no replicas were selected.
     - `without_quorum`: the IDs of the Regions without a Raft quorum of undamaged replicas.
     - `minority`: those of them that can be read nevertheless.
@@ -122,7 +122,7 @@ class Trial(Struct):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the backup was finalized with every acknowledged write."""
+        """Whether the backup was published with every acknowledged write."""
         return not (self.error or self.lost or self.uncertain or self.uncovered or self.minority)
 
     @property
@@ -132,7 +132,7 @@ class Trial(Struct):
 
     @property
     def exit_code(self) -> int:
-        """The exit code of `bkctl backup`, provided that it is finalized."""
+        """The exit code of `bkctl backup`, provided that it is published."""
         return finalized_exit_code(
             is_damaged=bool(self.lost or self.uncertain),
             has_minority=self.outcome is not None and bool(self.outcome.minority),

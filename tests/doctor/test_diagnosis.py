@@ -25,7 +25,7 @@ def store(number: int, **findings: Any) -> StoreCheck:
     return StoreCheck(SourceOptions(Path(f"tikv{number}")), number, **{**usual, **findings})
 
 
-def finalized(**fields: Any) -> Trial:
+def published(**fields: Any) -> Trial:
     outcome = ScanOutcome(**{"total_kvs": 5, **fields})
     return Trial(outcome, minority=outcome.minority)
 
@@ -45,19 +45,19 @@ def run(stores: list[StoreCheck], *trials: Trial) -> tuple[Diagnosis, list[Rescu
 
 def test_intact_stores_need_one_trial_and_no_option() -> None:
     stores = [store(1), store(2)]
-    diagnosis, _ = run(stores, finalized())
+    diagnosis, _ = run(stores, published())
     assert diagnosis.is_well
     assert diagnosis.rescue == Rescue(tuple(stores), allows_gaps=False)
 
 
 def test_a_single_damaged_store_is_not_tried_without_skip_damaged() -> None:
-    diagnosis, tried = run([store(1, damage=("x",))], finalized(lost=SOME_KEYS))
+    diagnosis, tried = run([store(1, damage=("x",))], published(lost=SOME_KEYS))
     assert tried[0].skips_damaged
     assert (diagnosis.is_well, diagnosis.trial.exit_code) == (False, 8)
 
 
 def test_a_store_is_not_rebuilt_if_the_others_have_everything() -> None:
-    diagnosis, tried = run([store(1, needs_rebuild=True), store(2), store(3)], finalized())
+    diagnosis, tried = run([store(1, needs_rebuild=True), store(2), store(3)], published())
     assert not tried[0].rebuilds
     assert diagnosis.notes == (
         "the command leaves out tikv1, because it adds nothing to the other stores",
@@ -66,7 +66,7 @@ def test_a_store_is_not_rebuilt_if_the_others_have_everything() -> None:
 
 def test_a_quorum_that_damage_has_cost_is_reported_as_uncertain_keys() -> None:
     stores = [store(1, error="unreadable", ident=None), store(2, has_peers=True)]
-    diagnosis, _ = run(stores, finalized(minority=(4,)), finalized(uncertain=SOME_KEYS))
+    diagnosis, _ = run(stores, published(minority=(4,)), published(uncertain=SOME_KEYS))
     assert diagnosis.rescue is not None
     assert (diagnosis.rescue.skips_damaged, diagnosis.rescue.allows_minority) == (True, False)
     assert diagnosis.trial.exit_code == 8
@@ -74,13 +74,13 @@ def test_a_quorum_that_damage_has_cost_is_reported_as_uncertain_keys() -> None:
 
 def test_allow_minority_is_added_only_after_a_refusal() -> None:
     refused = Trial(error="no Raft quorum", minority=(4,))
-    diagnosis, tried = run([store(1), store(2)], refused, finalized(minority=(4,)))
+    diagnosis, tried = run([store(1), store(2)], refused, published(minority=(4,)))
     assert [each.allows_minority for each in tried] == [False, True]
     assert (diagnosis.is_well, diagnosis.trial.exit_code) == (False, 7)
 
 
 def test_the_locks_of_a_running_store_are_waited_for_instead_of_skipped() -> None:
-    locked = finalized(errors=(RangeError(1, b"", b"", "key_is_locked", "locked"),))
+    locked = published(errors=(RangeError(1, b"", b"", "key_is_locked", "locked"),))
     locked.error = "locked"
     diagnosis, _ = run([store(1, is_running=True)], locked)
     assert diagnosis.rescue is not None
@@ -89,7 +89,7 @@ def test_the_locks_of_a_running_store_are_waited_for_instead_of_skipped() -> Non
 
 def test_stores_that_cannot_be_read_together_are_tried_alone() -> None:
     failed = Trial(error="no")
-    diagnosis, _ = run([store(1), store(2)], failed, failed, finalized())
+    diagnosis, _ = run([store(1), store(2)], failed, failed, published())
     assert diagnosis.rescue is not None
     assert diagnosis.rescue.stores == (store(2),)
     assert not diagnosis.is_well
@@ -100,8 +100,8 @@ def test_lost_records_lead_to_a_rebuild_only_if_it_saves_more(
     total_kvs: int, rebuilds: bool
 ) -> None:
     stores = [store(1, damage=("x",), has_lost_records=True)]
-    wider = finalized(uncertain=SOME_KEYS, total_kvs=total_kvs)
-    diagnosis, tried = run(stores, finalized(lost=SOME_KEYS), wider)
+    wider = published(uncertain=SOME_KEYS, total_kvs=total_kvs)
+    diagnosis, tried = run(stores, published(lost=SOME_KEYS), wider)
     assert [each.rebuilds for each in tried] == [False, True]
     assert diagnosis.rescue is not None
     assert (diagnosis.rescue.rebuilds, diagnosis.trial.total_kvs) == (rebuilds, total_kvs)
@@ -109,7 +109,7 @@ def test_lost_records_lead_to_a_rebuild_only_if_it_saves_more(
 
 
 def test_a_backup_without_any_key_is_not_recommended() -> None:
-    diagnosis, _ = run([store(1, damage=("x",))], finalized(lost=SOME_KEYS, total_kvs=0))
+    diagnosis, _ = run([store(1, damage=("x",))], published(lost=SOME_KEYS, total_kvs=0))
     assert (diagnosis.rescue, diagnosis.reason) == (None, "no key is readable: a block is corrupt")
 
 

@@ -6,7 +6,7 @@
 4. run       the ranges whose selected replica is here, except those that any store has finished
 5. report    the work that remains for other stores
 
-This does not finalize the backup; `bkctl.backup.parts.seal` does.
+This does not publish the backup; `bkctl.backup.parts.seal` does.
 """
 
 from __future__ import annotations
@@ -410,7 +410,7 @@ def _unchanged(brange: BackupRange) -> FinishedRange:
 
 
 def _describe_remaining_work(quorum: Quorum, state: PartState) -> Iterator[str]:
-    """Yield messages about what other stores must do before a `--part` backup can be finalized."""
+    """Yield messages about what other stores must do before a `--part` backup can be published."""
     chosen, own = quorum.regions, quorum.number_of(state.store_id)
     elsewhere: dict[int, int] = {}
     for region in chosen.region_map.regions:

@@ -270,7 +270,7 @@ def _refuse_sealed(folder: PartsFolder) -> None:
     if folder.backup_dir.is_complete():
         raise UsageError(
             f"{folder.backup_dir.where} is already sealed; start a new backup with a different "
-            "--name, because no store can be added after bkctl seal has finalized a backup"
+            "--name, because no store can be added after bkctl seal has published a backup"
         )
 
 

@@ -1,14 +1,14 @@
-"""Check that the per-store backups form one complete backup, and finalize it (`bkctl seal`).
+"""Check that the per-store backups form one complete backup, and publish it (`bkctl seal`).
 
 1. read      the states of all stores; no per-store backup may be running
 2. check     same cluster and settings, every state newer than the end timestamp, same base
 3. select    replicas from all states; no store may have committed entries left to apply
 4. collect   the valid checkpoints of all stores (`bkctl.backup.parts.finished_ranges`)
-5. finalize  as for any other backup
+5. publish   as for any other backup
 
 If that fails, the stores that came last are left out, because the others may have completed the
 backup as a Raft quorum. If there are still problems, they are reported per store with the command
-to run, and nothing is finalized.
+to run, and nothing is published.
 """
 
 from __future__ import annotations
@@ -76,9 +76,9 @@ class StoreJoinedError(StorageError):
 
 
 class SealOutcome(Struct, frozen=True):
-    """The result of `bkctl seal`, which combines per-store backups into one finalized backup.
+    """The result of `bkctl seal`, which combines per-store backups into one published backup.
 
-    The report's status is `ok` if the backup was finalized. Otherwise `remedies` lists the commands
+    The report's status is `ok` if the backup was published. Otherwise `remedies` lists the commands
     that the user must run first, and `can_take_over` says whether a new run on a store that has
     already taken part could help.
     """
@@ -89,7 +89,7 @@ class SealOutcome(Struct, frozen=True):
 
 
 class _Problems(Struct):
-    """The errors that prevent finalizing a `--part` backup, and the command to
+    """The errors that prevent publishing a `--part` backup, and the command to
     run for each store.
     """
 
@@ -108,7 +108,7 @@ def seal(
     notify: Callable[[str], None] = lambda message: None,
     wait_lock: float = 0.0,
 ) -> SealOutcome:
-    """Finalize backup `name` if its per-store backups are complete; otherwise report what is
+    """Publish backup `name` if its per-store backups are complete; otherwise report what is
     missing.
 
     Hold the repository lock and every store's lock, waiting up to `wait_lock` seconds for each.
@@ -126,7 +126,7 @@ def seal(
 
 
 class _Sealing:
-    """One attempt to check and finalize a backup that was taken with `--part`."""
+    """One attempt to check and publish a backup that was taken with `--part`."""
 
     def __init__(
         self,
@@ -144,7 +144,7 @@ class _Sealing:
         self._all: list[PartState] = []
 
     def run(self, lock: RepositoryLock) -> SealOutcome:
-        """Check the per-store backups, finalize the backup if they are complete, and return the
+        """Check the per-store backups, publish the backup if they are complete, and return the
         outcome.
         """
         states = self._all = self._states()
@@ -205,7 +205,7 @@ class _Sealing:
         """Read the Raft state that each store recorded in this backup, and return the readable
         ones.
 
-        A state that is corrupt or does not match the backup adds an error that prevents finalizing.
+        A state that is corrupt or does not match the backup adds an error that prevents publishing.
         """
         found: list[PartState] = []
         store_ids = self._folder.store_ids("state")
@@ -504,7 +504,7 @@ class _Sealing:
             if self._folder.store_ids("state") != [state.store_id for state in self._all]:
                 raise StoreJoinedError(
                     f"{self._folder.backup_dir.where}: another store joined the backup while it "
-                    "was being sealed, so it was not finalized; run bkctl seal again"
+                    "was being sealed, so it was not published; run bkctl seal again"
                 )
 
         asks = settings.all.get("schemas") is not False and not settings.all.get("crypter.method")
@@ -519,7 +519,7 @@ class _Sealing:
             report = structs.replace(report, notes=(*report.notes, *notes))
         warnings = list(self._describe_store_problems(quorum))
         report = self._folder.backup_dir.publish(meta, report, check)
-        with contextlib.suppress(StorageError):  # the backup is already finalized
+        with contextlib.suppress(StorageError):  # the backup is already published
             self._folder.clear(file.name for file in files)
         for warning in warnings:
             self._notify(warning)

@@ -206,7 +206,7 @@ def _log_uncovered(report: Report) -> None:
     reasons = "; ".join(dict.fromkeys(each.reason for each in report.uncovered))
     if report.is_published:
         message = (
-            f"the backup was finalized without keys {keys} ({reasons}), because of --allow-gaps"
+            f"the backup was published without keys {keys} ({reasons}), because of --allow-gaps"
         )
     else:
         message = (

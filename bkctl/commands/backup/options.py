@@ -67,7 +67,7 @@ class Parts(OptionGroup, frozen=True):
             help=(
                 "Back up only this machine's store, as part of a cluster backup. Run the same "
                 "command on every machine: the stores agree on the name and end timestamp, and "
-                "the last one finalizes the backup. With an absolute --end-ts, finalize it with "
+                "the last one publishes the backup. With an absolute --end-ts, publish it with "
                 "bkctl seal."
             ),
         ),

@@ -234,7 +234,7 @@ def _print_summary(report: Report) -> None:
 
 
 def _print_part_summary(
-    report: Report, sealing: str = "not sealed yet (bkctl seal finalizes the backup)"
+    report: Report, sealing: str = "not sealed yet (bkctl seal publishes the backup)"
 ) -> None:
 
     page, counts = Page.of_stdout(), report.ranges

@@ -3,7 +3,7 @@
 1. read       read the chain's metadata and plan the key ranges
 2. claim      reserve the new backup's name, or resume an unfinished merge
 3. merge      workers back up the chain as they would a store, and check its files' hashes
-4. finalize   write backupmeta last, as for any backup
+4. publish    write backupmeta last, as for any backup
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ def merge(
 ) -> MergeResult:
     """Merge a backup chain into one full backup, on `hosts` if they can, or else on `executor`.
 
-    The new backup is finalized only if every key range succeeds. A corrupt file fails the ranges
+    The new backup is published only if every key range succeeds. A corrupt file fails the ranges
     that need it, and the result's report lists them. A chain with only one backup, or
     with corrupt metadata, is not merged.
 
@@ -179,7 +179,7 @@ def merge(
                 )
                 report = structs.replace(report, notes=(*report.notes, *notes))
             report = backup_dir.publish(meta, report, lock.check)
-            with contextlib.suppress(StorageError):  # the backup is already finalized
+            with contextlib.suppress(StorageError):  # the backup is already published
                 backup_dir.remove_unnamed({file.name for file in meta.files})
             with contextlib.suppress(StorageError):
                 remove_checkpoints(storage, name)

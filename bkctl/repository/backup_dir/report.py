@@ -35,7 +35,7 @@ optional:
                        those in `covered`, `uncovered` and `lost`
     uncovered          requested key ranges that are not in the backup
     lost               key ranges lost to store corruption; the backup is then `partial`, and
-                       is finalized only if that was requested
+                       is published only if that was requested
     uncertain          key ranges that were read from a damaged source, so that rows may be missing,
                        outdated or already deleted; the backup is then `partial` too
     older              key ranges from an older backup; only `--fill-from` has them, temporarily
@@ -53,7 +53,7 @@ optional:
     pace               the throughput of the final run, excluding runs that it resumed
     held_back_bytes    the peak size of the files that TiKV had deleted, but that the
                        store snapshots kept open; the total of all stores, omitted if 0
-    backupmeta_sha256  64 hex digits, set on finalizing; the only checksum of backupmeta
+    backupmeta_sha256  64 hex digits, set on publishing; the only checksum of backupmeta
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ class Report(Struct, frozen=True):
     - `base_end_ts`, `base_sha256`: that base backup's end timestamp and backupmeta hash.
     - `note`: why that base backup was chosen. This field is not stored.
     - `complete_through`: the timestamp up to which no write is missing; None if not recorded.
-    - `backupmeta_sha256`: the hash of backupmeta; empty until the backup is finalized.
+    - `backupmeta_sha256`: the hash of backupmeta; empty until the backup is published.
 
     The module docstring describes the other fields.
     """
@@ -245,7 +245,7 @@ class Report(Struct, frozen=True):
 
     @property
     def shown_status(self) -> str:
-        """The status for people, to whom only a finalized backup is `partial`."""
+        """The status for people, to whom only a published backup is `partial`."""
         return "incomplete" if self.status == "partial" and not self.is_published else self.status
 
     def to_json_dict(self) -> dict[str, object]:

@@ -431,7 +431,7 @@ def _per_store_remark(backup_dir: BackupDir) -> str:
     """
     names = (info.name for info in backup_dir.list_files())
     count = sum(f"/{PARTS_FOLDER}/" in name and name.endswith(".state") for name in names)
-    return f"per-store backups: {count}, not sealed yet (run bkctl seal to finalize the backup)"
+    return f"per-store backups: {count}, not sealed yet (run bkctl seal to publish the backup)"
 
 
 def _read_figures(backup_dir: BackupDir, size: int) -> MetaTotals:

@@ -115,7 +115,7 @@ def tables_of_files(
 ) -> Iterator[TableInfo]:
     """Yield the TiDB tables whose schemas are stored in the SST files of a full backup.
 
-    The backup need not be finalized yet.
+    The backup need not be published yet.
     """
     yield from SchemaReader(BackupSnapshot(backup_dir, files, cipher).pairs).all_tables()
 

@@ -92,7 +92,7 @@ def log_report(report: Report) -> None:
     """Log the result of a backup as JSON events, if the log format is JSON.
 
     There is one event for each skipped Region. A last event gives the totals, and says whether the
-    backup was finalized by writing its backupmeta.
+    backup was published by writing its backupmeta.
     """
     for skip in report.skipped:
         message = f"region {skip.region_id} skipped: {skip.reason}"

@@ -98,7 +98,7 @@ def publish(storage: LocalStorage, name: str, start_ts: int = 0, end_ts: int = 1
     return backup_dir
 
 
-def test_a_finalized_backup_is_complete(storage: LocalStorage) -> None:
+def test_a_published_backup_is_complete(storage: LocalStorage) -> None:
     publish(storage, "b")
     (backup,) = read_catalog(storage).backups
     assert (backup.name, backup.state, backup.remark) == ("b", BackupState.COMPLETE, "")

@@ -423,5 +423,5 @@ def test_rejected_region_is_reported_before_other_ranges_are_read(
     )
     report = take_backup(wanted, Quiet(told.append), notify=told.append)
     assert (report.ranges.done, report.ranges.failed) == (1, 1)
-    assert "region 9 cannot be backed up, so the backup will not be finalized" in told[0]
+    assert "region 9 cannot be backed up, so the backup will not be published" in told[0]
     assert "range_done" in told[1:]
