@@ -3,7 +3,7 @@
 #   kubectl exec -n tidb-cluster bkctl-rescue -- bkctl doctor --db '/mnt/tikv*' --storage s3://backups/rescued
 # Run the command that the doctor prints in the same way. Then delete the pod, to release the claims.
 # Change the namespace, claim names and image. If spec.tikv.dataSubDir is set, append it to --db.
-# One node must be able to attach all volumes; for local or zonal ones, see docs/per-store-backups.md.
+# One node must be able to attach all volumes; for local or zonal ones, see docs/clusters.md.
 # The Secret bkctl-s3 must contain AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 apiVersion: v1
 kind: Pod

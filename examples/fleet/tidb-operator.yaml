@@ -2,7 +2,7 @@
 # There is one CronJob for each pod. They run the same command, and differ only in the pod's number.
 # Change the namespace, cluster name, image and bucket. Add a CronJob for each pod that scale-out or
 # failover adds, and delete that of a pod that is gone. The names are those of TiDB Operator 1.x;
-# docs/per-store-backups.md has those of version 2.
+# docs/clusters.md has those of version 2.
 # If spec.tikv.dataSubDir is set, append it to --db.
 # Also mount any spec.tikv.storageVolumes at TiKV's paths. With TLS, add --ca, --cert and --key.
 # The Secret bkctl-s3 must contain AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.

@@ -1,4 +1,4 @@
-# Prometheus alerting rules for the metrics that `--metrics-file` writes; docs/metrics.md describes
+# Prometheus alerting rules for the metrics that `--metrics-file` writes; docs/operations.md describes
 # each metric. To test the rules, run `promtool test rules alerts_test.yml`.
 groups:
   - name: bkctl
@@ -101,7 +101,7 @@ groups:
           severity: page
         annotations:
           summary: "A check on {{ $labels.instance }} has findings of the kind {{ $labels.kind }}"
-          description: "The output of bkctl doctor or bkctl verify ends with what to do. See docs/check.md."
+          description: "The output of bkctl doctor or bkctl verify ends with what to do. See docs/verify.md."
 
       - alert: BackupNotRestorable
         expr: bkctl_status_last_run_status == 0

@@ -248,4 +248,4 @@ tests:
               kind: indexes
             exp_annotations:
               summary: "A check on kv1 has findings of the kind indexes"
-              description: "The output of bkctl doctor or bkctl verify ends with what to do. See docs/check.md."
+              description: "The output of bkctl doctor or bkctl verify ends with what to do. See docs/verify.md."

@@ -1,6 +1,6 @@
 # A nightly backup of a TiKV store. The job mounts the store's data volume read-only.
 # The image contains bkctl and bkctl-nightly.sh. Change the namespace, volume claim and bucket names.
-# The names are those of TiDB Operator 1.x; docs/per-store-backups.md has those of version 2.
+# The names are those of TiDB Operator 1.x; docs/clusters.md has those of version 2.
 apiVersion: v1
 kind: Secret
 metadata:

@@ -68,3 +68,6 @@ def test_the_commands_on_a_page_work(page: Path, tmp_path: Path) -> None:
         for block in blocks_of(page):
             if not block.why_not:
                 assert host.run(block.text) == "", f"in the block of line {block.line}"
+        if page.name == "README.md":
+            (nightly,) = re.findall(r"^\d+ \d+ \* \* \* (.*)$", page.read_text("utf-8"), re.M)
+            assert host.run(nightly) == ""

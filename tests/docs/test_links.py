@@ -13,14 +13,15 @@ from tests.support.oracles import ROOT
 pytestmark = pytest.mark.thorough
 
 _LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)")
+_SUFFIXES = {".py", ".sh", ".toml", ".yaml", ".yml", ""}
 _HEADING = re.compile(r"^#+ (.+)$", re.M)
 _CODE = re.compile(r"^```.*?^```$", re.M | re.S)
 
 
-def anchors_of(page: Path) -> set[str]:
-    """What GitHub calls a page's headings."""
+def anchors_of(page: Path) -> list[str]:
+    """Return the anchors that GitHub gives a page's headings."""
     headings = _HEADING.findall(_CODE.sub("", page.read_text("utf-8")))
-    return {re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-") for text in headings}
+    return [re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-") for text in headings]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -28,13 +29,18 @@ def test_links_between_pages_resolve(page: Path) -> None:
     for path, anchor in _LINK.findall(_CODE.sub("", page.read_text("utf-8"))):
         target = (page.parent / path).resolve() if path else page
         assert target.exists(), path
-        assert not anchor or anchor in anchors_of(target), f"{path}#{anchor}"
+        assert not anchor or anchors_of(target).count(anchor) == 1, f"{path}#{anchor}"
+
+
+def test_the_readme_lists_every_page() -> None:
+    listed = _LINK.findall((ROOT / "README.md").read_text("utf-8").partition("\n## Manual\n")[2])
+    assert {ROOT / path for path, _ in listed} >= set(ROOT.glob("docs/*.md"))
 
 
 def test_referenced_pages_exist() -> None:
     files = [*PAGES, ROOT / "Makefile"]
     for folder in ("bkctl", "examples", "tests"):
-        files += [path for path in (ROOT / folder).rglob("*") if path.suffix in {".py", ".yml", ""}]
+        files += [path for path in (ROOT / folder).rglob("*") if path.suffix in _SUFFIXES]
     for file in filter(Path.is_file, files):
-        for name in re.findall(r"(?:\bdocs/|`)(\w+\.md)\b", file.read_text("utf-8")):
+        for name in re.findall(r"(?:\bdocs/|`)([\w-]+\.md)\b", file.read_text("utf-8", "replace")):
             assert (ROOT / "docs" / name).exists() or (ROOT / name).exists(), f"{file}: {name}"

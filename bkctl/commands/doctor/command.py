@@ -59,7 +59,7 @@ nothing. For each store, it reports the identity, the last write, whether TiKV i
 corrupt or missing files. For the stores together, it reports the Regions with and without a Raft
 quorum, the lost and uncertain key ranges, and the affected TiDB tables. It also compares the
 replicas of every Region, and TiDB's rows with their indexes, which is safe on a running cluster.
-See docs/check.md.
+See docs/verify.md.
 
 It says if removing one damaged store is enough, and prints the pd-recover command for a cluster
 whose PD has lost its data.

@@ -313,7 +313,7 @@ def print_restart(page: Page, restart: Restart) -> None:
         page.line("")
         page.line(
             "Only if PD has lost its data: start an empty PD, run this, and restart PD "
-            "(see docs/restart.md):"
+            "(see docs/rescue.md):"
         )
         page.line(f"  {_recover_command(recovery, pd)}")
         if recovery.reset_ts:

@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 _MOST_DIFFERENCES, _MOST_NAMES = 10, 10
 _REPLACE = (
     "Until it is replaced, queries can return wrong rows, and only a backup with "
-    "--compare-replicas is sure to be right. See docs/check.md."
+    "--compare-replicas is sure to be right. See docs/verify.md."
 )
 _SEVERAL = (
     "Several stores are damaged, and each may have the intact copy that another one lacks. Do not "
     "remove any of them yet. Take a backup with --compare-replicas, which combines the intact "
-    "replicas, and then repair only the damaged Regions. See docs/check.md."
+    "replicas, and then repair only the damaged Regions. See docs/verify.md."
 )
 _UNDECIDED = (
     "Where no majority agrees, bkctl cannot tell which replica is right. Add the cluster's other "

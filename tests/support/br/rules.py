@@ -1,6 +1,6 @@
 """What `br restore txn` and `br restore raw` ask of an archive, each rule by itself.
 
-Goes through a description as br does, with nothing but protobuf; `docs/br-internals.md` says where
+Goes through a description as br does, with nothing but protobuf; `docs/br.md` says where
 in br's source each rule is. Functions are named after br's.
 """
 

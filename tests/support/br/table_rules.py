@@ -1,7 +1,7 @@
 """What `br restore full`, `db` and `table` ask of an archive, each rule by itself.
 
 Reads an archive as br does, with nothing but protobuf and JSON. The rules are those of TiDB's
-metautil, snap_client, restore/utils and checksum packages; `docs/br-internals.md` says which is
+metautil, snap_client, restore/utils and checksum packages; `docs/br.md` says which is
 where.
 """
 

@@ -21,7 +21,7 @@ from tests.support.oracles import ROOT
 from tests.ui.runs import backup_range
 
 END_TS = 440000000001000000
-DOCS = ROOT / "docs" / "metrics.md"
+DOCS = ROOT / "docs" / "operations.md"
 
 
 def a_file(cf: str, kvs: int, size: int) -> BackupFile:
