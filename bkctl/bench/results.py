@@ -316,7 +316,7 @@ class Findings(Struct, frozen=True):
         }
 
 
-class _Times(Struct, frozen=True):
+class _StoredTimes(Struct, frozen=True):
     runs: tuple[Annotated[float, Meta(gt=0)], ...]
 
 
@@ -324,9 +324,9 @@ class _WrittenSeries(Struct, frozen=True, kw_only=True):
     """Repeated runs in their JSON form, with one list of values per measurement."""
 
     peaks: Annotated[tuple[int, ...], Meta(min_length=1)]
-    wall: _Times
-    cpu: _Times
-    seconds: _Times | None = None
+    wall: _StoredTimes
+    cpu: _StoredTimes
+    seconds: _StoredTimes | None = None
 
     def runs(self) -> tuple[BenchmarkRun, ...]:
         """Return the runs; raise ValueError if the lists do not match."""

@@ -212,7 +212,7 @@ class _Epoch(msgspec.Struct, gc=False):
     version: _Count
 
 
-class _Entry(msgspec.Struct, gc=False):
+class _RegionEntry(msgspec.Struct, gc=False):
     id: _Id
     start_key: str
     end_key: str
@@ -232,7 +232,7 @@ class RegionReader:
 
     def __init__(self, source: str) -> None:
         self._source = source
-        self._decode = msgspec.json.Decoder(list[_Entry]).decode
+        self._decode = msgspec.json.Decoder(list[_RegionEntry]).decode
         self._epochs: dict[tuple[int, int], RegionEpoch] = {}
         self._last_key = b""
 
@@ -253,7 +253,7 @@ class RegionReader:
         that, by `index`, its position in the list.
         """
         try:
-            return next(self._regions([msgspec.convert(_with_numbers(value), _Entry)]))
+            return next(self._regions([msgspec.convert(_with_numbers(value), _RegionEntry)]))
         except msgspec.ValidationError as e:
             field_problem = _explain_validation_error(str(e), value)
         except ValueError as e:
@@ -265,7 +265,7 @@ class RegionReader:
         )
         raise RegionMapError(f"{self._source}: {region_label}: {field_problem}; {_ADVICE}")
 
-    def _regions(self, entries: list[_Entry]) -> Iterator[Region]:
+    def _regions(self, entries: list[_RegionEntry]) -> Iterator[Region]:
         """Yield a Region for each entry; raise ValueError, naming the field,
         for an invalid entry.
         """

@@ -74,7 +74,7 @@ class StoreSource:
         return plan_and_check(self._opened, wanted)
 
     def check_schemas(self) -> CheckedPlan:
-        """Do as `check` does, for the keys of TiDB's schemas."""
+        """Find the Regions of TiDB's schemas, taking new snapshots as `check` does."""
         return self.check(replace(self.request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END))
 
     def reading(self, scope: Scope) -> Reading:

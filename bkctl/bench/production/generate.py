@@ -58,7 +58,7 @@ _FILE_SHARES = {
 }
 
 
-class _Run(Struct, frozen=True):
+class _WorkloadRun(Struct, frozen=True):
     """A run of a workload. `wal` is its WAL file's position among the live ones, or None."""
 
     workload: Workload
@@ -152,7 +152,7 @@ class _Generator:
 
     def _plan(self) -> list[tuple[Workload, int | None]]:
         """Return the workloads in the order of their runs, each with its live WAL file."""
-        batches = _raft_batches(_Run(self._updates, self._start, None))
+        batches = _raft_batches(_WorkloadRun(self._updates, self._start, None))
         raft_runs = round(self._shape.raft_log / sum(map(len, raft_files.stored(batches, 0))))
         schedule: list[tuple[Workload, int | None]] = []
         schedule += [(self._updates, None)] * (raft_runs - self._wals * _RUNS_PER_WAL)
@@ -169,10 +169,10 @@ class _Generator:
             workload.insert(number, row)
         return workload
 
-    def _runs(self) -> Iterator[_Run]:
+    def _runs(self) -> Iterator[_WorkloadRun]:
         counters = self._start
         for workload, wal in self._schedule:
-            yield _Run(workload, counters, wal)
+            yield _WorkloadRun(workload, counters, wal)
             counters = workload.after(counters)
 
     def _is_flushed(self, family: str, wal: int | None) -> bool:
@@ -181,7 +181,7 @@ class _Generator:
             return False
         return wal < self._wals - 1 - FLUSH_ORDER.index(family)
 
-    def _write_wal(self, place: int, runs: Sequence[_Run]) -> Wal:
+    def _write_wal(self, place: int, runs: Sequence[_WorkloadRun]) -> Wal:
         own = [run for run in runs if run.wal == place]
         batches = chain.from_iterable(run.workload.wal.render(run.counters) for run in own)
         size = _write_log(self._db / f"wal-{place}", batches)
@@ -215,7 +215,7 @@ class _Generator:
         if table_of(key) == self._table_id:
             self._table_content.add(key, value)
 
-    def _write_updates(self, runs: Sequence[_Run]) -> Iterator[SstFile]:
+    def _write_updates(self, runs: Sequence[_WorkloadRun]) -> Iterator[SstFile]:
         """Write the flushed versions, from the last run that the write CF has flushed."""
         versions = self._updates.versions
         gone = sum(self._is_flushed("write", run.wal) for run in runs) - 1
@@ -228,7 +228,7 @@ class _Generator:
                 level.add_row(row)
             yield from level.finish()
 
-    def _write_states(self, first: _Run) -> list[SstFile]:
+    def _write_states(self, first: _WorkloadRun) -> list[SstFile]:
         """Write the raft CF as it was flushed before the run `first`."""
         states = [
             (r, r.index, raft_files.first_truncated(r)) for r in self._regions if not r.is_busy
@@ -261,7 +261,7 @@ class _Generator:
         return size
 
 
-def _raft_batches(run: _Run) -> Iterator[raft_files.Batch]:
+def _raft_batches(run: _WorkloadRun) -> Iterator[raft_files.Batch]:
     entries, items = run.workload.entries, run.workload.items
     return zip(entries.render(run.counters), items.render(run.counters), strict=True)
 

@@ -26,7 +26,7 @@ def parse_yaml(text: str) -> object:
 
     Raise InvalidYamlError if there is a syntax error, a repeated key, or too much content.
     """
-    return _Builder(_events(text)).document()
+    return _ValueBuilder(_events(text)).document()
 
 
 def _events(text: str) -> Iterator[yaml.Event]:
@@ -43,7 +43,7 @@ def _error(event: yaml.Event, problem: str) -> InvalidYamlError:
     return InvalidYamlError(f"line {line}: {problem}")
 
 
-class _Builder:
+class _ValueBuilder:
     """Builds values from events, and counts them as if each alias were written out."""
 
     def __init__(self, events: Iterator[yaml.Event]) -> None:

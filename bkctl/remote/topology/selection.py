@@ -58,7 +58,7 @@ def select_instances(
 
 
 def quorum_hint(listed: Topology, selected: Topology) -> str:
-    """Return what a refusal for a missing quorum adds about the skipped offline stores, or ""."""
+    """Return a sentence on the skipped offline stores for a missing quorum's error, or ""."""
     kept = {each.address for host in selected.hosts for each in host.instances}
     instances = (each for host in listed.hosts for each in host.instances)
     skipped = [each.address for each in instances if each.is_offline and each.address not in kept]

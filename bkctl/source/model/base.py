@@ -47,7 +47,10 @@ class BaseBackup(Struct, frozen=True):
 
     @property
     def mark(self) -> tuple[int, StoreMark] | None:
-        """If the base backup read one local store, its ID and its position then."""
+        """The ID and MANIFEST position of the store that the base backup read.
+
+        It is None unless that backup read exactly one local store.
+        """
         stores = () if self.chain is None else self.chain.links[-1].lineages
         return (stores[0].store_id, StoreMark.of(stores[0].lineage)) if len(stores) == 1 else None
 

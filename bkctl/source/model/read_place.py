@@ -6,7 +6,10 @@ from msgspec import Struct
 
 
 class ReadPlace(Struct, frozen=True):
-    """The `hosts` that have read files, and the `reason` why this machine has, if it has."""
+    """The machines that have read a backup's files.
+
+    `hosts` are the remote ones. If this machine has read files itself, `reason` says why.
+    """
 
     hosts: tuple[str, ...] = ()
     reason: str = ""

@@ -13,7 +13,7 @@ from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFindi
 
 
 class StoredVersion(Struct, frozen=True):
-    """What one store has for a key.
+    """The version of a key that one store has.
 
     - `commit_ts`: the commit timestamp of the visible version, or None if no version is visible.
       It is 0 for RawKV data without timestamps.
@@ -28,7 +28,7 @@ class StoredVersion(Struct, frozen=True):
 
 
 class DifferingKey(Struct, frozen=True):
-    """A raw user key, and what each of the compared stores has for it."""
+    """A raw user key, and its version in each of the compared stores."""
 
     key: bytes
     versions: tuple[StoredVersion, ...]
@@ -71,7 +71,7 @@ class Difference(Struct, frozen=True):
 
 
 class ReplicaCheck(Struct, frozen=True):
-    """The result of a comparison.
+    """The result of comparing the replicas of all Regions.
 
     - `regions`: the number of Regions with at least two replicas among the stores.
     - `single`: the number of Regions with only one.

@@ -43,7 +43,7 @@ def describe_stopped_stores(is_live: Mapping[int, bool]) -> tuple[str, ...]:
 
 
 def absent_store_notes(stores: Stores) -> tuple[str, ...]:
-    """Do as `describe_absent_stores` does for open stores, unless there is only one."""
+    """Return a note on the cluster's stores that were not opened; none for a single store."""
     if stores.choices is None or len(stores.sources) == 1:
         return ()
     return describe_absent_stores(stores.choices, {each.ident.store_id for each in stores.sources})

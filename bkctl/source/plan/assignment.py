@@ -237,7 +237,10 @@ class _Assigner:
         return adopted
 
     def _doubt(self, choice: Choice) -> str:
-        """Return how damage keeps a Region from having a provably current replica, or ""."""
+        """Return a message on the damage that leaves a Region no provably current replica.
+
+        Return "" if there is no such damage.
+        """
         if choice.is_troubled:
             return choice.unfit
         causes, present, damaged = list(self._absent), set(), set()
@@ -268,7 +271,7 @@ class _Assigner:
         )
 
     def _current_replicas(self, choice: Choice) -> list[int]:
-        """Return the stores that have applied as much as the selected replica, that one first."""
+        """Return the store of the selected replica, then those that have applied as much."""
         if choice.best is None:
             return []
         best, selected = choice.best.replica_status, choice.best.number
@@ -300,7 +303,7 @@ class _Assigner:
             self._rests.append(_Rest(left, region_id, selected, current, doubt))
 
     def _take(self, keys: KeySet, number: int, selected: int) -> KeySet:
-        """Have `keys` read from the store with index `number`, and return them."""
+        """Assign `keys` to the store with index `number`, and return the keys."""
         if number != selected:
             self._moved[number] += keys.ranges
         return keys
@@ -395,7 +398,7 @@ class _Assigner:
 
 
 def _common(keys: KeySet, other: KeySet) -> KeySet:
-    """Return the intersection, at a cost that does not depend on the size of `other`."""
+    """Return the keys that are in both sets, at a cost independent of the size of `other`."""
     return KeySet.of(part for each in keys.ranges for part in other.within(each).ranges)
 
 

@@ -177,7 +177,7 @@ def _raw_keys(brange: BackupRange) -> KeyRange:
 
 
 def _with_damage(read: ReadPlan, job: Reading, regions: Regions) -> ReadPlan:
-    """Return the plan with its uncertain keys, and with what was found in damaged stores."""
+    """Return the plan with its uncertain keys, and the findings about damaged stores."""
     uncertain = list(job.request.uncertain)
     if (found := regions.assignment) is not None:
         uncertain = [*(found.uncertain if regions.skips_damaged else ()), *uncertain]

@@ -37,7 +37,10 @@ class GcCheck(Struct, Generic[_Request], frozen=True):
 def check_gc(
     request: _Request, scope: Scope, stores: Stores, base: BaseBackup = NO_BASE
 ) -> GcCheck[_Request]:
-    """Do as `protect_from_gc` does, with the safe point in `stores` if no other is known."""
+    """Check that GC has kept the versions of `scope`, and hold back GC if requested.
+
+    The GC safe point that TiDB saved in `stores` is used if no other is known.
+    """
     stored_point = fallback_safe_point(request, scope, stores)
     try:
         risk = protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)

@@ -160,7 +160,7 @@ def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
 
 
 def _inherited_ts(job: Reading) -> int:
-    """Return the base backup's recovery point if the stores have all that they had then, else 0.
+    """Return the base backup's recovery point, or 0 if the stores may have lost writes since.
 
     A base that was taken at a settled TSO can be less than `IN_FLIGHT` older than a crash.
     """

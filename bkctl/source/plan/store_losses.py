@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class StoreDamage(Struct, frozen=True):
-    """All that the assignment of keys needs to know about the damage in one store.
+    """The damage in one store, as an input for deciding from which store each key is read.
 
     `touched` and `incomplete` are the results of `touched_keys` and `incomplete_keys`. `unlogged`
     are the keys that may lack writes of the WAL. `doubts` are the reasons for uncertainty, in the

@@ -133,7 +133,7 @@ def _read(source: OpenStore, table: TableInfo) -> int | None:
 
 
 def _search(source: OpenStore) -> Iterator[int]:
-    """Yield every version of the safe point in a store, without the definition of mysql.tidb.
+    """Yield every version of TiDB's GC safe point in a store, without using table schemas.
 
     The row is short enough to be stored in its write record.
     """

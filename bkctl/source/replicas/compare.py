@@ -53,7 +53,7 @@ def compare_replicas(request: SourceRequest, context: RunContext) -> ReplicaChec
     Raise the errors of opening the stores, and LowSpaceError if no snapshot lasts long enough.
     """
     context.notify(Routine("comparing the replicas of each Region"))
-    rounds = _Rounds(request, replace(context, listener=_Progress(context)))
+    rounds = _Rounds(request, replace(context, listener=_ComparisonLog(context)))
     renewals = Renewals(context.notify, has_plain_keys=False)
     while left := rounds.left:
         try:
@@ -95,7 +95,7 @@ class _Rounds:
 
     @property
     def left(self) -> tuple[KeySet, KeySet] | None:
-        """The keys to screen and to narrow down, or None if the comparison is finished."""
+        """The keys that remain to be compared by digest and in detail, or None at the end."""
         return (self._unscreened, self._suspect) if self._unscreened or self._suspect else None
 
     def result(self) -> ReplicaCheck:
@@ -219,8 +219,8 @@ def _timestamp(request: SourceRequest, stores: Stores, started_at: float) -> int
     return max(end_ts, point or 0, request.gc_safe_point or 0)
 
 
-class _Progress(Listener):
-    """Logs the progress of a long comparison, which is no part of the command's own statistics."""
+class _ComparisonLog(Listener):
+    """Logs the progress of a long comparison, separately from the command's own statistics."""
 
     def __init__(self, context: RunContext) -> None:
         self._notify = context.notify

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 
 class Detail(Enum):
-    """One digest for the whole range, one for each chunk of it, or every key."""
+    """How finely a replica is described: a digest per range, a digest per chunk, or every key."""
 
     RANGE = "range"
     CHUNKS = "chunks"
@@ -23,7 +23,7 @@ class Chunk(Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReplicaKeyState(Struct, frozen=True, array_like=True, gc=False):
-    """What a replica has for the data key `key`, which has no timestamp.
+    """The state of one key in one replica. `key` is a data key without a timestamp.
 
     `commit_ts` and `checksum` are those of the visible version, if there is one. `newest_ts` also
     takes account of a delete, which GC removes at a different time on each store, and of the lock.
@@ -45,7 +45,10 @@ class ReplicaKeyState(Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReplicaSummary(Struct, frozen=True, array_like=True):
-    """The report for the store with index `view`; it has `keys` or `chunks`, by the `Detail`."""
+    """A worker's description of one key range in the store with index `view`.
+
+    It has either `keys` or `chunks`, depending on the requested `Detail`.
+    """
 
     view: int
     chunks: list[Chunk] = []

@@ -52,7 +52,7 @@ _Indexes = dict[int, frozenset[int]]
 
 
 class DroppedTables:
-    """A lookup in the schemas at `ts`, which are read on first use.
+    """Recognizes keys of dropped tables and indexes; reads the schemas at `ts` on first use.
 
     The newest version in any store counts, so a replica that has lost a table's definition does not
     hide that table. Unless `covered` has all keys of the schemas, no key counts as dropped.
@@ -100,7 +100,7 @@ class DroppedTables:
 
 
 class RangeComparison(Struct, frozen=True):
-    """The result for one range.
+    """The result of comparing the replicas of one key range.
 
     `unequal` are the stores at another Raft index whose data differs, which proves nothing.
     """
@@ -111,7 +111,7 @@ class RangeComparison(Struct, frozen=True):
     has_dropped: bool = False
 
 
-class _Answers(Struct):
+class _Summaries(Struct):
     """By range and store index, the summaries and the messages about corruption.
 
     `interruption` says why further summaries need new snapshots.
@@ -206,10 +206,12 @@ class SnapshotComparison:
         differences = (*unreadable, *tally.differences())
         return RangeComparison(replicas, differences, tuple(unequal), tally.has_dropped)
 
-    def _ask(self, detail: Detail, wanted: Iterable[tuple[BackupRange, Sequence[int]]]) -> _Answers:
+    def _ask(
+        self, detail: Detail, wanted: Iterable[tuple[BackupRange, Sequence[int]]]
+    ) -> _Summaries:
         """Have the workers summarize each range in each of its stores."""
         ranges = [replace(brange, view=view) for brange, views in wanted for view in views]
-        answers = _Answers()
+        answers = _Summaries()
         if not ranges:
             return answers
         ranges.sort(key=lambda each: (each.view, each.start_key))

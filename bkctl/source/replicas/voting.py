@@ -43,7 +43,7 @@ def differing_spans(
             yield start, end
 
 
-class _Run(Struct):
+class _DifferingRun(Struct):
     """Consecutive differing keys of one table with the same verdict, by store index."""
 
     first: bytes
@@ -65,7 +65,7 @@ class VoteCollector:
         self, replicas: ReplicaSet, store_ids: Sequence[int], is_dropped: Callable[[bytes], bool]
     ) -> None:
         self._replicas, self._store_ids, self._is_dropped = replicas, store_ids, is_dropped
-        self._runs: list[_Run] = []
+        self._runs: list[_DifferingRun] = []
         self.has_dropped = False
 
     def add(self, listed: Mapping[int, Sequence[ReplicaKeyState]]) -> None:
@@ -99,7 +99,7 @@ class VoteCollector:
             or table_of(run.last) != table_of(raw_key)
             or (run.differing != differing and has_room)
         ):
-            self._runs.append(run := _Run(raw_key, raw_key, differing, majority))
+            self._runs.append(run := _DifferingRun(raw_key, raw_key, differing, majority))
         run.last, run.count = raw_key, run.count + 1
         run.differing |= differing
         run.majority = (run.majority | majority) - run.differing

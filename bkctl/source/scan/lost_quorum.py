@@ -26,7 +26,10 @@ def minority_keys(read: ReadPlan) -> KeySet:
 
 
 def refuse_lost_quorums(read: ReadPlan, reported: KeySet) -> ReadPlan:
-    """Return a retry's plan, with the ranges refused that lack a quorum outside `reported`."""
+    """Return a retry's plan, in which the ranges that have lost their Raft quorum fail.
+
+    The keys in `reported` are exempt, because they were already reported as lacking a quorum.
+    """
     minority = set(read.minority)
     lost = [
         RangeFailure(each, NOT_LEADER, _LOST)

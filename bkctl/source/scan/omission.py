@@ -46,7 +46,7 @@ def omit_unreadable_keys(
 
 
 def allow_omission(job: _Job) -> _Job:
-    """Return `job` for a result that is known to be partial, which may omit more keys."""
+    """Return a copy of `job` whose scan omits unreadable keys instead of failing."""
     return replace(job, may_omit=job.request.skips_damaged)
 
 

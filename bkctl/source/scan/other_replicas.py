@@ -19,7 +19,10 @@ from bkctl.source.scan.retry import Remedy, ranges_of
 
 
 def other_replicas(current: Sequence[KeySet], again: Again) -> list[Remedy]:
-    """Return a remedy for each store; `current` has the keys for which each is up to date."""
+    """Return, for each store, a remedy that retries failed ranges on that store's replicas.
+
+    `current` lists, by store index, the keys for which the store is up to date.
+    """
     return [_OtherReplica(view, keys, again) for view, keys in enumerate(current)]
 
 

@@ -28,7 +28,7 @@ _MINORITY, _PARTIAL = 7, 8
 
 
 class ScanOutcome(Struct, frozen=True, kw_only=True):
-    """The result of reading stores; the fields mean what they do in a backup's report."""
+    """The result of reading stores; each field has the same meaning as in a backup's report."""
 
     lost: tuple[UncoveredKeys, ...] = ()
     uncertain: tuple[UncoveredKeys, ...] = ()
@@ -65,7 +65,7 @@ def is_refused(job: Reading, read: ReadPlan) -> bool:
 
 
 def refusal_outcome(job: Reading, read: ReadPlan) -> ScanOutcome:
-    """Return the outcome for a plan that `is_refused`."""
+    """Return the outcome of a plan that is not scanned, because the stores lack required keys."""
     outcome = outcome_of(job, read, RunResult(failures=list(read.refused)))
     return replace(outcome, errors=(*uncovered_to_errors(outcome.uncovered), *outcome.errors))
 

@@ -150,7 +150,7 @@ def open_gate(
     ask: AskCluster | None,
     homes: Callable[[BackupRange], set[int]] = lambda brange: {0},
 ) -> RetryGate:
-    """Return the gate for one wait for locks, which takes over `watches`."""
+    """Return the `RetryGate` that decides when to retry locked ranges; it owns `watches`."""
     return RetryGate(
         watches,
         LockQuery(frozenset(), end_ts, request.resolve_locks),

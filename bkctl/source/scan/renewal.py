@@ -66,7 +66,7 @@ class Renewals:
 
 
 class NewSnapshots:
-    """The remedy for ranges whose files were released.
+    """Retries ranges in new store snapshots, after the old ones released files to free space.
 
     `again` scans ranges in new snapshots, divided with the given split factor.
     """
@@ -100,7 +100,7 @@ def released_before(ranges: Iterable[BackupRange], error: LowSpaceError) -> RunR
 
 
 def despite_releases(attempt: Callable[[bool], _T], notify: Callable[[str], None]) -> _T:
-    """Return the result of `attempt`, which opens the stores, and repeat it after a release.
+    """Call `attempt`, which opens the stores, again whenever a snapshot releases its files.
 
     `attempt` gets True in a repetition, and must then call `require_gc_held`. It may raise
     LowSpaceError only before it has stored anything.
@@ -119,7 +119,7 @@ def despite_releases(attempt: Callable[[bool], _T], notify: Callable[[str], None
 
 
 def have_released(stores: Stores) -> bool:
-    """Return whether a snapshot that no run has started to read has released its files."""
+    """Return whether a store snapshot has released its files before any scan of it started."""
     return any(source.keep_only(Needs(is_everything=True)) for source in stores.sources)
 
 
