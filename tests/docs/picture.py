@@ -20,13 +20,15 @@ from rich.console import Console
 from rich.terminal_theme import MONOKAI
 from rich.text import Text
 
-from bkctl.bench.stores import KINDS, make_store
+from bkctl.bench.stores import KINDS, make_store, region_map_of
 from tests.support.oracles import ROOT
 
 PICTURE = ROOT / "docs" / "progress.svg"
 # The limit makes the backup last long enough for the display to estimate the remaining time.
-_ARGUMENTS = "backup --db tikv --storage backups --jobs 3 --read-limit 20MiB"
-_ORDERS = 1_000_000
+_ARGUMENTS = (
+    "backup --db tikv --region-map regions.json --storage backups --jobs 2 --read-limit 50MiB"
+)
+_ROWS = 3_000_000
 _COLUMNS = 100
 _CELL_WIDTH, _LINE_HEIGHT, _MARGIN = 8.4, 20, 16
 _FONTS = "ui-monospace,Menlo,Consolas,DejaVu Sans Mono,monospace"
@@ -34,9 +36,10 @@ _FONTS = "ui-monospace,Menlo,Consolas,DejaVu Sans Mono,monospace"
 _ERASE = re.compile(r"(\r\x1b\[2K(?:\x1b\[1A\x1b\[2K)*)")
 
 
-def record_backup(directory: Path, orders: int) -> str:
+def record_backup(directory: Path, rows: int) -> str:
     """Back up a new store in `directory`, and return all that bkctl wrote to its terminal."""
-    make_store(next(kind for kind in KINDS if kind.is_shop), orders, directory / "tikv")
+    make_store(next(kind for kind in KINDS if kind.word == "short"), rows, directory / "tikv")
+    region_map_of(directory / "tikv").rename(directory / "regions.json")
     leader, follower = os.openpty()
     env = {
         "HOME": str(directory),
@@ -110,12 +113,12 @@ def _draw_line(line: Text, baseline: int) -> Iterator[str]:
 
 
 def main() -> None:
-    """Write the picture, with the middle one of the screens that show all workers at work."""
+    """Write the picture, with the screen of the backup's second half that has the most detail."""
     with tempfile.TemporaryDirectory() as directory:
-        screens = replay_screens(record_backup(Path(directory), _ORDERS))
-    busy = [each for each in screens if each.count("worker ") == 3 and " left" in each]
-    assert busy, "no screen shows three workers and the remaining time"
-    PICTURE.write_text(draw([busy[len(busy) // 2], screens[-1]]), "utf-8")
+        screens = replay_screens(record_backup(Path(directory), _ROWS))
+    later = screens[len(screens) // 2 :]
+    busiest = max(later, key=lambda each: (each.count("worker "), -each.count(" 0 keys")))
+    PICTURE.write_text(draw([busiest, screens[-1]]), "utf-8")
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from statistics import mode
 
 from msgspec import Struct
 from typer.testing import CliRunner
@@ -134,7 +135,7 @@ def reference() -> str:
 
 
 def _find_shared_options(helps: Mapping[str, Help]) -> list[SharedOption]:
-    """Return the options that several commands describe alike, each under its first heading."""
+    """Return the options that several commands describe alike, each under its usual heading."""
     uses: dict[tuple[str, str], dict[str, str]] = {}
     for command, each in helps.items():
         for heading, options in each.options.items():
@@ -143,7 +144,7 @@ def _find_shared_options(helps: Mapping[str, Help]) -> list[SharedOption]:
     shared = []
     for (usage, description), headings in uses.items():
         if len(headings) > 1 and usage.startswith("-"):
-            named = next((each for each in headings.values() if each != "Options"), "General")
+            named = mode(headings.values()).replace("Options", "General")
             section = _EVERY_COMMAND if len(headings) == len(helps) else named
             shared.append(SharedOption(usage, description, section, tuple(headings)))
     return shared
@@ -151,7 +152,7 @@ def _find_shared_options(helps: Mapping[str, Help]) -> list[SharedOption]:
 
 def _group_by_section(options: Iterable[SharedOption]) -> dict[str, list[SharedOption]]:
     sections: dict[str, list[SharedOption]] = {}
-    for option in sorted(options, key=lambda each: each.section != _EVERY_COMMAND):
+    for option in sorted(options, key=lambda each: (each.section != _EVERY_COMMAND, each.section)):
         sections.setdefault(option.section, []).append(option)
     return sections
 
