@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
 from bkctl.maintain.fetch.download import PlannedFile, ReadyFile
 from bkctl.process import heartbeat
-from bkctl.process.pool import Emitted, JobLost, WorkerPool
+from bkctl.process.job_loop import JobLoop
+from bkctl.process.pool import Emitted, JobLost, PoolEvent, WorkerPool
 from bkctl.process.shortage import describe_failure
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
 _FILES_AT_ONCE = 512
 _JOB_BYTES = 8 << 20
 _JOB_SECONDS = 0.05
-_POLL_SECONDS = 0.5
 PRELOAD = "bkctl.sst.check.validation"
 
 
@@ -63,6 +63,7 @@ class SstValidator:
         file. Raise WorkerDiedError if a file cannot be checked.
         """
         ready: list[ReadyFile] = []
+        loop = JobLoop(self._checks)
         # Files that come in quick succession go to a worker together.
         waiting: list[FetchedFile] = []
         size, submitted_at = 0, time.monotonic()
@@ -74,19 +75,20 @@ class SstValidator:
             waiting.append(FetchedFile(len(ready) - 1, file.planned.shown_name, file.path))
             size += file.planned.file.size
             if size >= _JOB_BYTES or time.monotonic() - submitted_at >= _JOB_SECONDS:
-                self._checks.submit(CheckFiles(tuple(waiting)))
-                self._collect_results(ready, on_done, 0)
+                # Downloads do not wait for a free worker.
+                loop.submit(CheckFiles(tuple(waiting)))
+                self._record_results(loop.poll(), ready, on_done)
                 waiting, size, submitted_at = [], 0, time.monotonic()
         if waiting:
-            self._checks.submit(CheckFiles(tuple(waiting)))
-        while self._checks.busy:
-            self._collect_results(ready, on_done, _POLL_SECONDS)
+            loop.submit(CheckFiles(tuple(waiting)))
+        self._record_results(loop.run(), ready, on_done)
         return ready
 
-    def _collect_results(
-        self, ready: list[ReadyFile], on_done: Callable[[PlannedFile], None], timeout: float
+    @staticmethod
+    def _record_results(
+        events: Iterable[PoolEvent], ready: list[ReadyFile], on_done: Callable[[PlannedFile], None]
     ) -> None:
-        for event in self._checks.wait(timeout):
+        for event in events:
             if isinstance(event, JobLost):
                 raise WorkerDiedError(f"cannot validate the fetched SST files: {event.reason}")
             if isinstance(event, Emitted):

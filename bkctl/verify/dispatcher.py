@@ -1,20 +1,23 @@
-"""Run verification jobs on a worker pool and report their progress to a listener."""
+"""Run verification jobs on this machine or on a cluster's hosts, and report their progress."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.process.events import DoneRange, Listener
-from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent
+from bkctl.process.job_loop import JobLoop, Runner
+from bkctl.process.pool import JobDone, JobLost, PoolEvent, WorkerPool
 from bkctl.raft.open_store import OpenStore
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.source.dispatch.executor import StoreJob, Workers
 from bkctl.source.dispatch.needed_files import TRANSACTION_DATA, UnfinishedRanges
+from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.verify.messages import (
     CheckJob,
     CompareJob,
@@ -24,30 +27,73 @@ from bkctl.verify.messages import (
     StoreReadJob,
     VerifyJob,
 )
+from bkctl.verify.worker import run_verify_job
 
-_POLL_SECONDS = 0.5
+if TYPE_CHECKING:
+    from bkctl.remote.topology.backup_hosts import BackupHosts
+    from bkctl.storage.url import StorageSpec
+
 _MOST_NAMED = 8
 
 
-class JobRunner(Protocol):
-    """The workers that run verification jobs: a local `WorkerPool`, or the stores' own hosts."""
+class VerifyWorkers:
+    """A pool of at most `jobs` local workers, which start when they are needed, and the `hosts`."""
 
-    @property
-    def size(self) -> int:
-        """The number of jobs that can run at once."""
+    def __init__(self, jobs: int, hosts: BackupHosts | None = None) -> None:
+        self.jobs, self.hosts = jobs, hosts
+        self.pool = WorkerPool(run_verify_job)
 
-    @property
-    def busy(self) -> bool:
-        """Whether any job is queued or running."""
+    def hosts_reaching(self, *wanted: tuple[StorageSpec, Sequence[str]]) -> Workers | None:
+        """Return the hosts that read each storage's named objects, or None to work locally."""
+        return None if self.hosts is None else self.hosts.reaching(*wanted)
 
-    def submit(self, job: Any) -> None:
-        """Queue a job."""
+    def run(
+        self, jobs: Sequence[VerifyJob], meta: BackupMeta, listener: Listener, hosts: Workers | None
+    ) -> list[JobResult]:
+        """Run jobs that read the backup `meta` but no store, and return their results in order."""
+        run = _VerifyRun(has_plain_keys_in(meta), listener)
+        if hosts is None or not jobs:
+            return self._run_here(run, jobs)
+        sent = [StoreJob(0, "", run_verify_job, job) for job in jobs]
+        return run.run(hosts, hosts.staff(len(jobs)), sent)
 
-    def wait(self, timeout: float | None = None) -> list[PoolEvent]:
-        """Wait up to `timeout` seconds for events, and return those that occurred."""
+    def run_on_stores(
+        self,
+        jobs: Sequence[StoreReadJob],
+        meta: BackupMeta,
+        listener: Listener,
+        hosts: Workers | None,
+        sources: Sequence[OpenStore],
+        store_indexes: Sequence[int],
+    ) -> list[JobResult]:
+        """Run each comparison on the machine of its store, and return the results in order.
+
+        `store_indexes` has the index in `sources` of the store that each job reads.
+        """
+        is_raw = has_plain_keys_in(meta)
+        run = _VerifyRun(is_raw, listener, _ComparisonReads(sources, jobs, store_indexes, is_raw))
+        if hosts is None:
+            # A worker keeps one store open, so run the jobs store by store.
+            return self._run_here(run, sorted(jobs, key=lambda job: store_indexes[job.number]))
+        sent = [
+            StoreJob(index, sources[index].place, run_verify_job, job)
+            for index, job in zip(store_indexes, jobs, strict=True)
+        ]
+        return run.run(hosts, hosts.staff(len(jobs)), sent)
+
+    def _run_here(self, run: _VerifyRun, jobs: Sequence[VerifyJob]) -> list[JobResult]:
+        if not jobs:
+            return []
+        self.pool.adjust_with(max(1, min(self.jobs, len(jobs))))
+        return run.run(self.pool, self.pool.size, jobs)
 
 
-class ComparisonReads:
+def has_plain_keys_in(meta: BackupMeta) -> bool:
+    """Return whether a backup's keys are stored without the memcomparable encoding."""
+    return has_plain_keys(meta.is_raw_kv, meta.api_version)
+
+
+class _ComparisonReads:
     """The key range that each comparison reads, by job number, and the unfinished ones."""
 
     def __init__(
@@ -71,58 +117,44 @@ class ComparisonReads:
         )
 
 
-class VerifyRun:
+class _VerifyRun:
     """Runs a list of verification jobs and collects one result per job."""
 
     def __init__(
-        self,
-        pool: JobRunner,
-        jobs: Sequence[VerifyJob],
-        is_raw: bool,
-        listener: Listener,
-        reads: ComparisonReads | None = None,
+        self, is_raw: bool, listener: Listener, reads: _ComparisonReads | None = None
     ) -> None:
-        self._reads = reads
-        self._pool, self._jobs, self._is_raw = pool, jobs, is_raw
-        self._listener = listener
+        self._is_raw, self._listener, self._reads = is_raw, listener, reads
         self._results: dict[int, JobResult] = {}
 
-    def run(self) -> list[JobResult]:
-        """Run all verification jobs and return their results in the order of the jobs' numbers.
+    def run(self, pool: Runner, size: int, sent: Sequence[VerifyJob | StoreJob]) -> list[JobResult]:
+        """Run the jobs on a pool of `size` workers, and return their results by job number.
 
         Raise WorkerDiedError if no worker process can be started.
         """
-        known = sum(_expected_kvs(job) for job in self._jobs)
-        self._listener.started(len(self._jobs), known or None, self._pool.size)
+        jobs = [*map(_unwrap, sent)]
+        self._listener.started(len(jobs), sum(map(_expected_kvs, jobs)) or None, size)
+        poll = None if self._reads is None else self._reads.needed.poll
         try:
-            for job in self._jobs:
-                self._pool.submit(job)
-            while self._pool.busy:
-                if self._reads is not None:
-                    self._reads.needed.poll()
-                for event in self._pool.wait(_POLL_SECONDS):
-                    self._handle(event)
+            # Queue all jobs at once, so that a busy store does not hold up the other stores' jobs.
+            for event in JobLoop(pool, each_round=poll, has_room=lambda: True).run(sent):
+                self._handle(event)
         finally:
             self._listener.finished()
-        return [self._results[number] for number in sorted(job.number for job in self._jobs)]
+        return [self._results[number] for number in sorted(job.number for job in jobs)]
 
     def _handle(self, event: PoolEvent) -> None:
+        worker, job = event.worker, _unwrap(event.job)
         if isinstance(event, JobLost):
-            self._end(event.worker, event.job, self._lost(event.job, event.reason))
+            self._end(worker, job, self._lost(job, event.reason))
         elif isinstance(event, JobDone):
-            if event.job.number not in self._results:
-                self._end(event.worker, event.job, self._lost(event.job, "it returned no result"))
-        else:
-            self._emitted(event)
-
-    def _emitted(self, event: Emitted) -> None:
-        worker, payload = event.worker, event.event
-        if isinstance(payload, JobStarted):
-            self._listener.range_started(worker, as_range(event.job, self._is_raw))
-        elif isinstance(payload, JobAdvanced):
-            self._listener.advanced(worker, payload.kvs, payload.plain_bytes)
-        elif isinstance(payload, JobResult):
-            self._end(worker, event.job, payload)
+            if job.number not in self._results:
+                self._end(worker, job, self._lost(job, "it returned no result"))
+        elif isinstance(message := event.event, JobStarted):
+            self._listener.range_started(worker, as_range(job, self._is_raw))
+        elif isinstance(message, JobAdvanced):
+            self._listener.advanced(worker, message.kvs, message.plain_bytes)
+        elif isinstance(message, JobResult):
+            self._end(worker, job, message)
 
     def _end(self, worker: int, job: VerifyJob, result: JobResult) -> None:
         self._results[job.number] = result
@@ -173,6 +205,10 @@ def as_range(job: VerifyJob, is_raw: bool) -> BackupRange:
         approximate_keys=_expected_kvs(job),
     )
     return BackupRange(region, start_key, end_key, is_raw)
+
+
+def _unwrap(job: VerifyJob | StoreJob) -> VerifyJob:
+    return job.job if isinstance(job, StoreJob) else job
 
 
 def _region_id(file_name: str) -> int:

@@ -56,12 +56,10 @@ from bkctl.verify.against.replay_plan import (
 from bkctl.verify.against.replay_range import ReplaySpec
 from bkctl.verify.against.replay_report import LogComparison
 from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
-from bkctl.verify.dispatcher import ComparisonReads, VerifyRun
+from bkctl.verify.dispatcher import VerifyWorkers
 from bkctl.verify.files.file import Finding
 from bkctl.verify.messages import JobResult, ReplayJob
-from bkctl.verify.remote import RemoteComparisons
 from bkctl.verify.result import Verification
-from bkctl.verify.workers import VerifyWorkers
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -242,19 +240,12 @@ class LogComparer:
                 elif job.keys:
                     jobs.append(replace(job, store=(store.db_dir, store.path)))
                     indexes.append(part.number)
-            reads, listener = (
-                ComparisonReads(stores.sources, jobs, indexes, False),
-                source.context.listener,
-            )
-            if against.remote is None:
-                # A worker keeps one store open, so run the jobs store by store.
-                by_store = sorted(jobs, key=lambda job: indexes[job.number])
-                results += self._workers.run(by_store, meta, listener, reads)
-            else:
+            if against.remote is not None:
                 # The hosts that pass this check open a directory themselves, without the relay.
                 self._hosts_reaching(replayed.base)
-                hosts = RemoteComparisons(against.remote, stores.sources, indexes)
-                results += VerifyRun(hosts, jobs, False, listener, reads).run()
+            results += self._workers.run_on_stores(
+                jobs, meta, source.context.listener, against.remote, stores.sources, indexes
+            )
             judge.note_omitted(keys)
             counts = judge.undeleted_definitions(keys)
             return self._with_results(replayed, None, judge, results, counts), counts

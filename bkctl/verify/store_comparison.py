@@ -31,11 +31,9 @@ from bkctl.verify.against.comparison_plan import (
     source_request,
 )
 from bkctl.verify.against.difference_counts import CauseCount, Differences, add_up, add_up_chain
-from bkctl.verify.dispatcher import ComparisonReads, VerifyRun
+from bkctl.verify.dispatcher import VerifyWorkers
 from bkctl.verify.files.metadata import CheckedMetadata
 from bkctl.verify.messages import CompareJob, JobResult
-from bkctl.verify.remote import RemoteComparisons
-from bkctl.verify.workers import VerifyWorkers, has_plain_keys_in
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -146,10 +144,7 @@ class StoreComparison:
                     self._cipher,
                 )
             )
-        reads = ComparisonReads(stores.sources, jobs, store_indexes, has_plain_keys_in(meta))
-        if remote is None:
-            # A worker keeps one store open, so run the jobs store by store.
-            by_store = sorted(jobs, key=lambda job: store_indexes[job.number])
-            return self._workers.run(by_store, meta, listener, reads) + not_compared
-        hosts = RemoteComparisons(remote, stores.sources, store_indexes)
-        return VerifyRun(hosts, jobs, has_plain_keys_in(meta), listener, reads).run() + not_compared
+        results = self._workers.run_on_stores(
+            jobs, meta, listener, remote, stores.sources, store_indexes
+        )
+        return results + not_compared

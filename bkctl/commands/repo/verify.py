@@ -48,10 +48,10 @@ if TYPE_CHECKING:
     from bkctl.repository.catalog.summary import BackupSummary
     from bkctl.storage.url import StorageSpec
     from bkctl.verify.against.comparison_plan import Against
+    from bkctl.verify.dispatcher import VerifyWorkers
     from bkctl.verify.result import Verification
     from bkctl.verify.subset import Subset
     from bkctl.verify.verifier import Verifier
-    from bkctl.verify.workers import VerifyWorkers
 
     _Compare = Callable[[Verification, StorageSpec], Verification]
 

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.process.events import Listener
     from bkctl.storage.url import StorageSpec
+    from bkctl.verify.dispatcher import VerifyWorkers
     from bkctl.verify.result import Verification
-    from bkctl.verify.workers import VerifyWorkers
 
 
 def with_row_check(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import WorkerDiedError
+from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted, JobLost
 from bkctl.remote.dask.messages import Refused
 from bkctl.remote.topology.backup_hosts import chain_samples
@@ -83,23 +84,20 @@ class HostWork:
     ) -> Iterator[tuple[_A, _R]]:
         pool, storage, target = self._pool, self._request.what.storage, self.target
         addresses = {store.id: store.address for store in self._stores.pd.stores()}
+
+        def submit(job: tuple[bytes, _A]) -> None:
+            own = HostJob(storage, target, lease, work, job[1])
+            peers = self._stores.region_of(job[0]).peers
+            near = [addresses[each.store_id] for each in peers if each.store_id in addresses]
+            pool.submit(StoreJob(0, "", run_host_job, own), near)
+
         try:
-            while True:
-                while pool.has_room and (job := next(jobs, None)) is not None:
-                    own = HostJob(storage, target, lease, work, job[1])
-                    peers = self._stores.region_of(job[0]).peers
-                    near = [
-                        addresses[each.store_id] for each in peers if each.store_id in addresses
-                    ]
-                    pool.submit(StoreJob(0, "", run_host_job, own), near)
-                if not pool.busy:
-                    break
-                for event in pool.wait():
-                    if isinstance(event, JobLost):
-                        host = pool.host_of(event.worker)
-                        raise WorkerDiedError(f"host {host}: a worker died: {event.reason}")
-                    if isinstance(event, Emitted):
-                        yield event.job.job.argument, self._result(event)
+            for event in JobLoop(pool, has_room=lambda: pool.has_room, submit=submit).run(jobs):
+                if isinstance(event, JobLost):
+                    host = pool.host_of(event.worker)
+                    raise WorkerDiedError(f"host {host}: a worker died: {event.reason}")
+                if isinstance(event, Emitted):
+                    yield event.job.job.argument, self._result(event)
         finally:
             if pool.busy:
                 pool.close()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Any
 
 from bkctl.errors import DamagedBackupError, StorageError, WorkerDiedError
 from bkctl.process import heartbeat
+from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted, JobLost, WorkerPool
 from bkctl.process.threads import Threads
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
@@ -21,8 +21,6 @@ from bkctl.restore.tidb.rewrite_worker import (
     SliceMade,
     rewrite_slice,
 )
-
-_POLL_SECONDS = 0.2
 
 
 class RewritePool:
@@ -61,46 +59,34 @@ class RewritePool:
         """
         # A slice's totals follow all of its batches, and the steps are finished in order.
         steps: deque[Future[None] | tuple[Slice, SliceMade]] = deque()
-        has_more = True
+
+        def finish_steps(max_loading: int = self._jobs) -> None:
+            """Report the ingested slices, waiting while over `max_loading` batches are left."""
+            while steps:
+                if isinstance(step := steps[0], tuple):
+                    done(*step)
+                elif step.done() or sum(isinstance(each, Future) for each in steps) > max_loading:
+                    heartbeat.result_of(step)
+                else:
+                    return
+                steps.popleft()
+
         try:
-            while has_more or self._pool.busy or steps:
-                while steps:
-                    if isinstance(step := steps[0], tuple):
-                        done(*step)
-                    elif self._must_wait(steps, has_more=has_more) or step.done():
-                        heartbeat.result_of(step)
-                    else:
-                        break
-                    steps.popleft()
-                while has_more and self._pool.free:
-                    if (job := next(slices, None)) is None:
-                        has_more = False
-                    else:
-                        self._pool.submit(job)
-                for job, message in self._poll_workers():
-                    is_piece = isinstance(message, PieceMade)
-                    steps.append(
-                        threads.submit(load, message.files) if is_piece else (job.slice, message)
+            for event in JobLoop(self._pool, each_round=finish_steps).run(slices):
+                if isinstance(event, JobLost):
+                    raise WorkerDiedError(
+                        "cannot convert a table's rows to its new table ID in the cluster: "
+                        f"{event.reason}"
                     )
+                if not isinstance(event, Emitted):
+                    continue
+                if isinstance(message := event.event, SliceFailed):
+                    raise (DamagedBackupError if message.is_damage else StorageError)(message.what)
+                if isinstance(message, PieceMade):
+                    steps.append(threads.submit(load, message.files))
+                else:
+                    steps.append((event.job.slice, message))
+            finish_steps(0)
         except BaseException:
             self._pool.terminate()
             raise
-
-    def _must_wait(self, steps: Iterable[object], *, has_more: bool) -> bool:
-        """Return whether enough batches are being ingested, or no more will be written."""
-        loading = sum(isinstance(step, Future) for step in steps)
-        return loading > self._jobs or not (has_more or self._pool.busy)
-
-    def _poll_workers(self) -> Iterator[tuple[LocalSlice, Any]]:
-        """Yield each PieceMade and SliceMade that has arrived, with its job."""
-        for event in self._pool.wait(_POLL_SECONDS) if self._pool.busy else ():
-            if isinstance(event, JobLost):
-                raise WorkerDiedError(
-                    "cannot convert a table's rows to its new table ID in the cluster: "
-                    f"{event.reason}"
-                )
-            if not isinstance(event, Emitted):
-                continue
-            if isinstance(failure := event.event, SliceFailed):
-                raise (DamagedBackupError if failure.is_damage else StorageError)(failure.what)
-            yield event.job, event.event

@@ -25,12 +25,13 @@ from bkctl.errors import (
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
 from bkctl.process.events import DoneRange, Listener
+from bkctl.process.job_loop import JobLoop, Runner
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
-from bkctl.source.dispatch.executor import Runner, Workers
+from bkctl.source.dispatch.executor import Workers
 from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.worker.messages import (
@@ -50,7 +51,6 @@ if TYPE_CHECKING:
     from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 
 DEFAULT_BATCH_SIZE = 8
-_POLL_SECONDS = 0.5
 _MAX_DISPATCHES = 3
 _SHARES = 2
 # Limits on the count and total bytes of a batch that is extended with small ranges.
@@ -166,7 +166,7 @@ class _PendingRange:
 
 
 class BackupRun:
-    """A loop that sends key ranges to backup workers until every range has finished or failed."""
+    """Sends key ranges to backup workers until every range has finished or failed."""
 
     def __init__(
         self,
@@ -187,6 +187,8 @@ class BackupRun:
         self._listener = listener
         self._batch_size = batch_size
         self._is_cancelled = is_cancelled
+        poll = None if needed is None else needed.poll
+        self._loop = JobLoop(pool, is_cancelled=is_cancelled, each_round=poll)
         self._open: dict[int, _PendingRange] = {}
         self._numbers = numbers or itertools.count()
         self._result = RunResult()
@@ -196,46 +198,38 @@ class BackupRun:
 
         When `is_cancelled` returns true, the workers stop before their next batch of records.
         """
-        while True:
-            if self._is_cancelled() and not self._result.cancelled:
-                self._result.cancelled = True
-                self._pool.cancel()
-            if self._needed is not None:
-                self._needed.poll()
-            while not self._result.cancelled and self._pool.free and self._submit_next():
-                pass
-            if not self._pool.busy:
-                return self._result
-            for event in self._pool.wait(_POLL_SECONDS):
-                self._handle(event)
+        for event in self._loop.run(self._jobs()):
+            self._handle(event)
+        self._result.cancelled = self._loop.cancelled
+        return self._result
 
-    def _submit_next(self) -> bool:
-        ranges = self._progress.forward(self._batch_size)
-        release = self._needed.release_of(ranges[0].view) if self._needed and ranges else None
-        if release is None:
-            self._submit_new(ranges)
-        else:
-            self._result.failures += (
-                RangeFailure(member, LowSpaceError.kind, release.reason)
-                for brange in ranges
-                for member in members_of(brange)
-            )
-        return bool(ranges)
+    def _jobs(self) -> Iterator[RangeJob | None]:
+        """Yield a job for each batch of ranges, and None while no batch is available."""
+        while (ranges := self._progress.forward(self._batch_size)) or self._pool.busy:
+            if not ranges:
+                yield None
+            elif self._needed and (release := self._needed.release_of(ranges[0].view)) is not None:
+                self._result.failures += (
+                    RangeFailure(member, LowSpaceError.kind, release.reason)
+                    for brange in ranges
+                    for member in members_of(brange)
+                )
+            else:
+                yield self._new_job(ranges)
 
-    def _submit_new(self, ranges: Sequence[BackupRange]) -> None:
+    def _new_job(self, ranges: Sequence[BackupRange]) -> RangeJob:
         numbers = [next(self._numbers) for _ in ranges]
         for number, backup_range in zip(numbers, ranges, strict=True):
             self._open[number] = _PendingRange(backup_range)
-        self._submit(list(numbers))
+        return self._job(numbers)
 
-    def _submit(self, numbers: list[int]) -> None:
-        if not numbers:
-            return
+    def _job(self, numbers: list[int]) -> RangeJob:
+        """Return a job for the pending ranges with these numbers, and count the attempt."""
         for number in numbers:
             self._open[number].dispatches += 1
         ranges = [as_one(self._open[number].backup_range) for number in numbers]
         numbered = tuple(zip(numbers, ranges, strict=True))
-        self._pool.submit(RangeJob(self._task, numbered, excerpts=self._excerpts(ranges)))
+        return RangeJob(self._task, numbered, excerpts=self._excerpts(ranges))
 
     def _excerpts(self, ranges: Iterable[BackupRange]) -> tuple[ChainExcerpt, ...]:
         """Return the parts of the chain that a job needs, so that no worker loads backupmeta."""
@@ -249,7 +243,7 @@ class BackupRun:
         if isinstance(event, JobLost):
             self._handle_lost_job(event)
         elif isinstance(event, JobDone):
-            if not self._result.cancelled:
+            if not self._loop.cancelled:
                 for number in self._unfinished(event.job):
                     self._fail(
                         event.worker,
@@ -342,16 +336,17 @@ class BackupRun:
         members = members_of(self._open.pop(number).backup_range)
         if kind == CorruptBaseError.kind:
             self._result.base_damage, kind = message, NoBaseError.kind
-        if kind == NoBaseError.kind and len(members) == 1 and not self._result.cancelled:
-            self._submit_new([replace(members[0], takes_all=True, is_compared=False)])
+        if kind == NoBaseError.kind and len(members) == 1 and not self._loop.cancelled:
+            in_full = replace(members[0], takes_all=True, is_compared=False)
+            self._loop.submit(self._new_job([in_full]))
             return
         if (
             len(members) > 1
             and kind not in ("storage", LowSpaceError.kind)
-            and not self._result.cancelled
+            and not self._loop.cancelled
         ):
             # Retry the members separately, so that only the affected ones fail.
-            self._submit_new(members)
+            self._loop.submit(self._new_job(members))
             return
         for backup_range in members:
             if self._needed is not None:
@@ -397,8 +392,8 @@ class BackupRun:
             else:
                 self._open[number].started = False
                 again.append(number)
-        if not self._result.cancelled:
-            self._submit(again)
+        if again and not self._loop.cancelled:
+            self._loop.submit(self._job(again))
 
     def _unfinished(self, job: RangeJob) -> list[int]:
         return [number for number, _ in job.ranges if number in self._open]

@@ -15,7 +15,7 @@ from msgspec import Struct
 from bkctl.errors import SourceError
 from bkctl.keys import KeyRange
 from bkctl.mvcc.scan.lock_watch import StoreLockWatch
-from bkctl.process.pool import PoolEvent
+from bkctl.process.job_loop import Runner
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange
@@ -42,33 +42,6 @@ class StoreJob(Struct, frozen=True):
     place: str
     run: Callable[[Any, Callable[[Any], None], Callable[[], bool]], None]
     job: Any
-
-
-class Runner(Protocol):
-    """An interface for queuing jobs on worker processes and receiving their progress events.
-
-    `bkctl.process.pool.WorkerPool` implements it.
-    """
-
-    @property
-    def busy(self) -> bool:
-        """Whether any job is queued or running."""
-
-    @property
-    def free(self) -> int:
-        """The number of further jobs that could start immediately."""
-
-    def submit(self, job: Any) -> None:
-        """Queue a job to start when a worker is free.
-
-        `wait` later returns a JobDone event for the job, or a JobLost event if its worker died.
-        """
-
-    def cancel(self) -> None:
-        """Ask running jobs to stop, and discard the queued ones."""
-
-    def wait(self, timeout: float | None = None) -> list[PoolEvent]:
-        """Wait up to `timeout` seconds for events, and return those that occurred."""
 
 
 class Workers(Runner, Protocol):

@@ -231,15 +231,15 @@ def test_signals_during_shutdown_do_not_change_the_exit_code(
 
 _HUNG_UP = """
 import os, signal, sys
-from bkctl.source.dispatch import dispatcher as run
-submit = run.BackupRun._submit
+from bkctl.process.job_loop import JobLoop
+submit = JobLoop.submit
 
-def hung_up(self, numbers):
-    submit(self, numbers)
+def hung_up(self, job):
+    submit(self, job)
     # As a terminal does it: to all processes of its session.
     os.killpg(os.getpid(), signal.SIGHUP)
 
-run.BackupRun._submit = hung_up
+JobLoop.submit = hung_up
 from bkctl.__main__ import main
 main()
 """
