@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
-from bkctl.maintain.fetch.download import PlannedFile, ReadyFile
+from bkctl.maintain.fetch.download import ReadyFile
 from bkctl.process import heartbeat
 from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted, JobLost, PoolEvent, WorkerPool
@@ -55,12 +55,12 @@ class SstValidator:
         self._checks.terminate()
 
     def validate_files(
-        self, fetched: Iterable[ReadyFile], on_done: Callable[[PlannedFile], None]
+        self, fetched: Iterable[ReadyFile], on_done: Callable[[int], None]
     ) -> list[ReadyFile]:
         """Validate SST files in worker processes as they are fetched, and return them in order.
 
-        A corrupt file is returned with its `finding` set. `on_done` is called for each finished
-        file. Raise WorkerDiedError if a file cannot be checked.
+        A corrupt file is returned with its `finding` set. `on_done` receives the size of each
+        finished file. Raise WorkerDiedError if a file cannot be checked.
         """
         ready: list[ReadyFile] = []
         loop = JobLoop(self._checks)
@@ -70,7 +70,7 @@ class SstValidator:
         for file in fetched:
             ready.append(file)
             if not self._validates or file.path is None:
-                on_done(file.planned)
+                on_done(file.planned.file.size)
                 continue
             waiting.append(FetchedFile(len(ready) - 1, file.planned.shown_name, file.path))
             size += file.planned.file.size
@@ -86,7 +86,7 @@ class SstValidator:
 
     @staticmethod
     def _record_results(
-        events: Iterable[PoolEvent], ready: list[ReadyFile], on_done: Callable[[PlannedFile], None]
+        events: Iterable[PoolEvent], ready: list[ReadyFile], on_done: Callable[[int], None]
     ) -> None:
         for event in events:
             if isinstance(event, JobLost):
@@ -96,7 +96,7 @@ class SstValidator:
                 ready[failure.file.number] = _rejected(ready[failure.file.number], failure)
             else:
                 for file in event.job.files:
-                    on_done(ready[file.number].planned)
+                    on_done(ready[file.number].planned.file.size)
 
 
 class ValidatingStoreBuilder(SstValidator):

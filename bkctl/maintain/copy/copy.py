@@ -9,7 +9,6 @@ Files are copied as stored, so encrypted files need no key unless br encrypted b
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Mapping
 from enum import Enum
@@ -20,7 +19,7 @@ from bkctl.errors import UsageError
 from bkctl.maintain.copy.backup import BackupCopy, CopyContext
 from bkctl.maintain.copy.log_backup import LogCopy
 from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, make_copy_plan
-from bkctl.maintain.fetch.progress import Advance, FetchProgress
+from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.listing import open_backup
@@ -141,7 +140,8 @@ class _Copier:
         self, plan: CopyPlan, advance: Advance, is_cancelled: Callable[[], bool]
     ) -> list[Copied]:
         self._bases = dict(plan.bases)
-        count = _ProgressCounter(plan, advance)
+        facts = [backup.facts for backup in plan.missing]
+        count = FileCounter(sum(e.files for e in facts), sum(e.size for e in facts), advance)
         done: dict[str, Copied] = {}
         with PrivateFolder(_FOLDER, self._request.work_dir) as folder:
             rate = self._request.rate_limit
@@ -182,24 +182,6 @@ class _Copier:
             )
         state = CopyState.DAMAGED if findings else CopyState.COPIED
         return _make_result(backup, state, kept=each.kept, findings=findings)
-
-
-class _ProgressCounter:
-    """Counts copied files from several threads and reports progress to `advance`."""
-
-    def __init__(self, plan: CopyPlan, advance: Advance) -> None:
-        self._advance = advance
-        self._counting = threading.Lock()
-        self._files = self._size = 0
-        self._total_files = sum(backup.facts.files for backup in plan.missing)
-        self._total_size = sum(backup.facts.size for backup in plan.missing)
-
-    def add(self, size: int) -> None:
-        with self._counting:
-            self._files += 1
-            self._size += size
-            total = max(self._total_files, self._files), max(self._total_size, self._size)
-            self._advance(FetchProgress(self._files, total[0], self._size, total[1]))
 
 
 def _existing_result(plan: CopyPlan, backup: BackupSummary) -> Copied | None:

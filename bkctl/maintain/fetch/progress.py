@@ -1,18 +1,11 @@
-"""Count the files and bytes that a restore has processed, for progress reporting."""
+"""Count the files and bytes that a restore or a copy has processed, for progress reporting."""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+import threading
+from collections.abc import Callable
 
 from msgspec import Struct
-
-from bkctl.keys import KeySet
-
-if TYPE_CHECKING:
-    from bkctl.maintain.fetch.download import PlannedFile
-    from bkctl.repository.backupmeta.meta import BackupFile
 
 
 class FetchProgress(Struct, frozen=True):
@@ -28,50 +21,22 @@ Advance = Callable[[FetchProgress], None]
 """Receives the progress after each file; must not block."""
 
 
-class FetchCounter:
-    """Counts fetched files and their bytes, and reports the progress to `advance`."""
+class FileCounter:
+    """Counts finished files and their bytes, from any thread, and reports them to `advance`."""
 
     def __init__(self, total_files: int, total_size: int, advance: Advance) -> None:
-        self._advance = advance
-        self._files = self._size = 0
-        self._total_files, self._total_size = total_files, total_size
+        self._advance, self._lock = advance, threading.Lock()
+        self._progress = FetchProgress(0, total_files, 0, total_size)
 
-    def add(self, planned: PlannedFile) -> None:
-        """Count a fetched file and report the progress."""
-        self._files += 1
-        self._size += planned.file.size
-        self._advance(FetchProgress(self._files, self._total_files, self._size, self._total_size))
+    def add(self, *sizes: int) -> None:
+        """Count files of these sizes, and report the progress once.
 
-
-class ScanProgress:
-    """Reports the progress of a key-ordered scan of a backup, in files and bytes.
-
-    A file counts as done when the scan has passed its end key.
-    """
-
-    def __init__(self, files: Iterable[BackupFile], keys: KeySet, advance: Advance) -> None:
-        """Set up progress reporting for a scan of a backup; `advance` receives the reports.
-
-        `keys` are the key ranges that will be scanned. Files outside them are not counted.
+        The totals grow if they are exceeded, as by a log backup that grows during a copy.
         """
-        read = [file for file in files if keys.meets(file.keys)]
-        ends = sorted((file.keys.end_key or _AFTER_ALL_KEYS, file.size) for file in read)
-        self._left, self._advance = deque(ends), advance
-        self._files = self._size = 0
-        self._total_files, self._total_size = len(ends), sum(size for _, size in ends)
-        self.next_key = ends[0][0] if ends else _AFTER_ALL_KEYS
-        """The first key at which another file is finished."""
-
-    def reach(self, raw_key: bytes) -> None:
-        """Record that the scan has reached `raw_key`, and report the progress.
-
-        Backup files that end at or before this key now count as done.
-        """
-        while self._left and self._left[0][0] <= raw_key:
-            self._size += self._left.popleft()[1]
-            self._files += 1
-        self.next_key = self._left[0][0] if self._left else _AFTER_ALL_KEYS
-        self._advance(FetchProgress(self._files, self._total_files, self._size, self._total_size))
-
-
-_AFTER_ALL_KEYS = b"\xff" * 32
+        with self._lock:
+            before = self._progress
+            files, size = before.files + len(sizes), before.size + sum(sizes)
+            self._progress = FetchProgress(
+                files, max(files, before.total_files), size, max(size, before.total_size)
+            )
+            self._advance(self._progress)

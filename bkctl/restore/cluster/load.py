@@ -66,7 +66,7 @@ def load_here(
                 host.storage, local_root, host.folder, verify=what.verify, cipher=what.cipher
             )
             fetched = fetcher.fetch_all(list(chain.from_iterable(batch)), what.jobs)
-            ready = validator.validate_files(fetched, lambda file: None)
+            ready = validator.validate_files(fetched, lambda size: None)
             # The next batch is fetched while this one is being ingested.
             for future in loading:
                 for planned in future.result():

@@ -34,7 +34,7 @@ from bkctl.clients.tikv import StoreClient
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile
-from bkctl.maintain.fetch.progress import Advance, FetchCounter
+from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.read.chain_reader import ChainReader
@@ -354,18 +354,18 @@ class _ClusterRestore:
         Stop at the first batch that has corrupt files, and return the findings about them. Return
         an empty tuple on success.
         """
-        tally = FetchCounter(len(self._plan.files), self._plan.size, advance)
+        counter = FileCounter(len(self._plan.files), self._plan.size, advance)
         todo = []
         for group in in_groups(self._plan.files):
             if all(map(journal.has, group)):
                 for planned in group:
-                    tally.add(planned)
+                    counter.add(planned.file.size)
             else:
                 todo.append(group)
 
         def on_loaded(planned: PlannedFile) -> None:
             journal.add(planned)
-            tally.add(planned)
+            counter.add(planned.file.size)
 
         what = self._request.what
         if self._hosts is not None:

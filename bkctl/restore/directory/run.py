@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from bkctl.maintain.fetch.download import FetchMethod, FileFetcher, ReadyFile
 from bkctl.maintain.fetch.local_files import FETCHED, LocalFileCache
-from bkctl.maintain.fetch.progress import Advance, FetchCounter
+from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.restore.directory.manifest import write_record
 from bkctl.restore.directory.target_dir import (
     TargetDirectory,
@@ -142,9 +142,9 @@ def _fetch(
         rate=request.rate_limit,
         take=bucket.take if bucket else lambda nbytes: None,
     )
-    tally = FetchCounter(len(plan.files), plan.size, advance)
+    counter = FileCounter(len(plan.files), plan.size, advance)
     try:
-        return workshop.validate_files(fetcher.fetch_all(plan.files, request.jobs), tally.add)
+        return workshop.validate_files(fetcher.fetch_all(plan.files, request.jobs), counter.add)
     finally:
         if bucket:
             bucket.close()

@@ -28,7 +28,7 @@ from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError, UsageError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
-from bkctl.maintain.fetch.progress import Advance, ScanProgress
+from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
 from bkctl.process.deadline import RetryCause
@@ -226,7 +226,7 @@ class _OverwriteRun:
         listed = ", ".join(quoted(*name) for name in self._names)
         self.analyze = listed and f"ANALYZE TABLE {listed}"
         self.counts = Counts()
-        self._passage = ScanProgress(chain.files, self._scope.keys, advance)
+        self._on_scanned = _scan_reporter(chain, self._scope.keys, advance)
 
     def count(self) -> int:
         """Do a dry run of `write`: count the keys that differ from the backup in `self.counts`.
@@ -269,7 +269,7 @@ class _OverwriteRun:
         for api_version, mode in layout.modes:
             if keys := self._scope.keys & KeySet.of([mode]):
                 stores = StoreClient(self._pd, api_version, is_raw=layout.has_plain_keys)
-                yield _Part(self._chain, layout, self._pd, stores, keys, self._passage)
+                yield _Part(self._chain, layout, self._pd, stores, keys, self._on_scanned)
 
     def _reader(self, ts: int) -> Reader:
         return Reader(self._layout, self._pd, ts)
@@ -390,7 +390,7 @@ class _Part(Struct, frozen=True):
     pd: PdClient
     stores: StoreClient
     keys: KeySet
-    passage: ScanProgress
+    on_scanned: Callable[[bytes], None]
 
     def changes(self, ts: int, counts: Counts) -> Iterator[PairBatch]:
         """Yield the puts and deletes that make the cluster, as of `ts`, equal to the backup."""
@@ -401,8 +401,7 @@ class _Part(Struct, frozen=True):
 
     def _scan_backup(self, keys: KeyRange) -> Iterator[PairBatch]:
         for batch in unexpired(self.chain.batches(keys.start_key, keys.end_key), time.time()):
-            if (last_key := batch.keys[len(batch) - 1]) >= self.passage.next_key:
-                self.passage.reach(last_key)
+            self.on_scanned(batch.keys[len(batch) - 1])
             yield batch
 
     def write_raw(self, changes: Iterator[PairBatch]) -> None:
@@ -462,3 +461,22 @@ def _first_key(file: RecordFile) -> bytes:
     """Return the first raw user key of an SST file."""
     with FileReader(file.path) as reader:
         return split_versioned(next(SstReader(reader, file.path.name).entries(None))[0])[0]
+
+
+def _scan_reporter(chain: ChainReader, keys: KeySet, advance: Advance) -> Callable[[bytes], None]:
+    """Return a function that takes the key that a scan of `keys` has reached, and reports progress.
+
+    A file counts as done when the scan has passed its end key.
+    """
+    files = [(file.keys.end_key, file.size) for file in chain.files if keys.meets(file.keys)]
+    counter = FileCounter(len(files), sum(size for _, size in files), advance)
+    left = sorted(((end_key, size) for end_key, size in files if end_key), reverse=True)
+
+    def report(raw_key: bytes) -> None:
+        sizes = []
+        while left and left[-1][0] <= raw_key:
+            sizes.append(left.pop()[1])
+        if sizes:
+            counter.add(*sizes)
+
+    return report

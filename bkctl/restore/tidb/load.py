@@ -23,7 +23,7 @@ from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError
 from bkctl.keys import KeyRange
-from bkctl.maintain.fetch.progress import Advance, FetchProgress
+from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process.deadline import RetryCause
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
@@ -208,13 +208,11 @@ class TableLoader(Struct, frozen=True):
 def _reporting(on_loaded: OnLoaded, wanted: Iterable[ChainExcerpt], advance: Advance) -> OnLoaded:
     """Return `on_loaded`, with a progress report. A file counts once one of its slices is done."""
     left = {name: size for each in wanted for name, size in each.file_sizes.items()}
-    files, total, done = len(left), sum(left.values()), 0
+    counter = FileCounter(len(left), sum(left.values()), advance)
 
     def report(job: Slice, made: SliceMade) -> None:
-        nonlocal done
         on_loaded(job, made)
-        done += sum(left.pop(name, 0) for name in job.source.file_sizes)
-        advance(FetchProgress(files - len(left), files, done, total))
+        counter.add(*(left.pop(name) for name in job.source.file_sizes if name in left))
 
     return report
 
