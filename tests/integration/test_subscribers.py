@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from bkctl.restore.tidb import statistics
+from bkctl.restore.tidb import complete_tables
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.tools import assert_exports, bkctl, br
 from tests.storage.servers import free_port
@@ -63,7 +63,7 @@ def update(sql, database):
 
 @pytest.mark.parametrize("most", [0, 1 << 30])
 def test_the_optimizer_knows_the_rows_and_pd_is_as_it_was(source, monkeypatch, most):
-    monkeypatch.setattr(statistics, "MOST_ANALYZED_BYTES", most)
+    monkeypatch.setattr(complete_tables, "MOST_ANALYZED_BYTES", most)
     pause = "schedulers/balance-region-scheduler", {"delay": 7200}
     source.wait_for("PD's schedulers", lambda: source.tell_pd(*pause))
     paths = "schedulers?status=paused&timestamp=1", "config/schedule", "config/region-label/rules"

@@ -27,8 +27,7 @@ from bkctl.errors import ClusterError, CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process import interrupts
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.cluster.downgrade import describe_downgrade
-from bkctl.restore.cluster.preflight import Layout, Reader
+from bkctl.restore.cluster.preflight import Layout, Reader, describe_downgrade
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,

@@ -1,4 +1,4 @@
-"""Has TiDB complete the loaded tables of a restore: it builds indexes, checks, and sets counters.
+"""Has TiDB complete the loaded tables of a restore: indexes, checks, counters and statistics.
 
 Every step can be interrupted and repeated. An index that is already built is recognized by its ID,
 which is higher than those that the table was created with.
@@ -25,6 +25,15 @@ from bkctl.tidb.schema.table_info import Index, Name, Table
 _DUPLICATE_ENTRY, _UNKNOWN_INDEX = 1062, 1176
 _WEAK_PRIMARY = "former_primary_key"
 _INVALID_QUERY = (1054, 1064, _UNKNOWN_INDEX)  # also an unknown column, or a syntax error
+
+MOST_ANALYZED_BYTES = 16 << 30
+
+# With all rows counted as modified, the table is due for TiDB's automatic analysis.
+_SET_COUNT = (
+    "INSERT INTO mysql.stats_meta (version, table_id, count, modify_count) "
+    "VALUES (%s, %s, %s, %s) ON DUPLICATE KEY UPDATE version = VALUES(version), "
+    "count = VALUES(count), modify_count = VALUES(modify_count)"
+)
 
 
 def changing_indexes(table: Table, record: TableProgress) -> set[str]:
@@ -218,3 +227,32 @@ class TableCompleter:
         raise_counters(self._sql, name, wanted, found)
         if doubted:
             self._run(repair.raise_counter_statements(each.table, name))
+
+
+def set_statistics(
+    sql: SqlClient, name: str, table: Table, record: TableProgress, tso: Callable[[], int]
+) -> str:
+    """Analyze the table with the quoted `name`, or else set its row count.
+
+    Without statistics, TiDB's optimizer takes the table for empty. Return "" if it was analyzed,
+    and otherwise a message on what TiDB lacks, and why.
+    """
+    why = f"it is larger than {MOST_ANALYZED_BYTES >> 30} GiB"
+    if record.size <= MOST_ANALYZED_BYTES:
+        # TiDB 8.3 and later analyze only the columns that queries have used, and a new table has
+        # had no queries. Version 1 of the statistics rejects the clause.
+        for columns in (" ALL COLUMNS", ""):
+            try:
+                sql.rows(f"ANALYZE TABLE {name}{columns}")
+                return ""
+            except StatementRejectedError as e:
+                why = str(e)
+    try:
+        sql.rows(_SET_COUNT, tso(), table.id, record.rows, record.rows)
+        for each in table.partitions:
+            query = f"SELECT COUNT(*) FROM {name} PARTITION ({quoted(each.name.text)})"
+            rows = int(sql.rows(query)[0][0])
+            sql.rows(_SET_COUNT, tso(), each.id, rows, rows)
+    except StatementRejectedError as e:
+        return f"the table was not analyzed ({why}), and its row count was not set ({e})"
+    return f"the table has its row count, but was not analyzed ({why})"

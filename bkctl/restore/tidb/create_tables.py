@@ -12,8 +12,11 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import UsageError
+from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.select_tables import ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
@@ -23,8 +26,9 @@ from bkctl.tidb.schema.ddl import (
     default_statements,
     quoted,
 )
+from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.schema.sequences import restart_statements
-from bkctl.tidb.schema.table_info import Table
+from bkctl.tidb.schema.table_info import Table, read_model
 
 _MAX_NAME = 64
 _IDS = 1 << 24
@@ -292,3 +296,20 @@ def _temporary_name(name: TableName, stamp: int, number: int) -> TableName:
 def folded(name: TableName) -> TableName:
     """Return a name in lower case, as TiDB compares it."""
     return name[0].lower(), name[1].lower()
+
+
+def read_tables(pd: PdClient, names: Iterable[TableName]) -> dict[TableName, Table]:
+    """Return the current definitions and counters of those of the tables that exist."""
+    wanted = {folded(name): name for name in names}
+    databases = {database for database, _ in wanted}
+    schemas = SchemaReader(Reader(LAYOUT, pd, pd.tso()).pairs)
+    found = {
+        wanted[name]: info
+        for info in schemas.all_tables(Needed(lambda each: each.name.lower() in databases))
+        if (name := folded((info.database.name, info.name))) in wanted
+    }
+    schemas.read_counters(found.values())
+    return {
+        name: read_model(schemas.table_info_with_counters(info), ".".join(name))
+        for name, info in found.items()
+    }

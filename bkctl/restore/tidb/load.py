@@ -35,8 +35,14 @@ from bkctl.restore.cluster.ingest import loader_for, throttle
 from bkctl.restore.cluster.preflight import Layout, choose_split_keys
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
-from bkctl.restore.tidb.rewrite_pool import RewritePool
-from bkctl.restore.tidb.rewrite_worker import LocalSlice, Slice, SliceMade, load_slices, move_slice
+from bkctl.restore.tidb.rewrite_worker import (
+    LocalSlice,
+    RewritePool,
+    Slice,
+    SliceMade,
+    load_slices,
+    move_slice,
+)
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_V1

@@ -35,9 +35,9 @@ from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.preflight import check_layout, choose_split_keys
 from bkctl.restore.cluster.subscribers import find_subscribers
 from bkctl.restore.plan import RestorePlan, planning
-from bkctl.restore.tidb.backed_up_tables import BackedUpTables, physical_ids
-from bkctl.restore.tidb.complete_tables import TableCompleter
-from bkctl.restore.tidb.create_tables import NewTables, folded
+from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
+from bkctl.restore.tidb.complete_tables import TableCompleter, set_statistics
+from bkctl.restore.tidb.create_tables import NewTables, folded, read_tables
 from bkctl.restore.tidb.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.load_methods import LoadMethods
 from bkctl.restore.tidb.model import RestoredTable, TablesRequest, TablesResult
@@ -51,14 +51,11 @@ from bkctl.restore.tidb.progress import (
     digest_of,
 )
 from bkctl.restore.tidb.publish_tables import publish
-from bkctl.restore.tidb.read_tables import read_tables
 from bkctl.restore.tidb.recorded_load import UnloadedTable, load_remaining
 from bkctl.restore.tidb.resume import ResumeInspector, adopt_objects
-from bkctl.restore.tidb.rewrite_pool import RewritePool
+from bkctl.restore.tidb.rewrite_worker import RewritePool
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
-from bkctl.restore.tidb.statistics import set_statistics
-from bkctl.restore.tidb.table_sizes import KnownSizes, TableSize
 from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.url import open_storage
 from bkctl.tidb.rewrite.compare_created import differences, losses

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.clients.release import Release
-from bkctl.restore.cluster.downgrade import describe_downgrade
+from bkctl.restore.cluster.preflight import describe_downgrade
 from bkctl.tidb.tablecodec import string_key
 from tests.restore.cluster.test_pd_settings import put_entry, statuses
 from tests.restore.into_cluster import Archive, restore

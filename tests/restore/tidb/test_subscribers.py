@@ -6,8 +6,8 @@ import pytest
 
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError
+from bkctl.restore.tidb import complete_tables, load_methods
 from bkctl.restore.tidb import load as insert
-from bkctl.restore.tidb import load_methods, statistics
 from tests.restore.tidb import test_run
 from tests.restore.tidb.test_run import expected_orders, in_use, restore, rows_of
 from tests.support.fake_cluster.importing import ImportService
@@ -180,7 +180,7 @@ def test_a_table_is_analyzed_before_it_gets_its_name(site):
 
 @pytest.mark.parametrize("most", [100, 1 << 30])
 def test_a_table_that_is_not_analyzed_gets_its_row_count(site, monkeypatch, most):
-    monkeypatch.setattr(statistics, "MOST_ANALYZED_BYTES", most)
+    monkeypatch.setattr(complete_tables, "MOST_ANALYZED_BYTES", most)
     site.after("ANALYZE", lambda: reject(8175))
     site.assert_exact(done := site.restore())
     assert done.document["tables"][0]["notes"][0].endswith("ANALYZE TABLE `shop`.`orders`")
