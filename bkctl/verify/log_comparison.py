@@ -56,9 +56,9 @@ from bkctl.verify.against.replay_plan import (
 from bkctl.verify.against.replay_range import ReplaySpec
 from bkctl.verify.against.replay_report import LogComparison
 from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
-from bkctl.verify.dispatcher import VerifyWorkers
 from bkctl.verify.files.file import Finding
-from bkctl.verify.messages import JobResult, ReplayJob
+from bkctl.verify.jobs.dispatcher import VerifyWorkers
+from bkctl.verify.jobs.messages import JobResult, ReplayJob
 from bkctl.verify.result import Verification
 
 if TYPE_CHECKING:

@@ -31,9 +31,9 @@ from bkctl.verify.against.comparison_plan import (
     source_request,
 )
 from bkctl.verify.against.difference_counts import CauseCount, Differences, add_up, add_up_chain
-from bkctl.verify.dispatcher import VerifyWorkers
 from bkctl.verify.files.metadata import CheckedMetadata
-from bkctl.verify.messages import CompareJob, JobResult
+from bkctl.verify.jobs.dispatcher import VerifyWorkers
+from bkctl.verify.jobs.messages import CompareJob, JobResult
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

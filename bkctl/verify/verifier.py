@@ -48,16 +48,16 @@ from bkctl.verify.against.comparison_plan import (
     Against,
 )
 from bkctl.verify.against.difference_counts import Differences
-from bkctl.verify.dispatcher import VerifyWorkers
 from bkctl.verify.files.file import WRONG_HASH, Finding, group_files_by_range
 from bkctl.verify.files.log_backup import LogChecker
 from bkctl.verify.files.metadata import check_metadata
+from bkctl.verify.files.subset import Subset
+from bkctl.verify.jobs.dispatcher import VerifyWorkers
+from bkctl.verify.jobs.messages import CheckJob, JobResult
 from bkctl.verify.level import Level
-from bkctl.verify.messages import CheckJob, JobResult
 from bkctl.verify.records import record_backup, record_comparisons, record_files
 from bkctl.verify.result import PartRead, Verification
 from bkctl.verify.store_comparison import StoreComparison
-from bkctl.verify.subset import Subset
 
 if TYPE_CHECKING:
     from typing_extensions import Self

@@ -17,14 +17,14 @@ from tests.tidb.stores import opened
 # Each of these is called only by a worker or a helper process. The benchmark builds its own stores.
 SUBPROCESS_MODULES = {
     "bench/stores.py",
-    "cluster/raft_apply/apply_process.py",
-    "cluster/raft_apply/encrypted_kv.py",
-    "cluster/raft_log/rocksdb_wal.py",
-    "maintain/verify/worker.py",
+    "raft/raft_apply/apply_process.py",
+    "raft/raft_apply/encrypted_kv.py",
+    "raft/raft_log/rocksdb_wal.py",
+    "verify/jobs/worker.py",
     "mvcc/check/known_keys.py",
     "mvcc/check/lost_values.py",
 }
-SUBPROCESS_PACKAGES = ("cluster/raft_apply/", "source/worker/", "store/")
+SUBPROCESS_PACKAGES = ("raft/raft_apply/", "source/worker/", "store/")
 OPENS = re.compile(r"\b(open_database|Rdict|RocksKv|NewStore|Database|flush_logs_in_process)\(")
 
 RUN = """

@@ -48,9 +48,9 @@ if TYPE_CHECKING:
     from bkctl.repository.catalog.summary import BackupSummary
     from bkctl.storage.url import StorageSpec
     from bkctl.verify.against.comparison_plan import Against
-    from bkctl.verify.dispatcher import VerifyWorkers
+    from bkctl.verify.files.subset import Subset
+    from bkctl.verify.jobs.dispatcher import VerifyWorkers
     from bkctl.verify.result import Verification
-    from bkctl.verify.subset import Subset
     from bkctl.verify.verifier import Verifier
 
     _Compare = Callable[[Verification, StorageSpec], Verification]
@@ -564,7 +564,7 @@ def _record_outcome(found: list[Verification], document: object, name: str) -> N
 
 
 def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
-    from bkctl.verify.subset import parse_subset
+    from bkctl.verify.files.subset import parse_subset
 
     try:
         subset = parse_subset(text, time.time())

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.storage.url import StorageSpec
     from bkctl.verify.against.comparison_plan import Against
-    from bkctl.verify.dispatcher import VerifyWorkers
+    from bkctl.verify.jobs.dispatcher import VerifyWorkers
     from bkctl.verify.result import Verification
 
 

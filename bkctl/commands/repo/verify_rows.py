@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.process.events import Listener
     from bkctl.storage.url import StorageSpec
-    from bkctl.verify.dispatcher import VerifyWorkers
+    from bkctl.verify.jobs.dispatcher import VerifyWorkers
     from bkctl.verify.result import Verification
 
 

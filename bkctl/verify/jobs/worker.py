@@ -21,7 +21,7 @@ from bkctl.verify.against.compare_chain import compare_chain
 from bkctl.verify.against.replay_differences import ReplayCounts
 from bkctl.verify.against.replay_range import ReplayReader
 from bkctl.verify.files.file import Finding, PairCheck
-from bkctl.verify.messages import (
+from bkctl.verify.jobs.messages import (
     CheckJob,
     CompareJob,
     JobAdvanced,

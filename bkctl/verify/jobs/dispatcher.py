@@ -18,7 +18,7 @@ from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.source.dispatch.executor import StoreJob, Workers
 from bkctl.source.dispatch.needed_files import TRANSACTION_DATA, UnfinishedRanges
 from bkctl.store.datadir.store_ident import has_plain_keys
-from bkctl.verify.messages import (
+from bkctl.verify.jobs.messages import (
     CheckJob,
     CompareJob,
     JobAdvanced,
@@ -27,7 +27,7 @@ from bkctl.verify.messages import (
     StoreReadJob,
     VerifyJob,
 )
-from bkctl.verify.worker import run_verify_job
+from bkctl.verify.jobs.worker import run_verify_job
 
 if TYPE_CHECKING:
     from bkctl.remote.topology.backup_hosts import BackupHosts

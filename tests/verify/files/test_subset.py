@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from bkctl.errors import UsageError
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.verify.subset import Pair, parse_subset
+from bkctl.verify.files.subset import Pair, parse_subset
 
 DAY = 86400
 

@@ -1,0 +1,1 @@
+"""Run checks of files and comparisons in worker processes, locally or on other hosts."""
