@@ -28,11 +28,9 @@ from bkctl.clients.tikv import DEADLINE_SECONDS, FINAL_CODES, StoreClient
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.proto import backup_service_pb2, kvrpcpb_pb2
 from bkctl.errors import ClusterError
+from bkctl.keys import KeyRange
 from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Region
-
-KeyRange = tuple[bytes, bytes]
-"""The user keys `[start, end)`. The end is never empty."""
 
 _BATCH = 512
 _TRY_SECONDS = 300.0
@@ -89,7 +87,8 @@ class ChangeFinder:
     def find(self, ranges: Sequence[KeyRange]) -> Iterator[Span]:
         """Yield the parts of ascending, disjoint ranges that may have changed, in key order.
 
-        No blocking lock is left in the other parts, or in a part whose `keys` is known.
+        No end key may be empty. No blocking lock is left in the other parts, or in a part whose
+        `keys` is known.
         """
         pieces = self._pieces(ranges)
         while batch := list(islice(pieces, _BATCH)):
@@ -102,7 +101,8 @@ class ChangeFinder:
             covered, gaps = _cover(pieces, answers.spans)
             yield from (span for span in covered if span.keys)
             left, has_advanced = [], bool(covered)
-            for start, end in gaps:
+            for gap in gaps:
+                start, end = gap.start_key, gap.end_key
                 if any(start <= key < end for key in answers.locked):
                     has_advanced = True
                     lock_tries[start] += 1
@@ -111,7 +111,7 @@ class ChangeFinder:
                         yield Span(start, end, None)
                         continue
                     self._clear_locks(start, end)
-                left.append((start, end))
+                left.append(gap)
             if has_advanced:
                 deadline = self._stores.pd.deadline(DEADLINE_SECONDS)
             elif not self.problem:
@@ -129,7 +129,9 @@ class ChangeFinder:
         """
         regions: Iterator[Region] = iter(())
         region: Region | None = None
-        for start, end in ranges:
+        for keys in ranges:
+            start, end = keys.start_key, keys.end_key
+            assert end, "an unbounded range would be reported as unchanged"
             upper = encode(end)
             while start < end:
                 key = encode(start)
@@ -137,7 +139,7 @@ class ChangeFinder:
                     near = islice(regions, _MOST_SKIPPED)
                     region = next((one for one in near if not b"" < one.end_key <= key), None)
                 if region is None:
-                    regions = self._stores.pd.scan_regions(key, encode(ranges[-1][1]))
+                    regions = self._stores.pd.scan_regions(key, encode(ranges[-1].end_key))
                     region = next(regions)
                 stop = decode(region.end_key) if b"" < region.end_key < upper else end
                 yield _Piece(start, stop, region.leader.store_id if region.leader else 0)
@@ -208,11 +210,11 @@ def _cover(pieces: Sequence[_Piece], spans: list[Span]) -> tuple[list[Span], lis
         while spans and spans[-1].start < piece.end:
             span = spans.pop()
             if start < span.start:
-                gaps.append((start, span.start))
+                gaps.append(KeyRange(start, span.start))
                 start = span.start
             if start < (stop := min(span.end, piece.end)):
                 covered.append(Span(start, stop, span.keys))
                 start = stop
         if start < piece.end:
-            gaps.append((start, piece.end))
+            gaps.append(KeyRange(start, piece.end))
     return covered, gaps

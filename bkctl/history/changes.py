@@ -11,6 +11,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.history.model import History, KeyHistory, Searching
 from bkctl.history.schemas import Definition, PhysicalTable
+from bkctl.keys import KeyRange
 from bkctl.process.phases import phase
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.table_filter import TableFilter
@@ -73,7 +74,7 @@ def select_tables(
             )
     if isinstance(history, Searching):
         parts = (TablePart(table.id) for table in selected)
-        history.expect([(rows.prefix, rows.end) for rows in parts])
+        history.expect([KeyRange(rows.prefix, rows.end) for rows in parts])
     return selected
 
 

@@ -7,6 +7,7 @@ from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
+from bkctl.keys import KeyRange
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, DatabaseInfo, Needed, TableInfo
 
 Schemas = tuple[Sequence[DatabaseInfo], Iterator[TableInfo]]
@@ -86,7 +87,7 @@ class HasGaps(Protocol):
 class Searching(Protocol):
     """A history that can search many key ranges for changes at the cost of a few."""
 
-    def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+    def expect(self, ranges: Sequence[KeyRange]) -> None:
         """Announce the disjoint key ranges that `changed` will be called with."""
 
 

@@ -10,15 +10,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from bkctl.errors import DamagedStoreError
+from bkctl.keys import NO_KEYS, KeySet
 from bkctl.raft.raft_apply.log_position import LOST_WAL
 from bkctl.raft.raft_apply.replayer import RaftReplayer, data_dir_of
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.raft_apply.stored_replicas import APPLY_END, APPLY_START, RAFT, was_applied
-from bkctl.store.datadir.damage import DATA_END, DATA_START
+from bkctl.store.datadir.damage import ALL_DATA, region_data_keys
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
-from bkctl.store.format.version_state import Span
 from bkctl.store.open_store import Source, SourceOptions
-from bkctl.store.snapshot.removed_files import doubts, held_parts, refusal
+from bkctl.store.snapshot.removed_files import affected_keys, doubts, refusal
 
 
 class RaftSource(Source):
@@ -89,25 +89,19 @@ class RaftSource(Source):
                 "were restored from compacted entries that are still on disk"
             )
 
-    def held_spans(self, *, only_applied: bool = False) -> list[Span]:
-        """Return the sorted, half-open ranges of data keys of which the store has a replica.
+    def held_keys(self, *, only_applied: bool = False) -> KeySet:
+        """Return the data keys of which the store has a replica.
 
         That is all keys if the replicas are unknown. `only_applied` leaves out the replicas that
         may have unapplied Raft entries.
         """
         if not self.replica_statuses:
-            return [] if only_applied and self._has_regions else [(DATA_START, DATA_END)]
-        spans: list[Span] = []
-        for start, end in sorted(
-            (DATA_START + each.start_key, DATA_START + each.end_key if each.end_key else DATA_END)
+            return NO_KEYS if only_applied and self._has_regions else ALL_DATA
+        return KeySet.of(
+            region_data_keys(each.start_key, each.end_key)
             for each in self.replica_statuses
             if each.has_data and not (only_applied and each.above)
-        ):
-            if spans and start <= spans[-1][1]:
-                spans[-1] = spans[-1][0], max(end, spans[-1][1])
-            else:
-                spans.append((start, end))
-        return spans
+        )
 
     def _check_removed_files(self) -> None:
         """Raise CorruptionError if a repair tool has removed an SST file that a replica needs.
@@ -115,10 +109,10 @@ class RaftSource(Source):
         In salvage mode, record the keys as uncertain instead.
         """
         view = self._view
-        held = self.held_spans() if view.removed_files else []
+        held = self.held_keys() if view.removed_files else NO_KEYS
         for file in view.removed_files:
             if not self.options.salvages:
-                if any(held_parts(file, held)):
+                if affected_keys(file, held):
                     raise refusal(self.path, file)
             elif file.name not in view.lost:
                 self.damage.uncertain += doubts(self.path, file, held)

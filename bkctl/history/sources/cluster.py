@@ -27,6 +27,7 @@ from bkctl.history.sources.cluster_scan import ClusterScan
 from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_history
 from bkctl.history.sources.time_range import limit_end
 from bkctl.history.sources.write_records import Batch, MvccRecords, key_histories, visible_pairs
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts
 from bkctl.security import Tls
 from bkctl.source.dispatch.resolve_locks import OnlineCluster
@@ -79,14 +80,14 @@ class ClusterHistory:
         if self._is_read_whole(start, end):
             self._locks.clear(start, end)
             records = self._records(start, end)
-        elif spans := self._scan.search((start, end)):
+        elif spans := self._scan.search(KeyRange(start, end)):
             records = self._records(start, end, self._scan.changed_pages(spans))
         else:
             return
         yield from key_histories(records, self.start_ts, self.end_ts, self._work_dir)
         check_safe_point(self._pd.gc_safe_point(), self.start_ts)
 
-    def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+    def expect(self, ranges: Sequence[KeyRange]) -> None:
         self._scan.expect(ranges)
 
     def lock_reader(self, end: bytes) -> Callable[[bytes], Iterator[Version]]:

@@ -12,13 +12,15 @@ import time
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Sequence
 from itertools import pairwise
+from operator import attrgetter
 
-from bkctl.clients.changed_ranges import ChangeFinder, KeyRange, Span
+from bkctl.clients.changed_ranges import ChangeFinder, Span
 from bkctl.clients.reading import Page, Pages, last_raw_key, raw_pages
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.history.sources.cluster_locks import ClusterLocks
 from bkctl.history.sources.safe_point import check_safe_point
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.process.events import Routine
@@ -59,7 +61,8 @@ class ClusterScan:
     def search(self, keys: KeyRange) -> list[Span]:
         """Return the parts of a range that may have changed, which are at most a Region each."""
         if keys not in self._spans:
-            self._search(sorted(self._expected) if keys in self._expected else [keys])
+            ranges = self._expected if keys in self._expected else [keys]
+            self._search(sorted(ranges, key=attrgetter("start_key")))
         return self._spans[keys]
 
     def changed_pages(self, spans: Sequence[Span]) -> Pages:
@@ -90,8 +93,10 @@ class ClusterScan:
         self._is_searching = False
         self._unread.update(spans)
         starts = [span.start for span in spans]
-        for start, end in ranges:
-            self._spans[start, end] = spans[bisect_left(starts, start) : bisect_left(starts, end)]
+        for each in ranges:
+            self._spans[each] = spans[
+                bisect_left(starts, each.start_key) : bisect_left(starts, each.end_key)
+            ]
         if (keys := sum(span.keys or 0 for span in spans)) >= _MANY_KEYS:
             self._notify(Routine(f"reading {keys:,} changed rows in {len(spans):,} Regions"))
 
@@ -109,7 +114,8 @@ class ClusterScan:
                         # The current key may continue on the next page, so it is read again.
                         stop = bisect_left(keys.tolist(), final[:-TS_SIZE])
                         yield keys.slice(0, stop), values.slice(0, stop)
-                        return list(self._finder.find(list(pairwise([*cuts, span.end]))))
+                        parts = [KeyRange(*ends) for ends in pairwise([*cuts, span.end])]
+                        return list(self._finder.find(parts))
                 elif self._ends_history(final, values[len(keys) - 1]):
                     yield keys, values
                     rest = Span(current + b"\0", span.end, changed)

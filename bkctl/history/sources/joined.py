@@ -7,6 +7,7 @@ from itertools import chain
 
 from bkctl.history.model import HasGaps, History, KeyHistory, OmitsLocks, Schemas, Searching
 from bkctl.history.sources.safe_point import Collected, GcState
+from bkctl.keys import KeyRange
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed
 
 
@@ -34,7 +35,7 @@ class JoinedHistory:
     def ingested(self, physical_id: int) -> str:
         return self._earlier.ingested(physical_id) if isinstance(self._earlier, HasGaps) else ""
 
-    def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+    def expect(self, ranges: Sequence[KeyRange]) -> None:
         if isinstance(self._later, Searching):
             self._later.expect(ranges)
 

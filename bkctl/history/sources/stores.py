@@ -200,8 +200,8 @@ class StoreHistory:
             if oldest := split_oldest(each, self.intact_ts)[0]:
                 yield each.key, oldest
 
-    def expect(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
-        self._expected = [KeyRange(*each) for each in sorted(ranges) if each[1]]
+    def expect(self, ranges: Sequence[KeyRange]) -> None:
+        self._expected = sorted((one for one in ranges if one.end_key), key=attrgetter("start_key"))
 
     def _read(self, keys: KeyRange, *, takes_all: bool) -> Iterator[KeyHistory]:
         return chain.from_iterable(self._batches(keys, takes_all=takes_all))

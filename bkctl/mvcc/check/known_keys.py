@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.check.lost_keys import Interval
+from bkctl.keys import KeyRange
 from bkctl.mvcc.check.value_sieve import ValueSieve
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.store.db.database import Database
@@ -29,7 +29,7 @@ class KnownKeyCount(Struct):
 
     known: int = 0
     newest_ts: int = 0
-    lacking: list[Interval] = field(default_factory=list)
+    lacking: list[KeyRange] = field(default_factory=list)
 
 
 class CountKeys(Struct, frozen=True):
@@ -40,7 +40,7 @@ class CountKeys(Struct, frozen=True):
 
     db_dir: Path
     source: Path
-    spans: tuple[Interval, ...]
+    spans: tuple[tuple[bytes, bytes], ...]
     end_ts: int
     raw_family: str
 

@@ -9,13 +9,11 @@ The index of a corrupt file bounds the loss by stored keys, which may be shorten
 from __future__ import annotations
 
 from bkctl.codec.memcomparable import encode, first_key_from
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 
-Interval = tuple[bytes, bytes]
-"""A key range `[start, end)`."""
 
-
-def raw_keys_between(lower: bytes, upper: bytes, *, has_plain_keys: bool) -> Interval | None:
+def raw_keys_between(lower: bytes, upper: bytes, *, has_plain_keys: bool) -> KeyRange | None:
     """Convert the range of stored keys `[lower, upper)` to the raw user keys with records in it.
 
     An empty end key means unbounded. Return None if the stored range has no user data.
@@ -25,10 +23,10 @@ def raw_keys_between(lower: bytes, upper: bytes, *, has_plain_keys: bool) -> Int
     start = lower[1:] if lower > DATA_PREFIX else b""
     end = upper[1:] if upper < DATA_END else b""
     if has_plain_keys:
-        return start, end
+        return KeyRange(start, end)
     raw_start, raw_end = first_key_from(start), first_key_from(end)
     if not end:
-        return raw_start, b""
+        return KeyRange(raw_start, b"")
     if len(end) > len(encoded := encode(raw_end)) and end.startswith(encoded):
         raw_end += b"\0"  # The range ends among this key's versions.
-    return (raw_start, raw_end) if raw_start < raw_end else None
+    return KeyRange(raw_start, raw_end) if raw_start < raw_end else None

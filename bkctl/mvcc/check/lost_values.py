@@ -21,7 +21,7 @@ from msgspec import Struct
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.check.lost_keys import Interval
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, decode_data_key, encode_ts
 from bkctl.mvcc.format.lock import PUT, parse_lock
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
@@ -45,29 +45,29 @@ class LostValues(Struct, frozen=True):
     - `db_dir`: the store snapshot to search.
     - `source`: the store's own directory, for messages.
     - `spans`: the ranges of data keys to search. They must not split the versions of a user key.
-    - `gone`: the sorted, disjoint key ranges of the default CF that are known to be lost.
+    - `gone`: the data keys of the default CF that are known to be lost.
     - `is_raw`: whether the store holds RawKV data.
     - `has_plain_keys`: whether the keys are stored without memcomparable encoding.
     """
 
     db_dir: Path
     source: Path
-    spans: tuple[Interval, ...]
-    gone: tuple[Interval, ...]
+    spans: KeySet
+    gone: KeySet
     end_ts: int
     is_raw: bool = False
     has_plain_keys: bool = False
 
 
-def find_lost_values(request: LostValues) -> Iterator[list[Interval]]:
-    """Find the user keys whose values cannot be read, and yield them as batches of key intervals.
+def find_lost_values(request: LostValues) -> Iterator[list[KeyRange]]:
+    """Find the user keys whose values cannot be read, and yield them as batches of key ranges.
 
-    Adjacent lost keys form one interval. A key whose write records are corrupt also counts as lost.
+    Adjacent lost keys form one range. A key whose write records are corrupt also counts as lost.
     Raise CorruptionError if too many keys have corrupt write records.
     """
     database = open_database(request.db_dir, request.source)
     try:
-        found: list[Interval] = []
+        found: list[KeyRange] = []
         for each in _find(database, request):
             found.append(each)
             if len(found) == _BATCH:
@@ -78,18 +78,19 @@ def find_lost_values(request: LostValues) -> Iterator[list[Interval]]:
         database.close()
 
 
-def _find(database: Database, request: LostValues) -> Iterator[Interval]:
-    for lower, upper in request.spans:
+def _find(database: Database, request: LostValues) -> Iterator[KeyRange]:
+    for keys in request.spans.ranges:
+        lower, upper = keys.start_key, keys.end_key
         if request.is_raw:
             yield from _lost_raw_keys(database, lower, upper, has_plain_keys=request.has_plain_keys)
             continue
-        yield from _lost_intervals(_visible_keys(database, lower, upper, request))
+        yield from _lost_ranges(_visible_keys(database, lower, upper, request))
         for raw_key, is_lost in _locked_keys(database, lower, upper, request):
             if is_lost:
-                yield raw_key, raw_key + b"\0"
+                yield KeyRange(raw_key, raw_key + b"\0")
 
 
-def _lost_intervals(statuses: _KeyStatuses) -> Iterator[Interval]:
+def _lost_ranges(statuses: _KeyStatuses) -> Iterator[KeyRange]:
     first: bytes | None = None
     last = b""
     for raw_key, is_lost in statuses:
@@ -97,10 +98,10 @@ def _lost_intervals(statuses: _KeyStatuses) -> Iterator[Interval]:
             last = raw_key
             first = last if first is None else first
         elif first is not None:
-            yield first, last + b"\0"
+            yield KeyRange(first, last + b"\0")
             first = None
     if first is not None:
-        yield first, last + b"\0"
+        yield KeyRange(first, last + b"\0")
 
 
 def _visible_keys(
@@ -163,13 +164,13 @@ def _locked_keys(
 
 def _lost_raw_keys(
     database: Database, lower: bytes, upper: bytes, *, has_plain_keys: bool
-) -> Iterator[Interval]:
+) -> Iterator[KeyRange]:
     scan = database.scan_columns(BLOB_FAMILY, lower, upper)
     while (read := scan.take_stored()) is not None:
         for row in _unreadable_blob_rows(scan, *read):
             key = read[0][row]
             raw_key = key[1:] if has_plain_keys else decode_data_key(key[:-TS_SIZE])
-            yield raw_key, raw_key + b"\0"
+            yield KeyRange(raw_key, raw_key + b"\0")
 
 
 def _data_key(raw_key: bytes) -> bytes:
@@ -179,7 +180,7 @@ def _data_key(raw_key: bytes) -> bytes:
 class ValueCheck:
     """Checks which default CF keys have no readable value. Keys must be queried in order."""
 
-    def __init__(self, database: Database, upper: bytes, gone: Sequence[Interval]) -> None:
+    def __init__(self, database: Database, upper: bytes, gone: KeySet) -> None:
         self._database, self._upper, self._gone = database, upper, gone
         self._scan: ColumnScan | None = None
         # The last batch that was read: its last key, the row of each key, and its content.
@@ -191,7 +192,7 @@ class ValueCheck:
         """Return the positions in `keys` of the default CF keys whose values are missing or
         unreadable.
         """
-        left = [row for row, key in enumerate(keys) if not _is_in_intervals(key, self._gone)]
+        left = [row for row, key in enumerate(keys) if not self._gone or key not in self._gone]
         lost = set(range(len(keys))).difference(left)
         at = 0
         while at < len(left):
@@ -255,12 +256,3 @@ def _unreadable_blob_rows(
                 yield int(rows[at])
                 at += 1
             step = max(1, (stop - at) // 2)
-
-
-def _is_in_intervals(key: bytes, intervals: Sequence[Interval]) -> bool:
-    number = bisect_right(intervals, key, key=_start) - 1
-    return number >= 0 and key < intervals[number][1]
-
-
-def _start(interval: Interval) -> bytes:
-    return interval[0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from bkctl.mvcc.check.lost_keys import Interval
+from bkctl.keys import NO_KEYS, KeyRange
 from bkctl.mvcc.check.lost_values import ValueCheck
 from bkctl.mvcc.entries.entry_batch import EntrySegment
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
@@ -20,9 +20,9 @@ class ValueSieve:
     """
 
     def __init__(self, database: Database, upper: bytes, most: int) -> None:
-        self._values, self._most = ValueCheck(database, upper, ()), most
-        self.lost: list[Interval] = []
-        self.rest: Interval | None = None
+        self._values, self._most = ValueCheck(database, upper, NO_KEYS), most
+        self.lost: list[KeyRange] = []
+        self.rest: KeyRange | None = None
         self.rest_count = 0
         self._ended_with_loss = False
 
@@ -51,9 +51,9 @@ class ValueSieve:
     def _note(self, raw_key: bytes, *, joins: bool) -> None:
         end = raw_key + b"\0"
         if self.rest is None and joins:
-            self.lost[-1] = self.lost[-1][0], end
+            self.lost[-1] = KeyRange(self.lost[-1].start_key, end)
         elif self.rest is None and len(self.lost) < self._most:
-            self.lost.append((raw_key, end))
+            self.lost.append(KeyRange(raw_key, end))
         else:
-            self.rest = raw_key if self.rest is None else self.rest[0], end
+            self.rest = KeyRange(raw_key if self.rest is None else self.rest.start_key, end)
             self.rest_count += 1

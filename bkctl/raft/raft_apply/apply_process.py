@@ -37,6 +37,7 @@ from msgspec import Struct
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.keys import KeySet
 from bkctl.process import heartbeat, priority
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.threads import Threads
@@ -62,7 +63,7 @@ from bkctl.raft.raft_apply.requests import (
 )
 from bkctl.raft.raft_apply.rescued_log import LogDoubts, return_unusable_entries
 from bkctl.raft.raft_apply.stored_replicas import Replicas
-from bkctl.raft.raft_apply.wal_refill import Refill, Span, applied_indexes
+from bkctl.raft.raft_apply.wal_refill import Refill, applied_indexes
 from bkctl.raft.raft_log.borrowed import BorrowedLog
 from bkctl.raft.raft_log.excerpt import ExcerptLog, LogEnd, excerpts_of, log_ends
 from bkctl.raft.raft_log.locate import EnginePlace
@@ -277,7 +278,7 @@ class _OpenLog:
         self._find_sst = functools.partial(_find_sst, request.imports)
         self.ident = _ident(self.kv, request)
         self._doubts: LogDoubts | None = None
-        self.unfilled: list[Span] | None = None
+        self.unfilled: KeySet | None = None
         replicas = self._surveyed = self._replicas()
         keep_from = self._applied = replicas.applied
         if before_gap is not None:

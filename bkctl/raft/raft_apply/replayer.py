@@ -5,7 +5,7 @@ Only the subprocess that this module starts loads RocksDB and the Raft log reade
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from bkctl.errors import WorkerDiedError
+from bkctl.keys import KeySet
 from bkctl.process.heap import keep_memory
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.raft.raft_apply.requests import (
@@ -32,7 +33,7 @@ from bkctl.raft.raft_apply.requests import (
     TellEnds,
 )
 from bkctl.raft.raft_log.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
-from bkctl.store.datadir.damage import DamageLog, UncertainKeys
+from bkctl.store.datadir.damage import DamageLog, UncertainKeys, region_data_keys
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.open_and_link import lock_holder
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
@@ -243,13 +244,11 @@ class RaftReplayer(Replayer):
         self._ask(Finish())
         self._helper.close()
         if self._options.salvages:
-            from bkctl.raft.raft_apply.wal_refill import stored_span
-
-            self._damage.uncertain += (
-                UncertainKeys(each.trouble, *stored_span(each.start_key, each.end_key))
-                for each in self.replica_statuses
-                if each.trouble and each.has_data
-            )
+            for each in self.replica_statuses:
+                if each.trouble and each.has_data:
+                    keys = region_data_keys(each.start_key, each.end_key)
+                    doubt = UncertainKeys(each.trouble, keys.start_key, keys.end_key)
+                    self._damage.uncertain.append(doubt)
         if self._log_damage and not any(each.trouble for each in self.replica_statuses):
             self._damage.repairs.append(
                 f"{self._log_damage}; the damage affects no Raft entry that is needed"
@@ -274,12 +273,13 @@ class RaftReplayer(Replayer):
             self.folder, self._source, imports, tells, salvages, store_id, options.borrows
         )
 
-    def _narrow_gap(self, gap: WalGap, unfilled: Sequence[tuple[bytes, bytes]]) -> None:
+    def _narrow_gap(self, gap: WalGap, unfilled: KeySet) -> None:
         """Limit the uncertainty of a gap in the WAL to the key ranges that were not restored."""
         self._damage.uncertain.remove(gap)
         why = f"{gap.why}, and the store's Raft log cannot restore them for these keys"
         self._damage.uncertain += (
-            UncertainKeys(why, *span, has_lost_writes=True) for span in unfilled
+            UncertainKeys(why, keys.start_key, keys.end_key, has_lost_writes=True)
+            for keys in unfilled.ranges
         )
         if not unfilled:
             self._damage.repairs.append(

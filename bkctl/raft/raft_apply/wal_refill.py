@@ -12,11 +12,11 @@ must. Another store's log would hide the snapshot.
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from bkctl.errors import CorruptionError
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.raft.raft_apply.apply import Applier, ApplyProgress
 from bkctl.raft.raft_apply.kv import KvStore
 from bkctl.raft.raft_apply.log_position import LogPosition
@@ -28,15 +28,7 @@ from bkctl.raft.raft_apply.write_commands import FindSst
 from bkctl.raft.raft_log.log import RaftLog, parse_command
 from bkctl.raft.raft_log.unsupported import UnsupportedLogError
 from bkctl.regions.local_state import region_state_key
-from bkctl.store.datadir.damage import DATA_END, DATA_START
-
-Span = tuple[bytes, bytes]
-"""A key range `[lower, upper)` in the form that RocksDB stores."""
-
-
-def stored_span(start_key: bytes, end_key: bytes) -> Span:
-    """Return the range of stored keys of a Region with these bounds."""
-    return DATA_START + start_key, DATA_START + end_key if end_key else DATA_END
+from bkctl.store.datadir.damage import ALL_DATA, DATA_START, region_data_keys
 
 
 def applied_indexes(records: Mapping[bytes, bytes]) -> dict[int, int]:
@@ -56,22 +48,22 @@ class Refill:
         self._replicas = Replicas(kv, store_id)
         self._stored = {each.region.id: each for each in self._replicas.at_first()}
 
-    def run(self, before: Mapping[bytes, bytes]) -> list[Span]:
-        """Repeat the entries, and return the key ranges that may still lack writes.
+    def run(self, before: Mapping[bytes, bytes]) -> KeySet:
+        """Repeat the entries, and return the data keys that may still lack writes.
 
         `before` has the records of the `raft` column family that are known to precede the gap.
         """
         before = self._with_unchanged_regions(before)
         trial = self._repeat(_RewoundKv(before))
         passed = {region_id for region_id, each in trial.items() if self._is_restored(each)}
-        spans = _joined(_span(trial[region_id].replica) for region_id in passed)
+        spans = KeySet.of(_span(trial[region_id].replica) for region_id in passed)
         result = self._repeat(_RewoundKv(before, self._kv, spans))
         restored = {each for each in passed if each in result and self._is_restored(result[each])}
-        spans = _joined(_span(result[region_id].replica) for region_id in restored)
+        spans = KeySet.of(_span(result[region_id].replica) for region_id in restored)
         for region_id, progress in result.items():
             replica = progress.replica
             is_merged = replica.state == TOMBSTONE and replica.merge_state is not None
-            if is_merged and replica.is_changed and _covers(spans, _span(replica)):
+            if is_merged and replica.is_changed and spans.has(_span(replica)):
                 restored.add(region_id)
             if region_id in restored:
                 replica.is_changed = True
@@ -83,12 +75,12 @@ class Refill:
         ]
         if failed or not restored or self._may_lack_regions(restored):
             # The gap may have lost Region records too, so the failed ranges may be out of date.
-            failed += _outside(spans)
+            failed += (ALL_DATA - spans).ranges
             # A Region that was not restored may have completed a merge and written to these keys.
             failed += (
                 _span(each.replica) for each in result.values() if each.replica.state == MERGING
             )
-        return _joined(failed)
+        return KeySet.of(failed)
 
     def _with_unchanged_regions(self, before: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         """Add the current record of each Region that has not changed since before the gap."""
@@ -146,24 +138,24 @@ class _RewoundKv:
     """A KvStore with earlier Region records, which passes only some data writes to the real one."""
 
     def __init__(
-        self, records: Mapping[bytes, bytes], kv: KvStore | None = None, spans: Sequence[Span] = ()
+        self, records: Mapping[bytes, bytes], kv: KvStore | None = None, spans: KeySet = NO_KEYS
     ) -> None:
         self._records, self._kv, self._spans = dict(records), kv, spans
 
     def put(self, family: str, key: bytes, value: bytes) -> None:
         if not key.startswith(DATA_START):
             self._records[key] = value
-        elif self._kv is not None and _covers(self._spans, (key, key + b"\0")):
+        elif self._kv is not None and key in self._spans:
             self._kv.put(family, key, value)
 
     def delete(self, family: str, key: bytes) -> None:
-        if self._kv is not None and _covers(self._spans, (key, key + b"\0")):
+        if self._kv is not None and key in self._spans:
             self._kv.delete(family, key)
 
     def delete_range(self, family: str, start_key: bytes, end_key: bytes) -> None:
-        for lower, upper in self._spans:
-            if self._kv is not None and lower < end_key and start_key < upper:
-                self._kv.delete_range(family, max(lower, start_key), min(upper, end_key))
+        if self._kv is not None:
+            for keys in self._spans.within(KeyRange(start_key, end_key)).ranges:
+                self._kv.delete_range(family, keys.start_key, keys.end_key)
 
     def ingest(self, family: str, path: Path, name: str) -> None:
         if self._kv is not None:
@@ -182,26 +174,5 @@ class _RewoundKv:
         """Do nothing, because the real store is finished by its owner."""
 
 
-def _span(replica: Replica) -> Span:
-    return stored_span(replica.region.start_key, replica.region.end_key)
-
-
-def _joined(spans: Iterable[Span]) -> list[Span]:
-    """Return the union of key ranges as sorted ranges that do not touch."""
-    joined: list[Span] = []
-    for lower, upper in sorted(spans):
-        if joined and lower <= joined[-1][1]:
-            joined[-1] = joined[-1][0], max(upper, joined[-1][1])
-        else:
-            joined.append((lower, upper))
-    return joined
-
-
-def _covers(joined: Sequence[Span], span: Span) -> bool:
-    place = bisect_right(joined, span[0], key=lambda each: each[0])
-    return place > 0 and span[1] <= joined[place - 1][1]
-
-
-def _outside(joined: Sequence[Span]) -> list[Span]:
-    bounds = [DATA_START, *(key for span in joined for key in span), DATA_END]
-    return [span for span in zip(bounds[::2], bounds[1::2], strict=True) if span[0] < span[1]]
+def _span(replica: Replica) -> KeyRange:
+    return region_data_keys(replica.region.start_key, replica.region.end_key)

@@ -17,9 +17,9 @@ from bkctl.codec.proto import import_sstpb_pb2, metapb_pb2, raft_cmdpb_pb2
 from bkctl.raft.raft_apply.kv import KvStore
 from bkctl.raft.raft_apply.replica import ContradictionError, RejectedError, Replica
 from bkctl.raft.raft_log.unsupported import unknown_number
+from bkctl.store.datadir.damage import DATA_END, DATA_START
 
 DEFAULT, WRITE = "default", "write"
-_DATA, _DATA_END = b"z", b"{"
 _FAMILIES = frozenset({DEFAULT, "lock", WRITE, "raft"})
 _PUT, _DELETE = raft_cmdpb_pb2.Put, raft_cmdpb_pb2.Delete
 _READS = (raft_cmdpb_pb2.Get, raft_cmdpb_pb2.Snap)
@@ -59,7 +59,7 @@ class Writer:
                         "the Raft command is rejected: a key in the write command is outside "
                         "the Region"
                     )
-                gathered.append((put.cf or DEFAULT, _DATA + key, put.value))
+                gathered.append((put.cf or DEFAULT, DATA_START + key, put.value))
             elif kind == _DELETE:
                 key = request.delete.key
                 if key < start or (end and key >= end):
@@ -67,7 +67,7 @@ class Writer:
                         "the Raft command is rejected: a key in the write command is outside "
                         "the Region"
                     )
-                gathered.append((request.delete.cf or DEFAULT, _DATA + key, None))
+                gathered.append((request.delete.cf or DEFAULT, DATA_START + key, None))
             elif kind == raft_cmdpb_pb2.DeleteRange:
                 self._delete_range(region, request.delete_range)
             elif kind == raft_cmdpb_pb2.IngestSST:
@@ -94,7 +94,7 @@ class Writer:
         if family not in _FAMILIES:
             raise RejectedError("the DeleteRange request names an unknown column family")
         if not request.notify_only:
-            self._kv.delete_range(family, _DATA + start, _DATA + end if end else _DATA_END)
+            self._kv.delete_range(family, DATA_START + start, DATA_START + end if end else DATA_END)
 
     def _ingest(self, region: metapb_pb2.Region, sst: import_sstpb_pb2.SSTMeta) -> None:
         if len(sst.uuid) != 16 or sst.cf_name not in (DEFAULT, WRITE):

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.clients.changed_ranges import KeyRange
+from bkctl.keys import KeyRange
 from bkctl.restore.cluster.checkpoint import Numbers
 from bkctl.restore.tidb.load import slice_starts
 from bkctl.restore.tidb.rewrite_worker import SliceMade
@@ -142,4 +142,4 @@ class Slicing:
             first, last = self.number(part.old.prefix), bisect_left(self._starts, part.old.end)
             for start, end in numbers.within(first, last) if part.has_rows else ():
                 upper = part.moved(self._starts[end]) if end < last else part.new.end
-                yield part.moved(self._starts[start]), upper
+                yield KeyRange(part.moved(self._starts[start]), upper)

@@ -8,12 +8,13 @@ GC has removed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
-from bkctl.clients.changed_ranges import ChangeFinder, KeyRange
+from bkctl.clients.changed_ranges import ChangeFinder
 from bkctl.clients.locks import LockResolver
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError, UsageError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.restore.tidb.complete_tables import changing_indexes
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.next_ids import find_low_counters
@@ -114,24 +115,22 @@ class ResumeInspector:
             record.stage = min(record.stage, Stage.LOADED)
         return None
 
-    def _loaded_rows(
-        self, each: ChosenTable, record: TableProgress, found: Table
-    ) -> list[KeyRange]:
+    def _loaded_rows(self, each: ChosenTable, record: TableProgress, found: Table) -> KeySet:
         if record.stage >= Stage.LOADED:
             parts = [TablePart(one.id) for one in found.partitions] or [TablePart(found.id)]
-            return sorted((part.prefix, part.end) for part in parts)
+            return KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
         slicing = self._slicing(each, found)
         record.use_slicing(slicing.digest)
-        return sorted(slicing.row_ranges(record.slices))
+        return KeySet.of(slicing.row_ranges(record.slices))
 
-    def _has_commits(self, each: ChosenTable, ranges: Sequence[KeyRange], since: int) -> bool:
+    def _has_commits(self, each: ChosenTable, keys: KeySet, since: int) -> bool:
         now, resolver = self._stores.pd.tso(), LockResolver(self._stores)
 
         def clear_locks(start: bytes, end: bytes) -> None:
             resolver.resolve(start, end, now)
 
         finder = ChangeFinder(self._stores, since, now, clear_locks, lambda: None)
-        change = next(finder.find(ranges), None)
+        change = next(finder.find(keys.ranges), None)
         if change is not None and change.keys is None:
             raise ClusterError(
                 f"cannot find out whether {'.'.join(self._tables.temporary_name(each))} was "

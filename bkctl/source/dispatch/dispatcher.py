@@ -313,13 +313,13 @@ class BackupRun:
     def _note_omitted(self, omitted: Omitted, backup_range: BackupRange) -> None:
         source, region_id = self._task.views[backup_range.view].source, backup_range.region.id
         why = f"{source}: the values of these keys are missing or corrupt"
-        self._result.lost += (UncoveredKeys(KeyRange(*e), region_id, why) for e in omitted.lost)
+        self._result.lost += (UncoveredKeys(keys, region_id, why) for keys in omitted.lost)
         if omitted.rest is not None:
             why = (
                 f"{source}: {omitted.rest_count:,} of these keys are omitted because their values "
                 "are missing or corrupt; they are too many to list"
             )
-            self._result.uncertain.append(UncoveredKeys(KeyRange(*omitted.rest), region_id, why))
+            self._result.uncertain.append(UncoveredKeys(omitted.rest, region_id, why))
 
     def _fail(
         self,

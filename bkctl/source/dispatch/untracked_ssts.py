@@ -8,8 +8,6 @@ are still in the WAL or in the input files, even if they were deleted since.
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,10 +15,10 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import AccessError, CorruptionError, StorageError
+from bkctl.keys import KeySet
 from bkctl.store.datadir.damage import DATA_START, REBUILD_OPTIONS, UncertainKeys
 from bkctl.store.format.manifest import LiveFile
-from bkctl.store.format.version_state import Span
-from bkctl.store.snapshot.removed_files import held_parts
+from bkctl.store.snapshot.removed_files import affected_keys
 
 if TYPE_CHECKING:
     from bkctl.raft.replayed_store import RaftSource
@@ -54,7 +52,7 @@ def check_untracked_ssts(source: RaftSource) -> None:
         if source.is_live:
             continue
         # A killed ingestion leaves a file that an unapplied Raft entry ingests again.
-        held = source.held_spans(only_applied=sample.is_ingested)
+        held = source.held_keys(only_applied=sample.is_ingested)
         if (key := _absent_key(sample, held, source)) is None:
             continue
         if not options.salvages or sample.is_ingested:
@@ -99,13 +97,13 @@ def _sample(path: Path, source: RaftSource) -> _Sample | None:
     return _Sample(properties.column_family_name, sorted(sampled), sequence, is_ingested)
 
 
-def _absent_key(sample: _Sample, held: Sequence[Span], source: RaftSource) -> bytes | None:
+def _absent_key(sample: _Sample, held: KeySet, source: RaftSource) -> bytes | None:
     """Return a sampled key that the store needs, and of which it does not even have a deletion."""
     from bkctl.store.scan.decoded_blocks import UnreadableError
     from bkctl.store.scan.point_lookup import Lookup
     from bkctl.store.scan.table_cache import Tables
 
-    needed = [key for key in sample.keys if key < DATA_START or _is_within(key, held)]
+    needed = [key for key in sample.keys if key < DATA_START or key in held]
     # The files that TiKV ingests do not name their column family.
     families = [each for each in source.families if sample.family in (each, "")]
     for family in families:
@@ -121,12 +119,7 @@ def _absent_key(sample: _Sample, held: Sequence[Span], source: RaftSource) -> by
     return None
 
 
-def _is_within(key: bytes, spans: Sequence[Span]) -> bool:
-    place = bisect_right(spans, key, key=lambda span: span[0])
-    return place > 0 and key < spans[place - 1][1]
-
-
-def _salvage(path: Path, held: Sequence[Span], source: RaftSource) -> None:
+def _salvage(path: Path, held: KeySet, source: RaftSource) -> None:
     """Add an untracked file to the snapshot if it is valid, and record its keys as uncertain."""
     from bkctl.sst.check.salvage import find_damage
     from bkctl.store.rescue.survey import survey_sst
@@ -142,4 +135,7 @@ def _salvage(path: Path, held: Sequence[Span], source: RaftSource) -> None:
         f"lacks; {'they are read, but ' if is_read else ''}rows may be missing, outdated or "
         "already deleted"
     )
-    source.damage.uncertain += (UncertainKeys(why, *each) for each in held_parts(file, held))
+    source.damage.uncertain += (
+        UncertainKeys(why, each.start_key, each.end_key)
+        for each in affected_keys(file, held).ranges
+    )

@@ -56,10 +56,10 @@ def _ranked(
     """Rank the stores for one piece, in which the best one comes last where it lacks values."""
     merits = [(e.known, e.newest_ts, total) for e, total in zip(counts, totals, strict=True)]
     best, *others = sorted(range(len(counts)), key=merits.__getitem__, reverse=True)
-    lacking = KeySet.of(KeyRange(*each) for each in counts[best].lacking)
+    lacking = KeySet.of(counts[best].lacking)
     if not counts[others[0]].known:
         lacking = NO_KEYS
-    lacking -= KeySet.of(KeyRange(*each) for each in counts[others[0]].lacking)
+    lacking -= KeySet.of(counts[others[0]].lacking)
     ranked = [(keys, [*others, best]) for keys in lacking.ranges]
     ranked += ((keys, [best, *others]) for keys in (KeySet((piece,)) - lacking).ranges)
     return sorted(ranked, key=lambda each: each[0].start_key)
@@ -79,7 +79,7 @@ def _file_bounds(scope: Scope, source: Source, is_cancelled: Callable[[], bool])
         for f in source.live_files()
         if f.family == family
     )
-    return [key for span in spans for key in span or ()]
+    return [key for span in spans if span for key in (span.start_key, span.end_key)]
 
 
 def _count(

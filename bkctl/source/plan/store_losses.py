@@ -16,10 +16,10 @@ from bkctl.source.model.key_coverage import disjoint_lost_keys
 from bkctl.source.model.key_lookup import KeyReasons
 from bkctl.source.model.range_progress import keys_span
 from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.datadir.damage import ALL_DATA
 from bkctl.store.snapshot.probe_process import reader_death_error
 
 if TYPE_CHECKING:
-    from bkctl.mvcc.check.lost_keys import Interval
     from bkctl.mvcc.check.lost_values import LostValues
     from bkctl.raft.replayed_store import RaftSource
     from bkctl.source.model.scope import Scope
@@ -120,7 +120,7 @@ def _as_raw(lost: Iterable[LostKeys | UncertainKeys], scope: Scope) -> Iterator[
     for each in lost:
         keys = raw_keys_between(each.lower, each.upper, has_plain_keys=scope.has_plain_keys)
         if keys is not None:
-            yield UncoveredKeys(KeyRange(*keys), 0, each.why)
+            yield UncoveredKeys(keys, 0, each.why)
 
 
 def _find_values(
@@ -137,15 +137,15 @@ def _find_values(
 
     # A write record can sort before its value, because its commit_ts is greater than its start_ts.
     is_plain = scope.has_plain_keys
-    spans = _joined(keys_span(each.keys, is_plain) for each in _as_raw(lost, scope))
+    spans = _data_keys(keys_span(each.keys, is_plain) for each in _as_raw(lost, scope))
     if source.blob_files:
-        spans = [keys_span(scope.window, is_plain)]
-    gone = _joined((each.lower, each.upper) for each in lost if not each.only_values)
+        spans = _data_keys([keys_span(scope.window, is_plain)])
+    gone = _data_keys((each.lower, each.upper) for each in lost if not each.only_values)
     asked = LostValues(
         source.db_dir,
         source.path,
-        tuple(spans),
-        tuple(gone),
+        spans,
+        gone,
         scope.end_ts,
         scope.is_raw,
         is_plain,
@@ -154,8 +154,7 @@ def _find_values(
     helper = Helper(_finder, "salvage", is_cancelled)
     try:
         for batch in helper.ask(asked):
-            for keys in batch:
-                found = KeyRange(*keys)
+            for found in batch:
                 causes = reasons.of([found])
                 why = causes[0].reason if causes else "the key's value cannot be read"
                 yield UncoveredKeys(found, 0, why)
@@ -165,13 +164,12 @@ def _find_values(
         helper.close()
 
 
-def _finder() -> Callable[[LostValues], Iterator[list[Interval]]]:
+def _finder() -> Callable[[LostValues], Iterator[list[KeyRange]]]:
     from bkctl.mvcc.check.lost_values import find_lost_values
 
     return find_lost_values
 
 
-def _joined(intervals: Iterable[Interval]) -> list[Interval]:
-    """Clip the intervals to the data key space, and merge them into sorted, disjoint intervals."""
-    inside = (KeyRange(max(lower, b"z"), min(upper, b"{")) for lower, upper in intervals)
-    return [(keys.start_key, keys.end_key) for keys in KeySet.of(inside).ranges]
+def _data_keys(spans: Iterable[tuple[bytes, bytes]]) -> KeySet:
+    """Return the union of ranges of RocksDB keys, clipped to the keys of user data."""
+    return KeySet.of(KeyRange(*each) for each in spans) & ALL_DATA

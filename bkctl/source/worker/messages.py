@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from bkctl.keys import KeyRange
 from bkctl.process import heartbeat
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 from bkctl.store.datadir.store_ident import API_V1
@@ -204,8 +205,8 @@ class Omitted(Struct, frozen=True):
     Every key in the ranges `lost` was omitted. So were `rest_count` of the keys in `rest`.
     """
 
-    lost: tuple[tuple[bytes, bytes], ...] = ()
-    rest: tuple[bytes, bytes] | None = None
+    lost: tuple[KeyRange, ...] = ()
+    rest: KeyRange | None = None
     rest_count: int = 0
 
 

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.keys import KeyRange, KeySet
+
 DATA_START, DATA_END = b"z", b"{"
 """The bounds of all user data among the keys that RocksDB stores."""
+ALL_DATA = KeySet((KeyRange(DATA_START, DATA_END),))
 LOST = "lost"
 """The directory to which RocksDB's repair moves the files that it does not use."""
 REBUILD_OPTIONS = "--skip-damaged --recovery rebuild"
 """The options that error messages advise if a store's metadata is lost."""
+
+
+def region_data_keys(start_key: bytes, end_key: bytes) -> KeyRange:
+    """Convert a Region's boundaries to a range of data keys, whose end key is never empty."""
+    return KeyRange(DATA_START + start_key, DATA_START + end_key if end_key else DATA_END)
 
 
 class UncertainKeys(Struct, frozen=True):

@@ -63,6 +63,7 @@ class Edits(Struct):
 
 
 Span = tuple[bytes, bytes]
+"""The smallest and largest key of some records. Unlike in a `KeyRange`, both are inclusive."""
 
 
 def _sizes(values: object) -> Mapping[int, int]:

@@ -23,7 +23,7 @@ from bkctl.process.temp_space import require_temp_space
 from bkctl.sst.format.file_reader import FileReader, SstSource
 from bkctl.sst.format.footer import is_magic
 from bkctl.store.datadir.column_families import BLOB_FAMILY
-from bkctl.store.datadir.damage import REBUILD_OPTIONS, UncertainKeys
+from bkctl.store.datadir.damage import DATA_END, DATA_START, REBUILD_OPTIONS, UncertainKeys
 from bkctl.store.datadir.open_and_link import describe_size
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.snapshot import StoreSnapshot
@@ -37,7 +37,6 @@ _SURVIVORS = "the records in other files are read, so rows may be missing, outda
 _UNDELETED = "its range deletions, if it had any, are lost, so deleted rows can reappear"
 _REPAIRED = "all of its records are valid, and are used"
 _PIECE, _PAGE = 1 << 20, 4096
-_DATA, _DATA_END = b"z", b"{"
 
 
 class LostKeys(Struct, frozen=True):
@@ -64,8 +63,8 @@ def lost_values(blobs: Mapping[BlobFileMeta, str]) -> Iterator[LostKeys]:
     """
     for file, why in blobs.items():
         # An old Titan version may not record a file's key range, so it could hold any key.
-        upper = file.largest_key + b"\0" if file.largest_key else _DATA_END
-        yield LostKeys(BLOB_FAMILY, file.smallest_key or _DATA, upper, why, only_values=True)
+        upper = file.largest_key + b"\0" if file.largest_key else DATA_END
+        yield LostKeys(BLOB_FAMILY, file.smallest_key or DATA_START, upper, why, only_values=True)
 
 
 class Tolerant:

@@ -7,19 +7,18 @@ or missing. Its keys are uncertain, because the store as TiKV would open it has 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from bkctl.codec.log import read_records
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.sst.format.file_reader import Pread
-from bkctl.store.datadir.damage import DATA_END, DATA_START, LOST, UncertainKeys
+from bkctl.store.datadir.damage import LOST, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.open_and_link import reading
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.removals import RemovalTracker, RemovedSst
 from bkctl.store.format.version_edit import NEXT_FILE
-from bkctl.store.format.version_state import Span
 from bkctl.store.format.wal_files import file_numbers
 from bkctl.store.snapshot.named_manifest import NamedManifest
 
@@ -92,20 +91,20 @@ def refusal(db_dir: Path, file: LiveFile) -> CorruptionError:
     )
 
 
-def held_parts(file: LiveFile, held: Sequence[Span]) -> Iterator[Span]:
-    """Yield the half-open key ranges among `held` on which `file` has an effect."""
-    lower, upper = file.smallest_key, file.largest_key + b"\0"
+def affected_keys(file: LiveFile, held: KeySet) -> KeySet:
+    """Return the data keys among `held` that `file` affects; a raft CF file affects them all."""
     if file.family == "raft":
-        lower, upper = DATA_START, DATA_END
-    for start, end in held:
-        if start < upper and lower < end:
-            yield max(start, lower), min(end, upper)
+        return held
+    return held.within(KeyRange(file.smallest_key, file.largest_key + b"\0"))
 
 
-def doubts(db_dir: Path, file: LiveFile, held: Sequence[Span]) -> list[UncertainKeys]:
+def doubts(db_dir: Path, file: LiveFile, held: KeySet) -> list[UncertainKeys]:
     """Return the keys among `held` that are uncertain because the removed `file` is read."""
     why = (
         f"{db_dir / file.name}: {_REMOVED}, and TiKV deletes it when it starts; its valid records "
         "are read"
     )
-    return [UncertainKeys(why, *keys) for keys in held_parts(file, held)]
+    return [
+        UncertainKeys(why, keys.start_key, keys.end_key)
+        for keys in affected_keys(file, held).ranges
+    ]

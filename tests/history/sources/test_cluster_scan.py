@@ -19,6 +19,7 @@ from bkctl.history.model import KeyHistory, Version
 from bkctl.history.sources import cluster_scan
 from bkctl.history.sources.cluster import cluster_history
 from bkctl.history.sources.joined import JoinedHistory
+from bkctl.keys import KeyRange
 from bkctl.process.events import Routine
 from tests.support.fake_cluster.backing_up import BackupService
 from tests.support.fake_cluster.cluster import Cluster
@@ -127,7 +128,7 @@ def test_one_changed_key_costs_few_records_and_unchanged_tables_no_requests(
         put(cluster, [key_of(5900)], b"new")
         with cluster_history(cluster.pd_address, None, start_ts, None, print) as history:
             cost.clear()
-            history.expect(tables)
+            history.expect([KeyRange(*each) for each in tables])
             found = [each for table in tables for each in written(history.changed(*table))]
     assert [(key, before) for key, before, _ in found] == [(key_of(5900), b"v")]
     assert cost["records"] < 150

@@ -18,6 +18,7 @@ from bkctl.errors import (
 from bkctl.history.model import KeyHistory, Version
 from bkctl.history.sources import history_files, store_snapshots, stores, write_records
 from bkctl.history.sources import stores as portions
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.open_store import Source
 from examples.tikv_store import TikvStore
@@ -113,7 +114,7 @@ def test_any_key_range_has_the_versions_of_a_model(
 
     with open_history(sources(tmp_path / "store"), 100, 380) as history:
         tables = [(keys[n], keys[n + 3]) for n in range(0, 36, 4)]
-        history.expect(tables)
+        history.expect([KeyRange(*each) for each in tables])
         outer = history.changed(b"", b"")
         first = next(outer).key
         for start, end in (*tables, *(sorted(rng.sample(keys, 2)) for _ in range(10))):

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from bkctl.codec.memcomparable import encode
+from bkctl.keys import KeyRange
 from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.mvcc.format.keys import versioned_key
 from tests.support.soak import rounds
@@ -37,17 +38,17 @@ def test_no_key_with_a_record_in_between_is_missed() -> None:
         for stored in (versioned_key(key, rng.getrandbits(64)), b"z" + encode(key)):
             if lower <= stored < upper:
                 assert found is not None
-                start, end = found
+                start, end = found.start_key, found.end_key
                 assert start <= key
                 assert not end or key < end
 
 
 def test_losing_non_user_data_affects_no_user_keys() -> None:
     assert raw_keys_between(b"\x01\x01", b"\x01\x03", has_plain_keys=False) is None
-    assert raw_keys_between(b"\x01\x01", b"zab", has_plain_keys=True) == (b"", b"ab")
-    assert raw_keys_between(b"\x01\x01", b"{", has_plain_keys=True) == (b"", b"")
+    assert raw_keys_between(b"\x01\x01", b"zab", has_plain_keys=True) == KeyRange(b"", b"ab")
+    assert raw_keys_between(b"\x01\x01", b"{", has_plain_keys=True) == KeyRange(b"", b"")
     whole = b"z" + encode(b"row-1")
-    assert raw_keys_between(whole, whole + b"\0", has_plain_keys=False) == (
+    assert raw_keys_between(whole, whole + b"\0", has_plain_keys=False) == KeyRange(
         b"row-1",
         b"row-1\0",
     )
@@ -55,4 +56,6 @@ def test_losing_non_user_data_affects_no_user_keys() -> None:
 
 def test_the_key_after_a_separator_is_not_lost() -> None:
     lower, upper = ((b"z" + encode(key))[:6] for key in (b"row-1", b"row-5"))
-    assert raw_keys_between(lower, upper + b"\0", has_plain_keys=False) == (b"row-1", b"row-5")
+    assert raw_keys_between(lower, upper + b"\0", has_plain_keys=False) == KeyRange(
+        b"row-1", b"row-5"
+    )

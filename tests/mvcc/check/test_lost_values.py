@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.varint import encode_uvarint
+from bkctl.keys import NO_KEYS, KeyRange
 from bkctl.mvcc.check.lost_values import LostValues, find_lost_values
-from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
+from bkctl.store.datadir.damage import ALL_DATA
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import StoreSnapshot
@@ -42,7 +43,7 @@ def test_each_value_is_read_once_however_many_are_lost(
 
     monkeypatch.setattr(Database, "scan_columns", counted)
     with StoreSnapshot(locate(tmp_path / "store"), salvages=True) as view:
-        asked = LostValues(view.db_dir, view.source, ((DATA_PREFIX, DATA_END),), (), 20)
+        asked = LostValues(view.db_dir, view.source, ALL_DATA, NO_KEYS, 20)
         found = [keys for batch in find_lost_values(asked) for keys in batch]
-    assert found == [(key(a), key(b) + b"\0") for a, b in ((0, 99), (177, 177), (250, 250))]
+    assert found == [KeyRange(key(a), key(b) + b"\0") for a, b in ((0, 99), (177, 177), (250, 250))]
     assert scans.count("default") < 6

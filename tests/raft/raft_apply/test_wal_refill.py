@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 from bkctl.codec.proto import raft_serverpb_pb2
+from bkctl.keys import KeyRange, KeySet
 from bkctl.raft.raft_apply.apply import ApplyProgress
 from bkctl.raft.raft_apply.apply_process import ReadLog, _OpenLog
 from bkctl.raft.raft_apply.rescued_log import LogDoubts
 from bkctl.raft.raft_apply.stored_replicas import Replicas
-from bkctl.raft.raft_apply.wal_refill import Refill, Span
+from bkctl.raft.raft_apply.wal_refill import Refill
 from bkctl.raft.raft_log.salvage import SalvagedLog
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.regions.local_state import region_state_key
@@ -54,9 +55,10 @@ def doubts_of(store: Logged) -> LogDoubts:
     return LogDoubts(SalvagedLog(log), Replicas(store.kv, 1).at_first())
 
 
-def refill(store: Logged, before: dict[bytes, bytes]) -> list[Span]:
+def refill(store: Logged, before: dict[bytes, bytes]) -> list[tuple[bytes, bytes]]:
     log: Any = store.log
-    return Refill(store.kv, 1, log, doubts_of(store), lambda name: None).run(before)
+    unfilled = Refill(store.kv, 1, log, doubts_of(store), lambda name: None).run(before)
+    return [(keys.start_key, keys.end_key) for keys in unfilled.ranges]
 
 
 def test_lost_writes_and_a_lost_split_are_restored() -> None:
@@ -125,7 +127,7 @@ def test_borrowed_entries_do_not_hide_a_raft_snapshot_in_the_gap(tmp_path: Path)
     request = ReadLog(tmp_path, tmp_path, tmp_path, tells=False, salvages=True)
     opened = _OpenLog(request, store.kv, pinned(store.log), before)
     opened.borrow([other.log])
-    assert opened.unfilled == [(b"zm", b"{")]
+    assert opened.unfilled == KeySet.of([KeyRange(b"zm", b"{")])
 
 
 @pytest.mark.parametrize(("commit_term", "last_index"), [(6, 7), (7, 6)])

@@ -18,8 +18,10 @@ from rocksdict import (
 )
 
 from bkctl.codec.varint import encode_uvarint
+from bkctl.keys import NO_KEYS, KeyRange
 from bkctl.mvcc.check.lost_values import LostValues, find_lost_values
 from bkctl.sst.read.reader import DICTIONARY, PROPERTIES, RANGE_DELETIONS, FileReader, SstReader
+from bkctl.store.datadir.damage import ALL_DATA
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
@@ -142,9 +144,9 @@ def test_the_valid_records_of_a_blob_file_are_saved(tmp_path: Path, change: int,
         flip(blob, 0)
     with StoreSnapshot(locate(tmp_path / "store"), salvages=True) as view:
         assert (len(heal(view)), len(view.damage.repairs)) == (lost, 1 - lost)
-        asked = LostValues(view.db_dir, view.source, ((b"z", b"{"),), (), 20)
+        asked = LostValues(view.db_dir, view.source, ALL_DATA, NO_KEYS, 20)
         found = [keys for batch in find_lost_values(asked) for keys in batch]
-    assert found == [(b"k0019", b"k0019\0")][:lost]
+    assert found == [KeyRange(b"k0019", b"k0019\0")][:lost]
 
 
 def test_a_block_without_room_for_a_placeholder_costs_only_the_rest_of_the_file(

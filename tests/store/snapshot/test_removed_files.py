@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from rocksdict import Options, Rdict
 
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.source.dispatch.local_executor import check_store
 from bkctl.store.db.open_database import open_database
@@ -96,11 +97,11 @@ def test_a_removed_file_loses_only_its_corrupt_block(tmp_path: Path) -> None:
 def test_only_the_keys_of_replicas_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     db_dir, file, _ = store_with(tmp_path)
     unlist.by_hand(db_dir, file)
-    held = [(b"z1", b"z2")]
-    monkeypatch.setattr(RaftSource, "held_spans", lambda self, **options: held)
+    held = [KeyRange(b"z1", b"z2")]
+    monkeypatch.setattr(RaftSource, "held_keys", lambda self, **options: KeySet.of(held))
     assert examine(SourceOptions(tmp_path))[1] == []
-    held.insert(0, (b"z0100", b"z0200"))
-    assert examine(SourceOptions(tmp_path, salvages=True))[1] == held[:1]
+    held.insert(0, KeyRange(b"z0100", b"z0200"))
+    assert examine(SourceOptions(tmp_path, salvages=True))[1] == [(b"z0100", b"z0200")]
 
 
 @pytest.mark.parametrize("rebuilds", [False, True])
