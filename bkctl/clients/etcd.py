@@ -26,7 +26,9 @@ class _Page(Struct, frozen=True):
 def read_pairs(
     urls: str, tls: Tls | None, prefix: bytes, limit: int = 4096
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the keys below `prefix`, which ends with a slash, without it, and their values.
+    """Yield the etcd keys under `prefix`, with the prefix removed, and their values.
+
+    `prefix` must end with a slash.
 
     A request asks for `limit` keys. Raise PdRouteMissingError if PD has the gateway turned off.
     """

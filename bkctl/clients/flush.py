@@ -37,7 +37,7 @@ class FlushFailedError(ClusterError):
 def flush_store(
     pd: PdClient, store: StoreInfo, owner: Owner, is_cancelled: Callable[[], bool]
 ) -> None:
-    """Flush a store's KV RocksDB; raise ClusterError with the reason if that could do harm."""
+    """Flush a store's KV RocksDB. Raise ClusterError instead if a flush could harm the store."""
     import grpc
 
     from bkctl.codec.proto.debug_service_pb2_grpc import DebugStub

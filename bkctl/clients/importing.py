@@ -52,7 +52,7 @@ Guard = Callable[[], float]
 
 
 def unguarded() -> float:
-    """Allow writing at any time."""
+    """Return an infinite ingestion deadline, for an `Importer` that needs no fencing."""
     return math.inf
 
 
@@ -129,7 +129,10 @@ class Importer:
                 region = now
 
     def _ingest_call(self, store: Services) -> Any:
-        """Return the RPC that ingests. It asks the guard last, because a lookup can take long."""
+        """Return a function that calls MultiIngest, with a timeout capped by the guard's deadline.
+
+        The guard is asked just before the call, because looking up the store can take long.
+        """
 
         def call(request: import_service_pb2.MultiIngestRequest, timeout: float) -> Any:
             left = self._guard() - time.monotonic()

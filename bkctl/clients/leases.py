@@ -24,7 +24,7 @@ def grant(pd: PdClient, seconds: int) -> int:
 
 
 def renew(pd: PdClient, lease: int) -> bool:
-    """Give a lease its full time again. Return False if it has expired."""
+    """Reset the TTL of an etcd lease. Return False if the lease has already expired."""
 
     def ask(to: grpc.Channel, timeout: float) -> bool:
         answers = _stub(to).LeaseKeepAlive(iter((LeaseRequest(ID=lease),)), timeout=timeout)
@@ -42,7 +42,7 @@ def seconds_left(pd: PdClient, lease: int) -> int:
 
 
 def revoke(pd: PdClient, lease: int) -> None:
-    """End a lease for good, unless etcd has done so."""
+    """Revoke an etcd lease, unless it has already expired."""
     import grpc
 
     def ask(to: grpc.Channel, timeout: float) -> None:

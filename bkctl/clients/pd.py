@@ -47,7 +47,7 @@ _T = TypeVar("_T")
 
 
 class Scattering(Enum):
-    """The state of a Region's scatter operator. There is none if PD refused it or saw no need."""
+    """The state of a Region's scatter operator in PD; NONE if PD has not created one."""
 
     NONE = auto()
     RUNNING = auto()
@@ -270,7 +270,7 @@ class PdClient:
         return answer.finished_percentage >= 100
 
     def scattering_of(self, region_id: int) -> Scattering:
-        """Return how far PD has got with a Region that it was asked to scatter."""
+        """Return the state of PD's scatter operator for a Region."""
         request = pdpb_pb2.GetOperatorRequest(header=self._header(), region_id=region_id)
         answer = self._ask(
             lambda pd, timeout: pd.GetOperator(request, timeout=timeout), return_errors=True
@@ -310,7 +310,7 @@ class PdClient:
         *,
         return_errors: bool = False,
     ) -> _A:
-        """Do as `ask_leader` does, with a PD stub.
+        """Send a request to the PD leader with retries; `send` receives a PD stub and a timeout.
 
         A response that reports an error is retried too, unless `return_errors` is set.
         """

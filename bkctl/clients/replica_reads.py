@@ -1,4 +1,4 @@
-"""Have a store prove that its replicas are current, by reading no keys from each of them.
+"""Confirm that a store's replicas are up to date, with an empty replica read from each.
 
 A replica answers a read only when it has applied every write that was acknowledged before the
 request. A follower first asks the leader for its commit index, and a leader needs its lease or a
@@ -28,7 +28,7 @@ _Replica = tuple[Region, int]
 
 
 class ReplicaReads:
-    """The reads from the voting replicas of one store."""
+    """Sends replica reads to one store, to confirm that its voting replicas are up to date."""
 
     def __init__(self, pd: PdClient, store: StoreInfo, is_cancelled: Callable[[], bool]) -> None:
         self._pd, self._store, self._is_cancelled = pd, store, is_cancelled
@@ -36,7 +36,7 @@ class ReplicaReads:
         self._timeouts, self._reason = 0, ""
 
     def prove(self, regions: Iterable[Region]) -> tuple[ProvedReplica, ...]:
-        """Return the store's replicas of the keys of `regions`, once all of them have answered.
+        """Confirm by replica reads that the store's replicas of `regions` are current; return them.
 
         `regions` may be outdated. Raise ClusterError if some replica does not answer.
         """

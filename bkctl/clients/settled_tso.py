@@ -34,7 +34,7 @@ _WRITING = "it is still writing an earlier transaction"
 
 
 class SettledTso(Struct, frozen=True):
-    """A TSO of the cluster `cluster_id`.
+    """A TSO of the cluster `cluster_id`, at or before which no new transaction can commit.
 
     Every transaction that commits at or before it has its locks or commit records in the Raft logs
     of a quorum. Store snapshots that are taken afterwards are therefore complete at this TSO.
@@ -47,7 +47,9 @@ class SettledTso(Struct, frozen=True):
 def take_settled_tso(
     endpoints: str, tls: Tls | None, notify: Callable[[str], None], *, not_before: int = 0
 ) -> SettledTso | None:
-    """Return a new settled TSO. Call this before the store snapshots are taken.
+    """Return a new TSO at or before which no new transaction can commit.
+
+    Call this before the store snapshots are taken.
 
     If a store that may lead Regions does not answer, wait until its writes can no longer be in
     flight. If PD's gRPC API is unavailable, return None. `notify` receives a warning in both cases.
@@ -101,7 +103,7 @@ def _settle(
 
 
 def _raise_max_ts(pd: PdClient, store: StoreInfo, ts: int) -> str:
-    """Raise a store's max_ts to `ts`. Return "" if the store is settled, or else the reason."""
+    """Raise a store's max_ts to `ts`. Return why it may still commit at or before `ts`, or ""."""
     import grpc
 
     from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub

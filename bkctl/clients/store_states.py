@@ -45,7 +45,7 @@ class _Listing(Struct):
 
 
 class StoreStates(Struct, frozen=True):
-    """What PD knows about stopped stores. The defaults assume that all stores are running.
+    """The stores that PD reports as stopped or being scaled in. By default, all are running.
 
     - `leaderless`: the IDs of the stores that send no heartbeats and lead no Region.
     - `are_all_stopped`: whether no TiKV store sends heartbeats.
@@ -58,7 +58,7 @@ class StoreStates(Struct, frozen=True):
 
 
 def fetch_store_states(urls: str, tls: Tls | None) -> StoreStates:
-    """Return the states of the stores. If PD does not tell, assume that all are running."""
+    """Fetch the stores' states from PD. If the request fails, assume that all are running."""
     try:
         return ask_pd(urls, "/pd/api/v1/stores", read_store_states, tls)
     except UsageError:
@@ -66,7 +66,7 @@ def fetch_store_states(urls: str, tls: Tls | None) -> StoreStates:
 
 
 def describe_stores(urls: str, tls: Tls | None, states: Collection[str]) -> list[str]:
-    """Describe the stores that have replicas and one of the `states`, if PD tells."""
+    """Describe each store that has replicas and is in one of `states`; [] if PD does not answer."""
     try:
         listed = ask_pd(urls, "/pd/api/v1/stores", _entries, tls)
     except UsageError:

@@ -1,4 +1,4 @@
-"""Find what a set of damaged key ranges means for the user: tables, schemas and share of data."""
+"""Find the tables, the schemas and the share of data that damaged key ranges affect."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _DEFINITIONS = KeyRange(SCHEMAS, SCHEMAS_END)
 
 
 class Affected(Struct, frozen=True):
-    """The data in some key ranges.
+    """The tables and the share of data that a set of damaged key ranges affects.
 
     - `tables`: the sorted names of the tables and partitions that overlap them.
     - `schemas`: whether they overlap TiDB's table definitions.
@@ -32,7 +32,7 @@ class Affected(Struct, frozen=True):
 
 
 def find_affected(ranges: Iterable[UncoveredKeys], diagnosis: Diagnosis) -> Affected:
-    """Return what is in `ranges`, which are among the findings of `diagnosis`."""
+    """Return the tables and the share of data in the damaged key ranges `ranges` of a diagnosis."""
     keys, names = KeySet.of(each.keys for each in ranges), diagnosis.trial.names
     tables = sorted(
         name

@@ -30,7 +30,7 @@ _FAMILIES = ("write", "default")
 
 
 class SizeProfile(Struct, frozen=True):
-    """How a store's bytes are spread: `sizes[n]` bytes lie around the data key `keys[n]`."""
+    """The distribution of a store's data: `sizes[n]` bytes are near the data key `keys[n]`."""
 
     keys: tuple[bytes, ...] = ()
     sizes: tuple[int, ...] = ()
@@ -60,7 +60,7 @@ def share_of(ranges: KeySet, profiles: Iterable[SizeProfile]) -> float | None:
 
 
 def size_profile(source: Source, *, has_plain_keys: bool) -> SizeProfile:
-    """Measure a salvaged store as it was before the damage, with about `_POINTS` keys.
+    """Estimate how a store's bytes were distributed before the damage, at about `_POINTS` keys.
 
     Only the indexes of files that are large for the store are read, so a large store costs nothing.
     """
@@ -97,14 +97,14 @@ def _pieces(source: Source, file: LiveFile, step: int) -> list[LiveFile]:
 
 
 def _between(first: bytes, last: bytes) -> bytes:
-    """Return the key halfway between two keys, which a neighbouring block's range never has."""
+    """Return the key halfway between `first` and `last`, treating both as big-endian numbers."""
     size = max(len(first), len(last))
     ends = (int.from_bytes(each.ljust(size, b"\0"), "big") for each in (first, last))
     return (sum(ends) // 2).to_bytes(size, "big")
 
 
 def _lost_parts(source: Source) -> Iterator[BlobFileMeta]:
-    """Yield the size and key range of each SST file, or end of one, that salvaging has removed."""
+    """Yield the size and key range of each lost SST file, and of each lost tail of a file."""
     for file, left in source.shrunk_files:
         if file.family in _FAMILIES:
             start, size = (left.largest_key, left.size) if left else (file.smallest_key, 0)

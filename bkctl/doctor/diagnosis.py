@@ -26,7 +26,7 @@ from bkctl.doctor.trial import Trial
 
 
 class Rescue(Struct, frozen=True):
-    """The stores and the options of a backup.
+    """A candidate backup that doctor can try and recommend: the stores to read, and its options.
 
     - `ignores_regions`: whether all keys are read as one range (`--region-map none`).
     - `waits_for_locks`: whether locks of running transactions have to be waited for.
@@ -62,14 +62,14 @@ class Diagnosis(Struct, frozen=True):
 
     @property
     def is_only_denied(self) -> bool:
-        """Whether the user may not read some stores, and none of the others is damaged."""
+        """Whether missing read permission on some stores is the only problem."""
         return any(store.is_denied for store in self.stores) and all(
             store.is_denied or store.state == "ok" for store in self.stores
         )
 
     @property
     def awaits_access(self) -> bool:
-        """Whether no backup is recommended until the user may read all stores."""
+        """Whether no backup is recommended, because read permission on a store is missing."""
         return self.rescue is None and any(store.is_denied for store in self.stores)
 
     @property
@@ -195,7 +195,7 @@ def _obstacle(checked: Sequence[StoreCheck], readable: Sequence[StoreCheck]) -> 
 
 
 def _candidates(checked: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
-    """Yield the backups to try, in the order that the module's docstring gives."""
+    """Yield the candidate backups to try, in the order of preference (see the module docstring)."""
     readable = tuple(store for store in checked if not store.error)
     is_raw = any(store.has_raw_pairs for store in readable) and not any(
         store.has_transactions for store in readable

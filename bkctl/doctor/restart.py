@@ -63,7 +63,7 @@ class StoreRemoval(Struct, frozen=True):
 
 
 class Restart(Struct, frozen=True):
-    """The remedies other than a restore; each is None if it is not known to be safe."""
+    """The ways to restart a cluster without a restore; each is None unless known to be safe."""
 
     pd: PdAccess = PdAccess()
     pd_recovery: PdRecovery | None = None
@@ -71,7 +71,7 @@ class Restart(Struct, frozen=True):
 
 
 def find_restart(diagnosis: Diagnosis, try_out: Callable[[Rescue], Trial]) -> Restart:
-    """Return the remedies for the diagnosed stores; `try_out` runs a trial backup."""
+    """Return the ways to restart the cluster without a restore; `try_out` runs a trial backup."""
     return Restart(_pd_access(diagnosis), _pd_recovery(diagnosis), _removal(diagnosis, try_out))
 
 

@@ -41,7 +41,7 @@ _RAW_V2 = DATA_PREFIX + b"r", DATA_PREFIX + b"s"
 
 
 class ClusterFacts(Struct, frozen=True):
-    """The cluster as one store has recorded it.
+    """The information about its cluster that one store has recorded.
 
     - `highest_id`: the highest Region, peer or store ID in the store's records, including
       tombstones, and in its unapplied Raft entries. It is 0 if the store has no Region record.
@@ -56,7 +56,7 @@ class ClusterFacts(Struct, frozen=True):
 
 
 def cluster_facts(source: OpenStore, config: TikvConfig | None) -> ClusterFacts:
-    """Return the facts in an open store, and in the configuration that its TiKV has saved."""
+    """Read the information about the cluster from an open store and TiKV's saved configuration."""
     highest = max(_region_and_peer_ids(source), default=0)
     return ClusterFacts(
         highest and max(highest, source.ident.store_id),

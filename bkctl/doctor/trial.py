@@ -106,7 +106,7 @@ class Trial(Struct):
 
     @property
     def row_findings(self) -> int:
-        """The number of findings in rows, indexes and ID counters. They are no store's damage."""
+        """The number of logical inconsistencies found in rows, indexes and ID counters."""
         return 0 if self.rows is None else self.rows.findings
 
     @property
@@ -178,7 +178,7 @@ def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True
 
 @phase("comparing the replicas")
 def _compare(trial: Trial, request: SourceRequest, context: RunContext) -> None:
-    """Compare the replicas; a failure of that must not keep the stores from being rescued."""
+    """Compare the replicas, and record the result or error in `trial`, so the rescue can go on."""
     try:
         trial.replicas = compare_replicas(request, context)
     except _NOT_FINDINGS:
@@ -221,7 +221,7 @@ def _read(
 def _scan(
     job: Reading, read: ReadPlan, context: RunContext, consumer: Consumer | None
 ) -> RunResult:
-    """Scan the plan, and discard any files; raise an error if a host made that fail."""
+    """Scan the planned ranges and discard the output. Raise an error for a host or disk failure."""
     with open_storage(_NOWHERE) as storage:
         output = ScanOutput(storage, _NOWHERE, "trial", sst=TEMPORARY_SST, consumer=consumer)
         result = scan_plan(job, read, output, (), context)

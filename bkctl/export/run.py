@@ -139,7 +139,7 @@ def export(
 def _move_to_hosts(
     request: ExportRequest, contents: Contents, hosts: BackupHosts
 ) -> Workers | None:
-    """Plan the export of a chain for the hosts and return their workers, if they can do it."""
+    """Return workers on the remote hosts to export a backup chain, or None if they cannot."""
     assert isinstance(contents.source, PlannedChain)
     workers = hosts.scanning(contents.source, split_destination(request.to)[0])
     if workers is not None:

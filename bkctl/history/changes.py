@@ -23,7 +23,7 @@ BATCH_ROWS, BATCH_BYTES = 8192, 4 << 20
 
 
 class Change(Struct, frozen=True, gc=False):
-    """What one transaction did to one row. An image is None if the row did not exist."""
+    """One transaction's change to one row. `before` or `after` is None if the row did not exist."""
 
     key: bytes
     start_ts: int
@@ -33,7 +33,7 @@ class Change(Struct, frozen=True, gc=False):
 
     @property
     def operation(self) -> str:
-        """`insert`, `update` or `delete`."""
+        """The kind of change: `insert`, `update` or `delete`."""
         return INSERT if self.before is None else DELETE if self.after is None else UPDATE
 
 
@@ -141,7 +141,7 @@ def _by_definition(
 def decoding(
     definition: Definition, keys: Sequence[bytes], values: Sequence[bytes]
 ) -> Iterator[TableRows]:
-    """Provide the columns of stored rows, and name the row if one turns out to be corrupt."""
+    """Decode stored rows for a `with` block, and add the row's key to any CorruptionError."""
     handles = ByteStrings.of([key[RECORD_SIZE:] for key in keys])
     try:
         yield TableRows(definition.model, handles, ByteStrings.of(values))

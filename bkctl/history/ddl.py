@@ -17,7 +17,7 @@ from bkctl.tidb.tablecodec import hash_range
 
 
 class Ddl(Struct, frozen=True, order=True):
-    """A DDL statement, or in a net difference a description of its effect."""
+    """A DDL statement or, if two backups are compared, a description of a schema difference."""
 
     commit_ts: int
     database: str
@@ -34,7 +34,7 @@ class _Job(DdlJob, frozen=True):
 def list_ddl(
     history: History, tables: Sequence[PhysicalTable], wanted: TableFilter | None
 ) -> list[Ddl]:
-    """Return the DDL that affected the selected `tables` or entire databases, oldest first."""
+    """Return the DDL statements on the selected `tables` or on entire databases, oldest first."""
     if history.is_net:
         return sorted(set(_net_effects(history, tables)))
     ids = {each.info.id for table in tables for each in table.definitions}

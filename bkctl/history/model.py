@@ -19,7 +19,7 @@ UNDO_MARK = "bkctl_undo"
 
 
 class Version(Struct, frozen=True, gc=False, array_like=True):
-    """What one committed transaction did to a key.
+    """One committed transaction's put, delete or lock of a key.
 
     `value` is None for a delete. If `is_lock` is set, the transaction only locked the key, and
     `value` has no meaning. `start_ts` identifies the transaction, and is 0 in a net difference.
@@ -65,7 +65,7 @@ class History(Protocol):
         """Return TiDB's databases, and at least the `needed` tables, as of `start_ts`."""
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
-        """Yield the keys in `[start, end)` that have a version in the time range, in key order.
+        """Yield the history of each key in `[start, end)` that changed, in key order.
 
         Rollbacks are not versions. For TiDB's meta keys, `before` may be None if it is unknown.
         Raise a BkctlError if the source does not have all versions of these keys.
@@ -80,7 +80,10 @@ class HasGaps(Protocol):
         """Return why the history may lack a table's transactions, or "" if it has them."""
 
     def ingested(self, physical_id: int) -> str:
-        """Return why ingested rows made the results of `changed` for a table inexact, or ""."""
+        """Return the evidence that rows were ingested into a table, or "" if there is none.
+
+        Ingested rows bypass transactions, so the results of `changed` are then inexact.
+        """
 
 
 @runtime_checkable
@@ -88,7 +91,7 @@ class Searching(Protocol):
     """A history that can search many key ranges for changes at the cost of a few."""
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:
-        """Announce the disjoint key ranges that `changed` will be called with."""
+        """Announce the disjoint ranges of later `changed` calls, so they are searched together."""
 
 
 @runtime_checkable
@@ -99,4 +102,7 @@ class OmitsLocks(Protocol):
     """
 
     def lock_reader(self, end: bytes) -> Callable[[bytes], Iterator[Version]]:
-        """Return a function that yields the versions of such keys, which must ascend to `end`."""
+        """Return a function that yields the versions of a key that was locked but not changed.
+
+        Call the function with ascending keys below `end`.
+        """

@@ -62,7 +62,7 @@ class PhysicalTable(Struct):
         return self.definitions[max(found - 1, 0)]
 
     def describe_exchange(self, since: Definition) -> str:
-        """Return that the rows have belonged to another table since a definition, or ""."""
+        """Return a message if EXCHANGE PARTITION moved the rows after `since`, or else ""."""
         ids = {each.info.id for each in self.definitions[self.definitions.index(since) :]}
         return "its rows were exchanged with another table" if len(ids) > 1 else ""
 
@@ -79,7 +79,10 @@ class PhysicalTable(Struct):
         return ""
 
     def matches(self, wanted: TableFilter | None) -> bool:
-        """Return whether any of the table's names is selected; by default, user tables are."""
+        """Return whether the filter `wanted` matches any name that the table has had.
+
+        Without a filter, all user tables match.
+        """
         if wanted is None:
             # All tables with an unreadable definition share the ID 0.
             return not all(each.info.database.is_system for each in self.definitions)
@@ -171,7 +174,7 @@ def _row_ids(table: TableInfo) -> list[int]:
 
 
 class _MetaChanges(Struct):
-    """What was written to the definitions in a history.
+    """The changes to TiDB's database and table definitions during a history's time range.
 
     - `tables`: the timestamp, database ID, table ID and value of each version of a definition.
     - `databases`: the last definition of each database that was created or altered.

@@ -54,7 +54,7 @@ class CommittedTransaction(Struct, frozen=True):
 
 
 class Transactions:
-    """The transactions that made some changes, kept in `database`."""
+    """The transactions in a stream of row changes, with their row counts, stored in SQLite."""
 
     def __init__(
         self, database: sqlite3.Connection, batches: Iterable[ChangeBatch], net_ts: int | None
@@ -124,7 +124,7 @@ def _counts(batch: ChangeBatch, net_ts: int | None) -> Iterator[tuple[object, ..
 def updated_columns(
     definition: Definition, updates: Sequence[Change]
 ) -> dict[int, list[str]] | None:
-    """Return by start timestamp the names of the columns that differ in any of its updates.
+    """Map each transaction's start timestamp to the names of the columns that it updated.
 
     Return None if the rows cannot be decoded, which does not prevent listing their transactions.
     """

@@ -1,4 +1,4 @@
-"""Accept a new snapshot of a replica without a quorum, if an earlier quorum vouches for it.
+"""Accept a replica without a quorum if it is as current as one that a quorum selected earlier.
 
 The replica that a quorum selected had every write that was acknowledged by then. So has any replica
 that has since applied committed entries up to that replica's last index, or a later split or merge
@@ -22,7 +22,7 @@ from bkctl.raft.replica_choice import Choice
 def accept_caught_up(
     choices: Mapping[int, Choice], earlier: Mapping[int, Choice], regions: ClusterRegions
 ) -> dict[int, Choice]:
-    """Return `choices`, in which replicas that have caught up no longer lack a quorum.
+    """Return `choices`, waiving the quorum for replicas as current as the `earlier` selection.
 
     `earlier` and `regions` are the selection among the first snapshots, and its Regions. Replicas
     without a quorum in `choices` must have applied only committed entries.

@@ -19,17 +19,17 @@ class LogOwner(Protocol):
     def lend(
         self, keep_from: Mapping[int, int], wanted: Mapping[int, LogEnd]
     ) -> Iterator[list[Excerpt]]:
-        """Yield, in batches, the entries that continue the logs that end at `wanted`.
+        """Yield batches of the Raft entries that another store lacks; its logs end at `wanted`.
 
         `keep_from` has the first index of each Region that this or a later call needs.
         """
 
     def borrow(self, lender: str, excerpts: list[Excerpt]) -> None:
-        """Keep a batch of entries from the store named `lender`."""
+        """Save a batch of Raft entries from the store named `lender`, to apply them later."""
 
 
 def share_entries(owners: Sequence[LogOwner], names: Sequence[str], each: Each) -> None:
-    """Extend every store's logs to the newest end that any store has.
+    """Copy Raft entries between stores, so that each has the newest log of each of its Regions.
 
     Entries that are corrupt or gone are not borrowed, and the replica then remains behind. All
     calls go through `each`, so that an error is attributed to its store.

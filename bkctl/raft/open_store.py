@@ -88,7 +88,7 @@ class OpenStore(Protocol):
         """
 
     def held_back_bytes(self) -> int:
-        """Return the most space that files took which TiKV had deleted, but that were kept open."""
+        """Return the peak size of the files that TiKV had deleted but the snapshot kept on disk."""
 
     def keep_only(self, needs: Needs) -> ReleaseCause | None:
         """Release the files outside `needs` once TiKV deletes them.

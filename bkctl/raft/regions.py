@@ -49,11 +49,11 @@ class Refusal(Struct, frozen=True):
 
     @property
     def message(self) -> str:
-        """The text for the user of a backup."""
+        """The error message, with the advice for `bkctl backup` if a quorum is missing."""
         return self.advising(QUORUM_ADVICE)
 
     def advising(self, quorum_advice: str) -> str:
-        """Return the text for the user, with a command's own advice if a quorum is missing."""
+        """Return the error message, with `quorum_advice` appended if a Raft quorum is missing."""
         if self.kind != NOT_LEADER:
             return self.cause
         return f"{self.cause}; {quorum_advice}{self.hint and f'. {self.hint}'}"

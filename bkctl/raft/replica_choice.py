@@ -144,7 +144,7 @@ def choose(
 
 
 def is_by_proof(statuses: Sequence[ReplicaStatus]) -> bool:
-    """Return whether these replicas' store was read with a proof instead of its Raft log."""
+    """Return whether these replicas were checked by replica reads instead of by the Raft log."""
     return bool(statuses) and statuses[0].is_proved is not None
 
 

@@ -122,7 +122,7 @@ class Salvager(Protocol):
         """Open these stores and select replicas; raise UnelectableError for one that fails."""
 
     def open_alone(self, number: int, why: Exception) -> OpenStore:
-        """Open a store as the function `open_alone` does."""
+        """Open one store without its Raft log, marking all keys as uncertain because of `why`."""
 
     def combine(
         self, chosen: Stores, last_resort: Sequence[OpenStore], left_out: Sequence[LeftOut]
@@ -158,7 +158,7 @@ def open_salvaged_stores(
     selects_replicas: bool,
     allow_minority: bool,
 ) -> SalvagedStores:
-    """Open whatever can be opened of the stores, whose `options` must have `salvages` set.
+    """Open as many of the damaged stores as possible; their `options` must have `salvages` set.
 
     Raise the errors of `open_stores` for a single store, and NoStoreError if none of several stores
     can be opened.
@@ -170,7 +170,7 @@ def open_salvaged_stores(
 
 
 def salvage_stores(salvager: Salvager, unread: Sequence[LeftOut] = ()) -> SalvagedStores:
-    """Open whatever can be opened of several stores; raise NoStoreError if that is none.
+    """Open as many of several stores as possible; raise NoStoreError if none opens.
 
     `unread` are further stores, which are already known to be left out.
     """

@@ -103,7 +103,7 @@ class Stores:
 
     @property
     def needs_raft_logs(self) -> bool:
-        """Whether Raft logs were left unread, and the proofs do not make up for them."""
+        """Whether the Raft logs must be read after all, as replica reads left keys unconfirmed."""
         if not any(is_by_proof(source.replica_statuses) for source in self.sources):
             return False
         if (regions := self.regions) is None:

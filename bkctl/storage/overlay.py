@@ -9,7 +9,7 @@ from bkctl.storage.wrapping import WrappedStorage
 
 
 class OverlayStorage(WrappedStorage):
-    """A view for reading, in which the directory `name` is that of `holder`.
+    """A storage for reading that takes the directory `name` from `holder`, the rest from `inner`.
 
     A listing of the root omits the objects in it. The root can be a backup itself, and they
     are not part of that backup.

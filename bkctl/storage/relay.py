@@ -62,7 +62,7 @@ class RelayServer:
             self._listener.shutdown(socket.SHUT_RDWR)
 
     def access_at(self, port: int) -> str:
-        """Return the value of `RELAY_VARIABLE` for a host whose loopback `port` leads here."""
+        """Return the `port:secret` with which a host reaches this server via a forwarded port."""
         return f"{port}:{self._secret}"
 
     def offer(self, spec: StorageSpec, staging: Path | None) -> StorageSpec:

@@ -130,7 +130,10 @@ class Prover(Protocol):
     def prepare(
         self, options: SourceOptions, on_host: OnHost, is_cancelled: Callable[[], bool]
     ) -> SourceOptions:
-        """Return the options for a snapshot that is taken next, with a new `proof` or none."""
+        """Confirm that the store's replicas are current, and return `options` with the `proof`.
+
+        The result has no proof if that fails. Take the snapshot after this call.
+        """
 
 
 class SourceOptions(Struct, frozen=True):
@@ -180,7 +183,7 @@ class SourceOptions(Struct, frozen=True):
 
     @property
     def can_use_proof(self) -> bool:
-        """Whether nothing but the acknowledged writes is wanted from the Raft log."""
+        """Whether the Raft log may be skipped if the cluster confirms the replicas as current."""
         is_rescue = self.salvages or self.borrows or self.point_in_time
         return self.raft_log is RaftLogMode.COMMITTED and not is_rescue
 
@@ -286,7 +289,7 @@ class Source:
                     parse_footer(reader.read_at(offset, reader.size - offset), reader.size)
 
     def _note_lost_ident(self) -> None:
-        """Give up the Region records if they may be useless because the store's ID is lost."""
+        """Mark the Region records as unusable if a corrupt file held the store's ID."""
         if not self.options.rebuilds or self.options.store_id is not None:
             return
         reasons = [
@@ -380,7 +383,7 @@ class Source:
         return last_write(self.path)
 
     def held_back_bytes(self) -> int:
-        """Return the most space that files took which TiKV had deleted, but that were kept open."""
+        """Return the peak size of the files that TiKV had deleted but the snapshot kept on disk."""
         return self._guard.most_held_back()
 
     def keep_only(self, needs: Needs) -> ReleaseCause | None:
@@ -504,7 +507,7 @@ def _pinned(
 
 @contextlib.contextmanager
 def _advising(layout: StoreLayout, options: SourceOptions) -> Iterator[None]:
-    """Add the options that help to an error about the store's CURRENT file or MANIFEST."""
+    """Append the recovery options to a CorruptionError about CURRENT or the MANIFEST."""
     try:
         yield
     except CorruptionError as e:

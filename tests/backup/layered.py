@@ -52,7 +52,7 @@ def versioned(row: int, ts: int) -> bytes:
 
 @dataclass
 class LayeredStore:
-    """A store of `rows` rows, each second one of which is there to begin with."""
+    """A store with up to `rows` rows. Initially, every second row exists."""
 
     path: Path
     codec: str
@@ -93,14 +93,14 @@ class LayeredStore:
         return options
 
     def fill(self) -> None:
-        """The rows as they were written long ago: one version each, mostly, at the bottom."""
+        """Write every second row with an old timestamp, and compact to the bottom level."""
         for row in range(0, self.rows, 2):
             for _ in range(1 + (self.rng.random() < 0.01)):
                 self._write(*self._put(row, self.rng.randint(2, OLD)))
         self._compact(None, None)
 
     def change(self) -> None:
-        """Anything that may happen to some rows later."""
+        """Apply a random operation, such as a put, delete, GC or ingestion, to a range of rows."""
         first = self.rng.randrange(self.rows)
         length = int(self.rows ** self.rng.uniform(0, 0.8))
         rows = range(first, min(first + length, self.rows), self.rng.choice([1, 1, 2, 40]))

@@ -28,7 +28,7 @@ test -s "$2/CURRENT" && echo all > "$5"
 
 
 def write_script(path: Path, text: str) -> Path:
-    """Make a program of a shell script."""
+    """Write an executable shell script."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"#!/bin/sh\n{text}")
     path.chmod(0o755)
@@ -36,14 +36,17 @@ def write_script(path: Path, text: str) -> Path:
 
 
 def write_directory_peers(folder: Path) -> None:
-    """Programs called ldb, tar and zstd that take their command lines and copy nothing."""
+    """Write stubs of ldb, tar and zstd that accept their arguments and copy nothing."""
     write_script(folder / "ldb", _LDB)
     write_script(folder / "tar", _TAR)
     write_script(folder / "zstd", "")
 
 
 def write_refscan(folder: Path, full: str, incremental: str) -> Path:
-    """A refscan that has found `full` (records, bytes, crc64xor) or, from a start, the other."""
+    """Write a refscan stub that prints fixed totals (records, bytes, crc64xor).
+
+    The stub prints `full` if its start timestamp is 0, and otherwise `incremental`.
+    """
     return write_script(
         folder / "refscan",
         'test -s "$1/CURRENT" && test -s "$1.regions.json" || exit 1\n'

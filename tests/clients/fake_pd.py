@@ -12,7 +12,7 @@ Behaviour = Callable[[socket.socket, threading.Event], None]
 
 
 def answering(content: bytes, status: str = "200 OK", *headers: str) -> Behaviour:
-    """Sends an answer; of a length that the headers claim, if they claim one."""
+    """Return a handler that sends an HTTP response; `headers` can override its Content-Length."""
     lines = list(headers)
     if not any("length" in line.lower() for line in lines):
         lines.append(f"Content-Length: {len(content)}")
@@ -25,18 +25,18 @@ def answering(content: bytes, status: str = "200 OK", *headers: str) -> Behaviou
 
 
 def silent(connection: socket.socket, ended: threading.Event) -> None:
-    """Never says a word."""
+    """Keep the connection open without responding."""
     ended.wait()
 
 
 def stalling(connection: socket.socket, ended: threading.Event) -> None:
-    """Begins its answer and stops."""
+    """Send the start of a response, and then hang."""
     connection.sendall(b'HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{"gc')
     ended.wait()
 
 
 def dripping(before: bytes, drop: bytes) -> Behaviour:
-    """Sends something again and again, so that no single read waits for long."""
+    """Return a handler that sends `before` and then repeats `drop`, so no single read times out."""
 
     def drip(connection: socket.socket, ended: threading.Event) -> None:
         connection.sendall(before)
@@ -47,13 +47,13 @@ def dripping(before: bytes, drop: bytes) -> Behaviour:
 
 
 def resetting(connection: socket.socket, ended: threading.Event) -> None:
-    """Resets the connection within its answer."""
+    """Reset the connection in the middle of the response."""
     connection.sendall(b'HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{"gc')
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
 
 
 class FakePd:
-    """Where it listens, and what it was asked for."""
+    """The address of a fake PD server, and the paths that were requested from it."""
 
     def __init__(self, listener: socket.socket) -> None:
         self.address = f"127.0.0.1:{listener.getsockname()[1]}"
@@ -62,7 +62,7 @@ class FakePd:
 
 @contextmanager
 def fake_pd(behaviour: Behaviour) -> Iterator[FakePd]:
-    """Serve, one connection at a time, until the end of the block."""
+    """Run a fake PD during the `with` block; `behaviour` handles one connection at a time."""
     listener = socket.create_server(("127.0.0.1", 0))
     pd, ended = FakePd(listener), threading.Event()
 

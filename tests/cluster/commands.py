@@ -38,7 +38,7 @@ class Region:
 
     @property
     def voters(self) -> list[set[int]]:
-        """The stores of which a majority decides; two sets of them while peers change jointly."""
+        """Return the sets of store IDs that each need a majority: two in a joint state, or one."""
         now = {p.store for p in self.peers if p.role in ("voter", "incoming")}
         before = {p.store for p in self.peers if p.role in ("voter", "demoting")}
         return [now, before] if self.is_joint else [now]
@@ -93,7 +93,7 @@ class Split:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Changes of peers: each ("add", "learn" or "remove", peer); none leaves a joint state."""
+    """A Raft command with ("add", "learn" or "remove", peer) changes; () leaves a joint state."""
 
     changes: tuple[tuple[str, Peer], ...]
     is_old: bool = False
@@ -128,7 +128,7 @@ Command = Write | Split | Change | Prepare | Commit | Rollback | Compact
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """An entry; `command` None is a new leader's; `region` what the region was to its proposer."""
+    """A Raft entry, with the `region` as its proposer saw it. A new leader's has no `command`."""
 
     term: int
     index: int
@@ -140,7 +140,7 @@ class Entry:
         return self.command is not None and not isinstance(self.command, Write)
 
     def fits(self, region: Region) -> bool:
-        """Whether the epoch that it was proposed with is one that the region takes."""
+        """Return whether the entry's epoch matches `region`, so that its command takes effect."""
         if isinstance(self.command, Compact):
             return True
         version = self.region.version == region.version
@@ -233,7 +233,7 @@ def _peer(peer: Peer) -> metapb_pb2.Peer:
 
 
 def changed(region: Region, change: Change) -> Region | None:
-    """A region after a change of its peers; None for a change that it does not take."""
+    """Return `region` after a peer change, or None if the change is invalid for it."""
     peers = list(region.peers)
     if not change.changes:
         after = {"incoming": "voter", "demoting": "learner"}
@@ -259,7 +259,7 @@ def changed(region: Region, change: Change) -> Region | None:
 
 
 def local_state(region: Region, state: str, merge: tuple[int, Region, int] | None) -> bytes:
-    """A RegionLocalState; `merge` is (min_index, target, commit)."""
+    """Serialize a RegionLocalState; `merge` is (min_index, target, commit)."""
     made = raft_serverpb_pb2.RegionLocalState()
     made.state = STATES[state]  # type: ignore[assignment]
     made.region.CopyFrom(region.proto)

@@ -19,7 +19,7 @@ _Records = Mapping[tuple[str, bytes], bytes]
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """A region that is read: its encoded bounds, and what the view that it is read of holds."""
+    """A Region that bkctl selected: its encoded bounds, and the records of the selected store."""
 
     id: int
     start: bytes
@@ -32,7 +32,7 @@ class Taken:
 
 @dataclass(slots=True)
 class Verdict:
-    """What is wrong, and why regions were refused, by how many keys."""
+    """The errors in a replica selection, and the number of keys refused for each reason."""
 
     wrong: list[str] = field(default_factory=list)
     reasons: Counter[str] = field(default_factory=Counter)
@@ -41,7 +41,7 @@ class Verdict:
 
 
 def judge(cluster: Cluster, lefts: Sequence[Left], taken: Sequence[Taken]) -> Verdict:
-    """Look at each key: who has it, and whether that is right."""
+    """Check for each key that bkctl read the right data, or had a valid reason to refuse it."""
     verdict = Verdict()
     stores = {left.store.id for left in lefts}
     tails = _tails(cluster, lefts)
@@ -66,7 +66,7 @@ def judge(cluster: Cluster, lefts: Sequence[Left], taken: Sequence[Taken]) -> Ve
 
 
 def _tails(cluster: Cluster, lefts: Sequence[Left]) -> dict[tuple[str, bytes], set[bytes | None]]:
-    """What logs at hand would write that was not decided."""
+    """Return the values of the uncommitted writes in the surviving Raft logs, by CF and key."""
     found: dict[tuple[str, bytes], set[bytes | None]] = {}
     for left in lefts:
         for region_id, replica in left.store.replicas.items():
@@ -101,7 +101,7 @@ def _differences(
 def _reason(
     cluster: Cluster, region: Region, lefts: Sequence[Left], seen: tuple[int, ...] = ()
 ) -> str:
-    """Why a region need not be taken; empty if it ought to be."""
+    """Return a valid reason for bkctl to refuse a Region, or "" if it must be backed up."""
     if region.id in seen:
         return ""
     truth = cluster.truth.replicas[region.id]
@@ -142,7 +142,7 @@ def _reason(
 def _reason_of_others(
     cluster: Cluster, region: Region, lefts: Sequence[Left], seen: tuple[int, ...]
 ) -> str:
-    """Why the region that this one was made of, or is to be merged into, need not be taken."""
+    """Return a reason to refuse a Region because of its split parent or merge target, or ""."""
     truth = cluster.truth.replicas
     if not any(("raft", _state_key(region.id)) in left.records for left in lefts):
         parent = cluster.parents.get(region.id)

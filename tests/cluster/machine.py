@@ -27,7 +27,7 @@ _Record = tuple[str, bytes]
 
 @dataclass(slots=True)
 class Replica:
-    """A peer's log, and what it has applied of it; `commit` is what it knows to be committed."""
+    """One peer of a Region in the model: its Raft log, commit index and applied index."""
 
     region: Region
     peer_id: int
@@ -76,7 +76,7 @@ class Replica:
         self.last = entry.index
 
     def pending(self, kind: type) -> bool:
-        """Whether there is a command of a kind that it has not applied."""
+        """Return whether the Raft log has an unapplied command of type `kind`."""
         return any(
             isinstance(self.entries[at].command, kind)
             for at in range(self.applied + 1, self.last + 1)
@@ -92,7 +92,7 @@ class Replica:
 
 
 class Store:
-    """A store: replicas, and a kv store with its log, of which only a part is sure to last."""
+    """A model store: its replicas and KV write batches, of which the first `synced` are durable."""
 
     def __init__(self, store_id: int) -> None:
         self.id = store_id
@@ -109,7 +109,7 @@ class Store:
             self.synced = len(self.batches)
 
     def at(self, cut: int) -> dict[_Record, bytes]:
-        """What the kv store holds if its log is cut behind so many batches."""
+        """Return the KV store's records after only the first `cut` write batches."""
         found: dict[_Record, bytes] = {}
         for batch in self.batches[:cut]:
             _take(found, batch)
@@ -126,7 +126,7 @@ class Store:
         self.write(record_of(replica), sync=sync)
 
     def destroy(self, replica: Replica, *, keeps_data: bool = False) -> None:
-        """Make it a tombstone, as it is now: its log goes."""
+        """Make a replica a tombstone, and delete its log and, unless `keeps_data`, its data."""
         replica.state = "tombstone"
         self.put_record(replica)
         bury(replica)
@@ -137,13 +137,13 @@ class Store:
 
 
 def bury(replica: Replica) -> None:
-    """What is left of a replica whose log was removed."""
+    """Clear a replica's Raft log, and reset its log indexes to their initial values."""
     replica.entries.clear()
     replica.truncated, replica.last = (5, 5), 5
 
 
 def record_of(replica: Replica) -> dict[_Record, bytes | None]:
-    """The two records that a kv store has of a replica."""
+    """Return a replica's RegionLocalState and RaftApplyState records for the KV store."""
     region_id = replica.region.id
     state = local_state(replica.region, replica.state, replica.merge)
     return {
@@ -165,7 +165,7 @@ def _take(data: dict[_Record, bytes], batch: dict[_Record, bytes | None]) -> Non
 
 
 def apply_next(store: Store, replica: Replica) -> bool:
-    """Apply the next entry; False if it has to wait."""
+    """Apply a replica's next Raft entry; return False if it must wait for a merge's source."""
     entry = replica.entries[replica.applied + 1]
     command, batch = entry.command, {}
     sync = False
@@ -237,7 +237,7 @@ def _split(store: Store, replica: Replica, split: Split) -> dict[_Record, bytes 
 
 
 def _catch_up(store: Store, merge: Commit) -> bool:
-    """Bring a merge's source as far as the merge says; False if it is not there yet."""
+    """Apply the source Region's log as far as a merge needs; return False if it cannot yet."""
     source = store.replicas.get(merge.source.id)
     if source is None or not source.has_data:
         return False

@@ -29,14 +29,14 @@ from tests.cluster.writes import KEYS, a_write
 
 @dataclass(slots=True)
 class Lead:
-    """That a store's peer leads in a term, and how far each peer's log is known to be its own."""
+    """A Raft leader's term, and the match index of each peer."""
 
     term: int
     match: dict[int, int] = field(default_factory=dict)
 
 
 class Cluster:
-    """Three to five stores, of which the first three have the first region."""
+    """A simulated cluster of three to five stores. The first Region starts on the first three."""
 
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(seed)
@@ -84,13 +84,13 @@ class Cluster:
         return self.next_id
 
     def turn(self, region_id: int) -> None:
-        """A store goes down, or comes back; mostly a majority is up."""
+        """Stop or restart a random store, usually keeping a majority running."""
         store = self.rng.choice(list(self.stores.values()))
         down = sum(not each.is_up for each in self.stores.values())
         store.is_up = not store.is_up or (down > 0 and self.rng.random() < 0.8)
 
     def leader(self, region_id: int) -> tuple[Store, Replica, Lead] | None:
-        """One that believes to lead a region, be it right or not."""
+        """Return a random peer that acts as the Region's leader, even a stale one, or None."""
         found = [
             (store, replica, lead)
             for store in self.stores.values()
@@ -109,7 +109,7 @@ class Cluster:
         self.leads[replica.region.id, store.id].match[replica.peer_id] = replica.last
 
     def peer(self, region_id: int, peer: Peer) -> Replica | None:
-        """A peer's replica, if it is there; one of an older peer on that store goes."""
+        """Return a peer's replica or None, after destroying any older replica on its store."""
         store = self.stores[peer.store]
         found = store.replicas.get(region_id)
         if found is not None and found.is_there and found.peer_id < peer.id:
@@ -117,7 +117,7 @@ class Cluster:
         return found if found is not None and found.peer_id == peer.id else None
 
     def elect(self, region_id: int) -> None:
-        """A peer asks for votes, and gets those of whom it reaches and who may."""
+        """Let a random peer of the Region run a Raft election."""
         store = self.rng.choice(list(self.stores.values()))
         replica = store.replicas.get(region_id)
         if not store.is_up or replica is None or not replica.has_data:
@@ -216,7 +216,7 @@ class Cluster:
                 break
 
     def _record(self, leader: Replica) -> None:
-        """What is committed is decided for ever."""
+        """Add the leader's committed entries to the reference store, checking that none changed."""
         truth = self.truth.replicas[leader.region.id]
         for index, entry in truth.entries.items():
             assert leader.entries.get(index, entry) is entry or index > leader.commit
@@ -251,7 +251,7 @@ class Cluster:
                 return
 
     def _send_snapshot(self, store: Store, leader: Replica, peer: Peer) -> None:
-        """What the leader has applied goes to a peer, if that has room for it."""
+        """Send the leader's applied state to a peer as a Raft snapshot, if its store accepts it."""
         other, region = self.stores[peer.store], leader.region
         term = leader.term_of(leader.applied)
         if not leader.has_data or term is None or leader.applied <= 5:
@@ -283,7 +283,7 @@ class Cluster:
         other.put_record(found)
 
     def install(self, region_id: int) -> None:
-        """Stores take in the data of a snapshot."""
+        """Apply the Region's pending Raft snapshots on all running stores."""
         for store in self.stores.values():
             replica = store.replicas.get(region_id)
             if replica is None or replica.state != "applying" or not store.is_up:
@@ -342,7 +342,7 @@ class Cluster:
         return (rng.choice(single),) if single else None
 
     def remove_stale(self, region_id: int) -> None:
-        """A store hears that its peer was removed, or merged away."""
+        """Let a random store destroy its replica of the Region if its peer was removed."""
         store = self.rng.choice(list(self.stores.values()))
         replica, truth = store.replicas.get(region_id), self.truth.replicas[region_id]
         if replica is None or not replica.is_there or not store.is_up or not truth.is_there:
@@ -354,7 +354,7 @@ class Cluster:
             store.destroy(replica)
 
     def merge(self, region_id: int) -> None:
-        """The next step of a merge, whatever that is."""
+        """Advance a merge of the Region by one step."""
         for store in self.stores.values():
             source = store.replicas.get(region_id)
             if not store.is_up or source is None or source.state != "merging":

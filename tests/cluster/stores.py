@@ -35,9 +35,9 @@ CLUSTER_ID = 7
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """What a loss of power left of a store: its kv records, and its raft log in `folder`.
+    """A store after a power failure: its surviving KV records, and its Raft log in `folder`.
 
-    `known` is up to where the store knows of each region's log that it was committed.
+    `known` has the commit index that the store knows for each Region.
     """
 
     store: Store
@@ -47,7 +47,7 @@ class Left:
 
 
 def lose_power(store: Store, folder: Path, rng: random.Random) -> Left:
-    """Write what is left of a store's raft log into `folder`."""
+    """Simulate a power failure: drop random unsynced writes, and save the Raft log in `folder`."""
     cut = rng.choice(
         (store.synced, len(store.batches), rng.randint(store.synced, len(store.batches)))
     )
@@ -91,7 +91,7 @@ def _write_log(file: FileWriter, replica: Replica, commit: int) -> None:
 
 
 def write_rocksdb(left: Left) -> Path:
-    """The same store with its kv RocksDB, as a data directory."""
+    """Write a store's surviving KV records to a RocksDB, and return the data directory."""
     families = {name: rocksdict.Options(raw_mode=True) for name in FAMILIES[1:]}
     path = left.folder / "db"
     options = rocksdict.Options(raw_mode=True)
@@ -110,7 +110,7 @@ def write_rocksdb(left: Left) -> Path:
 
 
 class MemoryKv:
-    """A `bkctl.raft.raft_apply.kv.KvStore`."""
+    """An in-memory implementation of `bkctl.raft.raft_apply.kv.KvStore`."""
 
     def __init__(self, records: dict[tuple[str, bytes], bytes]) -> None:
         self.data = dict(records)
@@ -137,7 +137,7 @@ class MemoryKv:
 
 
 class Led:
-    """A store as the election asks it, and as the regions are read of it."""
+    """Adapts a simulated store to the interfaces that replica selection and Region lookup use."""
 
     def __init__(self, left: Left) -> None:
         self.kv = MemoryKv(left.records)
@@ -169,7 +169,7 @@ class Led:
 def elect(
     lefts: Sequence[Left], *, allow_minority: bool = False
 ) -> tuple[dict[int, Choice], ClusterRegions, list[dict[tuple[str, bytes], bytes]]]:
-    """What bkctl makes of the stores at hand, and what is in their views then."""
+    """Run bkctl's replica selection; return the choices, the Regions and each store's records."""
     led: Any = [Led(left) for left in lefts]
     choices = Election(led, allow_minority=allow_minority).hold()
     regions = cluster_regions(choices, led, allow_minority=allow_minority)

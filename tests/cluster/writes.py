@@ -13,7 +13,7 @@ _MAX_TS = (1 << 64) - 1
 
 
 def a_write(rng: random.Random, key: bytes, ts: int) -> Write:
-    """A new version of a key; at times one of `default` that is deleted again, as by GC."""
+    """Return a random write for `key`: usually a new version, else a default CF put or delete."""
     if rng.random() < 0.8:
         value = b"v%d" % ts
         record = b"P" + encode_uvarint(ts - 1) + b"v" + bytes([len(value)]) + value

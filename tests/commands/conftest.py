@@ -14,7 +14,7 @@ from tests.support.take_backup import backup, regions_from
 
 @pytest.fixture(scope="session")
 def sample_chain(_made_once: SampleStore, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A repository with a full backup and an incremental one; not to be changed."""
+    """Return a shared, read-only repository with a full backup and an incremental backup."""
     repository = tmp_path_factory.mktemp("chain") / "repo"
     for name, start_ts, end_ts in (("full", 0, MID_TS), ("incr", MID_TS, END_TS)):
         report = backup(
@@ -31,5 +31,5 @@ def sample_chain(_made_once: SampleStore, tmp_path_factory: pytest.TempPathFacto
 
 @pytest.fixture
 def own_chain(sample_chain: Path, tmp_path: Path) -> Path:
-    """A copy of it, to be changed."""
+    """Return a copy of `sample_chain` that the test may modify."""
     return Path(shutil.copytree(sample_chain, tmp_path / "repo"))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def there_and_back(store: Path, repository: Path, target: str) -> list[list[str]]:
-    """The arguments of the runs that back a store up, look through the backup, and restore it."""
+    """Return the arguments of three commands that back up a store, verify it and restore it."""
     storage = ["--storage", f"local://{repository}"]
     return [
         ["backup", "--db", str(store), "--region-map", "store", *storage, "--jobs", "2"],

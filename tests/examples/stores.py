@@ -29,7 +29,7 @@ def read_family(path: Path, name: str) -> Records:
 
 
 def raw_key_of(encoded_key: bytes) -> bytes:
-    """Undo memcomparable, told apart from any other implementation of it."""
+    """Decode a memcomparable key, independently of the implementations under test."""
     raw = b""
     for start in range(0, len(encoded_key), 9):
         group, marker = encoded_key[start : start + 8], encoded_key[start + 8]
@@ -38,13 +38,13 @@ def raw_key_of(encoded_key: bytes) -> bytes:
 
 
 def split_key(data_key: bytes) -> tuple[bytes, int]:
-    """(raw key, timestamp) of a key in `write` or `default`."""
+    """Split a key of the write or default CF into its raw key and timestamp."""
     assert data_key.startswith(b"z")
     return raw_key_of(data_key[1:-8]), MAX_TS - int.from_bytes(data_key[-8:], "big")
 
 
 def history_of(path: Path) -> History:
-    """A history with the versions and long values that a store's records spell out."""
+    """Build a model `History` from the records in a store's write and default CFs."""
     history = History()
     for data_key, record in read_family(path, "write").items():
         history.write_record(*split_key(data_key), record)

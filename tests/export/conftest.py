@@ -16,13 +16,13 @@ from tests.support.take_backup import backup
 
 @pytest.fixture(scope="session")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Shop:
-    """A store that is only read."""
+    """Return the shared sample store, which tests must not modify."""
     return make_shop(tmp_path_factory.mktemp("shop") / "store")
 
 
 @pytest.fixture(scope="session")
 def real_tidb(tmp_path_factory: pytest.TempPathFactory) -> RealTidb:
-    """A real TiDB's store, which is only read, and what SQL said of its tables."""
+    """Return a real TiDB's store, which must not be modified, and its tables' SQL results."""
     packed = (require_real("tidb") / "tables.json.zst").read_bytes()
     said = json.loads(zstandard.ZstdDecompressor().stream_reader(packed).read())
     (store,) = unpack("tidb", tmp_path_factory.mktemp("tidb"))
@@ -31,7 +31,7 @@ def real_tidb(tmp_path_factory: pytest.TempPathFactory) -> RealTidb:
 
 @pytest.fixture(scope="session")
 def chain(shop: Shop, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A repository that is only read: a full backup as of the first moment, and what changed."""
+    """Return a read-only repository with a full and an incremental backup of the `shop` store."""
     repository = tmp_path_factory.mktemp("chain")
     backup(shop.path, repository, name="full", end_ts=shop.first)
     backup(shop.path, repository, name="incr", start_ts=shop.first, end_ts=shop.second)

@@ -25,7 +25,7 @@ _FIELD = re.compile(rb'"((?:[^"\\]|\\.)*)"|([^,\n]*)', re.DOTALL)
 
 
 class RealTidb(NamedTuple):
-    """The store of a real one, and by the name of each table what SQL said of it."""
+    """The store of a real TiDB, and the results of SQL queries by table name."""
 
     store: Path
     said: dict[str, Any]
@@ -39,7 +39,7 @@ def export(to: object, *args: object, code: int = 0) -> Outcome:
 
 
 def tables_in(folder: Path) -> Tables:
-    """The rows of an export as CSV or Parquet; tables without any have no file."""
+    """Read the rows of a CSV or Parquet export by table; empty tables are absent."""
     found: Tables = {}
     for path in sorted(folder.iterdir()):
         if match := _DATA.fullmatch(path.name):
@@ -49,7 +49,7 @@ def tables_in(folder: Path) -> Tables:
 
 
 def csv_rows(data: bytes) -> Iterator[Row]:
-    """The rows behind the names of the columns: None for \\N without quotes."""
+    """Yield the rows of a CSV file after its header. The NULL marker becomes None."""
     yield from list(_records(data))[1:]
 
 
@@ -90,7 +90,7 @@ def _as_text(value: object) -> bytes | None:
 
 
 def tables_at(moment: Moment) -> Tables:
-    """The rows of all tables of `tests.tidb.made` that have any, TiDB's own left out."""
+    """Return the rows of the fake TiDB's non-empty user tables at `moment`."""
     found: Tables = {}
     for (database, name), info in moment.tables.items():
         ids = [each["id"] for each in (info["partition"] or {}).get("definitions", ())]
@@ -102,6 +102,6 @@ def tables_at(moment: Moment) -> Tables:
 
 
 def _made_row(raw_key: bytes, value: bytes) -> Row:
-    """A row as `MadeTidb.insert` writes it: its id is in the key, one text is behind a head."""
+    """Decode a row that `MadeTidb.insert` wrote into its ID and its one text column."""
     handle = int.from_bytes(raw_key[-8:], "big") - int.from_bytes(number(0), "big")
     return b"%d" % handle, value[9:]

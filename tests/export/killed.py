@@ -21,7 +21,10 @@ _EVENTS = frozenset({"os.link", "os.rename", "os.remove"})
 def export_until(
     moment: int, *args: object, signum: signal.Signals = signal.SIGKILL
 ) -> tuple[int, int]:
-    """Run it, and send it a signal at `moment`; how it ended, and how many moments there were."""
+    """Run an export, and send it a signal at its file operation number `moment`.
+
+    Return the exit code and the number of file operations.
+    """
     context = multiprocessing.get_context("forkserver")
     count = context.Value("i", 0)
     command = ["bkctl", "export", "--jobs", "1", *map(str, args), *QUIET]

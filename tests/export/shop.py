@@ -15,7 +15,7 @@ OTHERS = [b"Apple", b"m", b"metrics/long/1", b"t", b"tee_times_r7", b"tee_times_
 
 
 class Shop(NamedTuple):
-    """The store, two moments of its life, and what there was at each."""
+    """A sample store, two timestamps in its history, and the fake TiDB that wrote it."""
 
     path: Path
     first: int
@@ -27,13 +27,13 @@ class Shop(NamedTuple):
         return tables_at(self.tidb.at(ts))
 
     def others(self, ts: int) -> list[Row]:
-        """Keys and values of no table."""
+        """Return the key-value pairs outside any table as of `ts`, with keys in hexadecimal."""
         pairs = self.tidb.at(ts).pairs
         return [(key.hex().upper().encode(), pairs[key]) for key in OTHERS]
 
 
 def make_shop(path: Path) -> Shop:
-    """Write it; between the moments rows and tables come, change and go."""
+    """Write the sample store, whose rows and tables change between its two timestamps."""
     with TikvStore(path) as store:
         tidb = MadeTidb(store, START_TS)
         with store.batched():

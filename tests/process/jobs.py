@@ -19,7 +19,7 @@ def touch(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) 
 
 
 def until_released(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Say that it runs, then read a pipe (a FIFO's path) until the test writes to it."""
+    """Report that the job has started, then block until the test writes to the FIFO `job`."""
     emit(os.getpid())
     with open(job, "rb") as fifo:
         fifo.read(1)
@@ -34,14 +34,14 @@ def until_cancelled(job: Any, emit: Callable[[Any], None], cancelled: Callable[[
 
 
 def die(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """End as the out-of-memory killer would have it, if the job says so."""
+    """Kill the worker process, as the out-of-memory killer would, if `job` asks for that."""
     emit(os.getpid())
     if job == "die":
         os.kill(os.getpid(), signal.SIGKILL)
 
 
 class _Fifo:
-    """A rest that lasts until the test writes to a FIFO."""
+    """Background work of a job, which finishes when the test writes to a FIFO."""
 
     def __init__(self, path: str) -> None:
         self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
@@ -57,14 +57,14 @@ class _Fifo:
 
 
 def with_rest(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> _Fifo:
-    """Leave a rest that lasts until the test writes to a FIFO, whose path the job is."""
+    """Return at once, with background work that lasts until the test writes to the FIFO `job`."""
     rest = _Fifo(job)
     emit(os.getpid())
     return rest
 
 
 def hang(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Do nothing for ever, as a call does that hangs in a library, if the job says so."""
+    """Block forever, like a hung library call, if `job` asks for that."""
     heartbeat.note("/store/db")
     emit(os.getpid())
     if job == "hang":
@@ -72,7 +72,7 @@ def hang(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -
 
 
 def wait_for_long(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Wait for something that has a deadline of its own."""
+    """Block forever in `heartbeat.waiting()`, which exempts the worker from hang detection."""
     with heartbeat.waiting():
         emit(os.getpid())
         signal.pause()

@@ -19,7 +19,7 @@ def region(
     peers: tuple[Peer, ...] = (),
     leader: Peer | None = None,
 ) -> Region:
-    """A region whose keys stand in the map as they are given."""
+    """Return a Region with these keys as its bounds, without encoding them."""
     return Region(region_id, start_key, end_key, RegionEpoch(conf_ver, version), peers, leader)
 
 

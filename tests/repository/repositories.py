@@ -15,7 +15,7 @@ CONTENT = b"an SST file, more or less"
 
 
 def claim(storage: Storage, name: str, start_ts: int, end_ts: int, store_id: int = 1) -> BackupDir:
-    """Begin a backup, as a run does."""
+    """Reserve a backup's name with an in-progress marker, as `bkctl backup` does."""
     settings = {
         "cluster_id": 7,
         "store_id": store_id,
@@ -47,7 +47,7 @@ def publish(
     files: int = 2,
     store_id: int = 1,
 ) -> None:
-    """A complete backup of a few files that only look like SSTs from outside."""
+    """Publish a backup with a few dummy files in place of real SST files."""
     backup_dir = claim(storage, name, start_ts, end_ts, store_id)
     names = [f"1_1_1_{number}_1_write.sst" for number in range(files)]
     save(backup_dir, scratch, *names)

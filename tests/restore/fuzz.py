@@ -31,7 +31,7 @@ _NOT_VERIFIED = 5
 
 
 def make_backup(repository: Path, files: dict[str, bytes]) -> None:
-    """A raw backup of one file a column family; its backupmeta is right about all of them."""
+    """Write a RawKV backup with one file per column family, and a matching backupmeta."""
     (repository / "b").mkdir(parents=True)
     described = []
     for family, data in files.items():
@@ -45,7 +45,7 @@ def make_backup(repository: Path, files: dict[str, bytes]) -> None:
 
 
 def restore_one(folder: Path, sound: bytes, data: bytes, *, verify: bool) -> str:
-    """How the restore of a sound file and another one ends."""
+    """Restore a backup of the valid file `sound` and the mutated file `data`; name the outcome."""
     repository, target = folder / "repo", folder / "db"
     make_backup(repository, {"default": sound, "write": data})
     result = restore(RestoreRequest(parse_storage(str(repository)), target, jobs=1, verify=verify))
@@ -59,7 +59,7 @@ def restore_one(folder: Path, sound: bytes, data: bytes, *, verify: bool) -> str
 
 
 def scanned(target: Path) -> list[tuple[bytes, bytes]]:
-    """What RocksDB, in a process of its own, shows of the family that the mutated file is of."""
+    """Read the restored write CF, which has the mutated file, with RocksDB in a subprocess."""
     inspector = SnapshotInspector()
     try:
         inspector.open(target, target)

@@ -43,14 +43,14 @@ _TIMEOUT = 170
 
 @dataclass(frozen=True, slots=True)
 class Archive:
-    """A repository with a chain of two backups, and what each end of it shows, by user key."""
+    """A repository with a chain of two backups, and the expected key-value pairs of each."""
 
     repository: Path
     contents: tuple[dict[bytes, bytes], dict[bytes, bytes]]
 
 
 def make_archive(folder: Path) -> Archive:
-    """Back a sample store up twice, and read it by the stand-in's own rules."""
+    """Back up a sample store twice; compute the expected data with the fake cluster's reader."""
     store = folder / "store"
     make_store(store, ROWS, 3)
     # One range over all: its files are cut where the cluster's regions are.
@@ -69,7 +69,7 @@ def make_archive(folder: Path) -> Archive:
 def start_restore(
     archive: Archive, cluster: Cluster, folder: Path, *options: object
 ) -> subprocess.Popen[str]:
-    """Begin a restore in a process of its own, with its record in `folder`."""
+    """Start a restore in a subprocess, with its checkpoint in `folder`."""
     command = [sys.executable, "-m", "bkctl", *_asked(archive, cluster, *options)]
     return subprocess.Popen(
         list(map(str, command)),
@@ -81,7 +81,7 @@ def start_restore(
 
 
 def restore(archive: Archive, cluster: Cluster, folder: Path, *options: object) -> Outcome:
-    """Restore to the end, in this process, with the record in `folder`."""
+    """Run a restore in this process, with its checkpoint in `folder`."""
     return bkctl(*_asked(archive, cluster, *options), env=_state(folder))
 
 
@@ -95,9 +95,9 @@ def _state(folder: Path) -> dict[str, str]:
 
 
 def run_round(archive: Archive, seed: int, folder: Path) -> str:
-    """One restore among faults: exact, or a clear failure that `--resume` goes on from.
+    """Run one restore with random faults, and return a word that names the outcome.
 
-    Gives a word for how it went; raises AssertionError for anything else.
+    Assert that the result is exact, or a clear failure from which `--resume` recovers.
     """
     draw = random.Random(seed)
     keys = sorted(archive.contents[1])
@@ -136,7 +136,7 @@ def run_round(archive: Archive, seed: int, folder: Path) -> str:
 
 
 def _strike(folder: Path, process: subprocess.Popen[str], draw: random.Random) -> None:
-    """Send a signal once the restore's checkpoint has changed so many times."""
+    """Send the restore a random signal after a random number of checkpoint updates."""
     wanted, seen = draw.randint(0, 4), {b""}
     end = time.monotonic() + _TIMEOUT
     while len(seen) <= wanted and process.poll() is None and time.monotonic() < end:

@@ -24,7 +24,7 @@ _EVENTS = frozenset({"open", "os.link", "os.rename", "os.remove", "os.mkdir", "c
 
 
 def run(moment: int) -> None:
-    """Run what the arguments say, and be killed at `moment`."""
+    """Run the command in `sys.argv`, and kill this process at file operation number `moment`."""
     run_id, count = os.getpid(), RawValue("i")
 
     def watch(event: str, args: tuple[Any, ...]) -> None:

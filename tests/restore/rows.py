@@ -12,7 +12,7 @@ MAX_TS = (1 << 64) - 1
 
 
 def rows_of(path: Path) -> dict[bytes, bytes]:
-    """All keys and values as of the directory's end, those of `default` looked up one by one."""
+    """Return the newest visible value of each key in a restored RocksDB directory."""
     families = {name: Options(raw_mode=True) for name in Rdict.list_cf(str(path))}
     access = AccessType.read_only(False)
     db = Rdict(str(path), Options(raw_mode=True), column_families=families, access_type=access)

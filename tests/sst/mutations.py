@@ -47,7 +47,7 @@ class _Block:
 
 
 def mutated(data: bytes, seed: int) -> bytes:
-    """A sound file, changed."""
+    """Return a random mutation of the valid SST file `data`, with correct checksums."""
     rng = random.Random(seed)
     footer, blocks = _blocks_of(data)
     out = bytearray(data)
@@ -83,7 +83,7 @@ def _blocks_of(data: bytes) -> tuple[Footer, list[_Block]]:
 
 
 def _change(out: bytearray, rng: random.Random, start: int, stop: int) -> None:
-    """Change a few bytes of a stretch: anywhere, near its ends, or a number in it."""
+    """Change a few bytes of `out[start:stop]`: anywhere, near its ends, or in a number."""
     size = stop - start
     how = rng.randrange(6)
     if how == 0:
@@ -141,7 +141,7 @@ _SHAPES: tuple[tuple[int, str, Callable[[BlockBasedOptions, Options], None]], ..
 
 
 def sound_files(folder: Path) -> list[bytes]:
-    """Files of all kinds, made by RocksDB and by bkctl; `folder` is where they are made."""
+    """Create valid SST files of all formats in `folder`, with both RocksDB and bkctl."""
     files = []
     for version, codec, tune in _SHAPES:
         for count in (30, 400):
@@ -164,7 +164,7 @@ def sound_files(folder: Path) -> list[bytes]:
 
 
 def with_wild_restart(data: bytes) -> bytes:
-    """A sound file whose metaindex leads far outside of itself: RocksDB crashes following it."""
+    """Give an SST file's metaindex an out-of-bounds restart offset, which crashes RocksDB."""
     sst = SstReader(BytesReader(data), "a sound file", ingested=True)
     handle = sst.footer.metaindex
     end = handle.offset + handle.size
@@ -176,7 +176,7 @@ def with_wild_restart(data: bytes) -> bytes:
 
 
 def without_properties() -> bytes:
-    """A file whose checksums are right, and that RocksDB crashes on as it takes it in."""
+    """Return an SST file with valid checksums but no properties, which crashes RocksDB."""
     builder = TableBuilder()
     block = builder.add(encode_block([(internal(b"z"), b"")]))
     index = builder.add(encode_block([(internal(b"z"), varints(block.offset, block.size))], 1))

@@ -11,7 +11,7 @@ SHARED = Path(__file__).parents[3] / "shared"
 
 
 def records(count: int, value_size: int = 40) -> list[tuple[bytes, bytes]]:
-    """Ascending records whose keys share their beginnings and whose values half compress."""
+    """Return sorted records with common key prefixes, and values that compress to about half."""
     return [
         (
             b"zrow%08d" % (number * 7),
@@ -31,7 +31,7 @@ def write_sst(
     block_size: int = 4096,
     tune: Callable[[BlockBasedOptions, Options], None] = lambda table, options: None,
 ) -> Path:
-    """Write `content` to `path`."""
+    """Write the records `content` to an SST file at `path` with RocksDB."""
     options = Options(raw_mode=True)
     table = BlockBasedOptions()
     table.set_format_version(version)

@@ -20,7 +20,7 @@ LEGACY_MAGIC = struct.pack("<Q", 0xDB4775248B80FB57)
 
 
 class BytesReader:
-    """A file in memory that notes what was read of it."""
+    """An in-memory file that records its reads."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -74,7 +74,7 @@ def pack(codec: int, plain: bytes, version: int) -> bytes:
 
 @dataclass
 class TableBuilder:
-    """Puts blocks, index, properties, metaindex and footer of format 0 to 5 behind each other."""
+    """Assembles an SST file of format version 0 to 5, block by block."""
 
     version: int = 2
     codec: int = 0
@@ -114,7 +114,7 @@ class TableBuilder:
         properties: dict[str, bytes],
         meta: dict[str, bytes] | None = None,
     ) -> bytes:
-        """Index (its entries, or the block as it is), properties, metaindex and footer."""
+        """Append the index, properties, metaindex and footer, and return the file's bytes."""
         index_block = index if isinstance(index, bytes) else encode_block(index, 1)
         index_handle = self.add(index_block)
         names = [(name, self.add(block)) for name, block in (meta or {}).items()]

@@ -87,7 +87,7 @@ _SERVERS = {"gcs": gcs_server, "s3": s3_server, "azblob": azblob_server, "minio"
 
 
 class Endpoints:
-    """Where the server of each kind is; it ends with this."""
+    """Starts each kind of storage server on first lookup, and stops all of them on exit."""
 
     def __init__(self) -> None:
         self._stack = ExitStack()
@@ -111,7 +111,7 @@ class Endpoints:
 
 
 def url_of(kind: str, endpoint: str, prefix: str, options: str = "") -> str:
-    """The URL of a folder in the bucket of a server of that kind, or of a proxy before it."""
+    """Return the storage URL of `prefix` in the test bucket of the `kind` server at `endpoint`."""
     account = f"/{AZURE_ACCOUNT}" if kind == "azblob" else ""
     scheme = "s3" if kind == "minio" else kind
     return f"{scheme}://bucket/{prefix}?endpoint={endpoint}{account}{_OPTIONS[kind]}{options}"

@@ -29,7 +29,7 @@ class Answer:
         return self.header("Content-Type")
 
     def header(self, name: str) -> str:
-        """A header, however the server writes its name; "" if there is none."""
+        """Return a header's value, ignoring the case of its name, or "" if it is absent."""
         found = (value for key, value in self.headers.items() if key.lower() == name.lower())
         return next(found, "")
 
@@ -47,7 +47,7 @@ class _Session:
 
 
 class GcsSessions:
-    """Sessions by their upload id; `checks_hash` False stores damaged files as if nothing were."""
+    """Emulates GCS's resumable upload sessions; without `checks_hash`, corrupt data is accepted."""
 
     def __init__(self, *, checks_hash: bool = True) -> None:
         self.checks_hash = checks_hash

@@ -99,7 +99,7 @@ class AzureFolders(FaultProxy):
 
 
 def _listed_as_tree(answer: Answer) -> Answer:
-    """What is in a folder comes right after it, before names like the folder's with more."""
+    """Sort a blob listing by path components, as a hierarchical namespace does."""
     listed = re.findall(rb"<Blob>.*?</Blob>", answer.body, re.DOTALL)
     names = {blob: re.findall(rb"<Name>(.*?)</Name>", blob)[0].split(b"/") for blob in listed}
     body = answer.body.replace(b"".join(listed), b"".join(sorted(listed, key=names.__getitem__)))

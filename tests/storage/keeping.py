@@ -31,7 +31,7 @@ URL_OF = Callable[[str, str], str]
 
 
 class GcsKeeper(FaultProxy):
-    """Before fake-gcs-server; `bucket` is what its bucket is like."""
+    """A proxy that adds object retention to fake-gcs-server; `bucket` has the bucket's settings."""
 
     bucket: dict[str, Any] = {"objectRetention": {"mode": "Enabled"}}  # noqa: RUF012
 
@@ -71,7 +71,7 @@ def _with(answer: Answer, fields: dict[str, Any]) -> Answer:
 
 
 class AzureKeeper(FaultProxy):
-    """Before Azurite; `container` is what it says of its container."""
+    """A proxy that adds immutability to Azurite; `container` has the feature headers to report."""
 
     container = ("x-ms-immutable-storage-with-versioning-enabled",)
     kept: dict[str, str] = {}  # noqa: RUF012 - by place, as names are never used twice
@@ -118,7 +118,7 @@ class AzureKeeper(FaultProxy):
 
 
 def is_all_kept(url: str, name: str) -> bool:
-    """Whether the storage keeps all of a backup for weeks, but what changes there."""
+    """Return whether every file of a backup but `backup.lock` is retained for over 28 days."""
     with open_storage(parse_storage(url)) as storage:
         names = {info.name for info in storage.list(name)}
         soon = time.time() + 28 * 86400
@@ -127,7 +127,7 @@ def is_all_kept(url: str, name: str) -> bool:
 
 
 def s3_client(endpoint: str) -> S3Client:
-    """A client of moto's."""
+    """Return an S3 client for the moto server at `endpoint`."""
     return boto3.client(
         "s3",
         "us-east-1",
@@ -139,7 +139,7 @@ def s3_client(endpoint: str) -> S3Client:
 
 @contextmanager
 def keeping(kind: str, endpoint: str) -> Iterator[URL_OF]:
-    """A bucket that can keep objects, on a server of that kind; gives its URL by prefix."""
+    """Provide a bucket with object retention, and yield a function that builds URLs in it."""
     if kind == "s3":
         with_lock = "with-lock"
         s3 = s3_client(endpoint)

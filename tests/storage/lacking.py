@@ -14,7 +14,7 @@ _CHECKSUMS = ("x-amz-checksum-", "x-amz-sdk-checksum-")
 
 @dataclass
 class LackingService(FaultProxy):
-    """Refuses what it lacks; `ignores`: does as if it had not been asked for."""
+    """An S3 proxy that rejects disabled features, or with `ignores`, silently ignores them."""
 
     conditions: bool = True
     checksums: bool = True
@@ -63,17 +63,20 @@ def _refusal(status: int, code: str, message: str) -> Answer:
 
 
 def refusing(upstream: str) -> LackingService:
-    """Like Alibaba's and Backblaze's: conditions are refused; checksums and batches here, too."""
+    """Emulate a service like Alibaba's or Backblaze's, which rejects conditional writes.
+
+    This one also rejects checksums and batch deletes.
+    """
     return LackingService(upstream, conditions=False, checksums=False, batches=False)
 
 
 def ignoring(upstream: str) -> LackingService:
-    """Like older MinIO and gateways before file systems: conditions are read and forgotten."""
+    """Emulate a service that ignores write conditions, like old MinIO and file system gateways."""
     return LackingService(upstream, conditions=False, checksums=False, ignores=True)
 
 
 def locking(upstream: str) -> LackingService:
-    """Like a bucket with object lock that takes bodies with their MD5 only."""
+    """Emulate a bucket with Object Lock, which requires Content-MD5 for uploads."""
     return LackingService(upstream, wants_md5=True)
 
 

@@ -14,7 +14,7 @@ SECRET = "HIDDEN"
 
 
 def retrying(url: str) -> tuple[Storage, Clock]:
-    """The storage as commands open it, and the clock that its waits between tries pass on."""
+    """Open a storage with retries, and return it with the fake clock that times its backoff."""
     storage = open_storage(parse_storage(url))
     assert isinstance(storage, RetryStorage)
     clock = Clock()
@@ -23,7 +23,7 @@ def retrying(url: str) -> tuple[Storage, Clock]:
 
 
 def refused(storage: Storage, match: str) -> None:
-    """Every call fails for good, with one line that names the storage and no secret."""
+    """Assert that every call fails permanently, with one line naming the storage and no secret."""
     for attempt in (
         lambda: list(storage.list()),
         lambda: storage.list_folders(),

@@ -32,7 +32,7 @@ from tests.storage.gcs_sessions import Answer, GcsSessions
 
 
 def free_port() -> int:
-    """A port that nobody has; not of those that the system gives to clients, or tests beside us."""
+    """Return a random free port below the ephemeral range, so that clients cannot take it."""
     for _ in range(100):
         port = random.SystemRandom().randrange(15000, 32000)
         with socket.socket() as listener, suppress(OSError):
@@ -129,7 +129,7 @@ class Request:
 
     @property
     def data_at(self) -> int | None:
-        """Where, in the body, a byte of an object's content stands."""
+        """Return the offset of a byte of object data in the request body, or None."""
         kind = self.headers.get("content-type", "")
         if not self.body or self.method not in ("PUT", "POST"):
             return None
@@ -143,7 +143,7 @@ class Request:
 
     @property
     def refusal(self) -> Answer | None:
-        """What a service says that finds the checksum sent with this request to be wrong."""
+        """Return the service's response to a checksum mismatch, or None if no checksum was sent."""
         if "x-amz-checksum-crc32c" in self.headers:
             body = b"<Error><Code>BadDigest</Code><Message>no match</Message></Error>"
             return Answer(400, {"Content-Type": "application/xml"}, body)
@@ -190,7 +190,7 @@ def first(fault: Fault, count: int, applies: Callable[[Request], bool]) -> Plan:
 
 @dataclass
 class FaultProxy:
-    """An HTTP proxy before `upstream`; `plan` and `sessions` may be changed at any time.
+    """A fault-injecting HTTP proxy for `upstream`; `plan` and `sessions` can change at any time.
 
     `sessions` adds to fake-gcs-server what the real service does with resumable uploads. With
     `checks`, content that was damaged here is refused, as the real services do for a body that
@@ -255,7 +255,7 @@ _NOT_FORWARDED = frozenset({"connection", "expect", "transfer-encoding", "keep-a
 
 @contextmanager
 def answering(status: int, body: bytes, content_type: str = "application/json") -> Iterator[str]:
-    """A server that answers everything alike; gives its endpoint."""
+    """Run a server that sends the same response to every request, and yield its endpoint."""
     answer = Answer(status, {"Content-Type": content_type}, body)
     proxy = FaultProxy("http://127.0.0.1:1")
     proxy.forward = lambda request: answer  # type: ignore[method-assign]
@@ -375,7 +375,7 @@ def _flipped(data: bytes, at: int) -> bytes:
 
 
 class Clock:
-    """A clock that only sleeping moves."""
+    """A fake clock that advances only when `sleep` is called."""
 
     def __init__(self) -> None:
         self.now = 1000.0

@@ -40,13 +40,13 @@ def crypt(data: bytes, method: str, key: bytes, iv: bytes) -> bytes:
 
 
 def header(content: bytes, version: int) -> bytes:
-    """A dictionary's header."""
+    """Return the header of an encryption dictionary file with this content."""
     crc = zlib.crc32(content)
     return bytes([version, 0, 0, 0]) + crc.to_bytes(4, "big") + len(content).to_bytes(8, "big")
 
 
 def record(kind: int, name: str, info: pb.FileInfo | None = None) -> bytes:
-    """A record of the log form of a file dictionary."""
+    """Encode one record of the log format of TiKV's file dictionary."""
     told = b"" if info is None else info.SerializeToString()
     body = name.encode() + told
     lengths = len(name.encode()).to_bytes(2, "big") + len(told).to_bytes(2, "big")
@@ -54,7 +54,7 @@ def record(kind: int, name: str, info: pb.FileInfo | None = None) -> bytes:
 
 
 def sealed(content: bytes, master_key: bytes | None, **metadata: bytes) -> bytes:
-    """A file that is sealed by a master key; by none if it is None."""
+    """Return a dictionary file encrypted with `master_key`, or in plaintext if that is None."""
     message = pb.EncryptedContent()
     if master_key is None:
         message.metadata["method"] = b"plaintext"
@@ -73,7 +73,7 @@ def sealed(content: bytes, master_key: bytes | None, **metadata: bytes) -> bytes
 
 
 def file_dict(files: Mapping[str, pb.FileInfo], version: int, log: bytes = b"") -> bytes:
-    """A file dictionary in either form; `log` are the records behind it."""
+    """Encode a file dictionary in format `version`, followed by the log records `log`."""
     message = pb.FileDictionary()
     for name, info in files.items():
         message.files[name].CopyFrom(info)
@@ -110,7 +110,7 @@ class EncryptedStore:
         return self.keys[self.key_id]
 
     def rotate(self) -> None:
-        """Have a new data key for files that are encrypted from here on."""
+        """Create a new data key for the files that are encrypted from now on."""
         self.key_id += 1
         self.keys[self.key_id] = self.random_bytes(METHODS[self.method][1])
         self.write_key_dict(self.master_key)
@@ -132,7 +132,7 @@ class EncryptedStore:
         )
 
     def write_file_dict(self, log: bytes = b"") -> None:
-        """Write `file.dict`; of the log form, half of the files are in records."""
+        """Write `file.dict`. In the log format, half of the files are added by log records."""
         names = sorted(self.infos)
         first = names if self.version == 1 else names[: len(names) // 2]
         rest = b"".join(record(INSERT, n, self.infos[n]) for n in names if n not in first)
@@ -140,13 +140,13 @@ class EncryptedStore:
         (self.path / "file.dict").write_bytes(file_dict(base, self.version, rest + log))
 
     def encrypt(self, relative: str) -> None:
-        """Encrypt a file where it lies, and note it."""
+        """Encrypt a file in place, and add it to the file dictionary."""
         info = self.note(relative)
         path = self.path / relative
         path.write_bytes(crypt(path.read_bytes(), self.method, self.data_key, info.iv))
 
     def note(self, relative: str) -> pb.FileInfo:
-        """Note a file as one that is encrypted."""
+        """Add a file to the file dictionary with a new IV, and return its entry."""
         info = pb.FileInfo(
             key_id=self.key_id, iv=self.random_bytes(16), method=METHODS[self.method][0]
         )
@@ -154,7 +154,7 @@ class EncryptedStore:
         return info
 
     def plain(self, relative: str) -> bytes:
-        """What an encrypted file holds."""
+        """Return the decrypted contents of a file."""
         info = self.infos[f"{self.seen_at}/{relative}"]
         content = (self.path / relative).read_bytes()
         return crypt(content, self.method, self.keys[info.key_id], info.iv)

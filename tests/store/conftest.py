@@ -21,7 +21,7 @@ from tests.store.test_open_store import WRITER
 
 @pytest.fixture
 def shared_memory(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A part of /dev/shm that is the test's own."""
+    """Provide a private directory in /dev/shm for the test."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as path:
         monkeypatch.setattr(memory, "_SHARED_MEMORY", Path(path))
         yield Path(path)

@@ -67,7 +67,7 @@ def options_of(store: EncryptedStore, **more: Any) -> SourceOptions:
 
 
 def plain_bytes_in(folder: Path, secrets: list[bytes]) -> list[str]:
-    """Files of a folder that hold one of the secrets, but for those in memory."""
+    """Return the names of the files on disk under `folder` that contain one of `secrets`."""
     found = []
     for path in folder.rglob("*"):
         in_memory = path.is_symlink() and "memfd:" in os.path.realpath(path)

@@ -10,14 +10,14 @@ from tests.store.logged import FAMILIES, State
 
 
 def held(path: Path, *, point_in_time: bool = False, wal_dir: Path | None = None) -> State:
-    """What a backup of the store would read."""
+    """Return all records that a backup would read from the store at `path`, by CF and key."""
     options = SourceOptions(path, wal_dir=wal_dir, point_in_time=point_in_time)
     with Source(options) as source:
         return in_view(source.db_dir, source.path)
 
 
 def in_view(db_dir: Path, path: Path) -> State:
-    """What a view of the store at `path` shows."""
+    """Return all records in `db_dir`, a snapshot of the store at `path`, by CF and key."""
     state: State = {}
     database = Database(db_dir, path)
     for family in FAMILIES:

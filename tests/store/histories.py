@@ -26,23 +26,23 @@ _KEYS = 60
 
 @dataclass
 class History:
-    """A store that was killed at last; `states` is what it held after each change, in order."""
+    """A killed store; `states` has its contents after each change, in order."""
 
     path: Path
     states: list[State] = field(default_factory=lambda: [{}])
 
     @property
     def logs(self) -> list[Path]:
-        """All there are, needed or not."""
+        """The paths of all WAL files, including obsolete ones."""
         return sorted(self.path.glob("*.log"))
 
 
 def live(
     folder: Path, rng: random.Random, *, is_tracked: bool = True, changes: int = 40
 ) -> History:
-    """Lead a store through `changes` and a few restarts, in an empty folder; then kill it.
+    """Create a store with random changes and restarts in an empty `folder`, and then kill it.
 
-    `is_tracked` has its MANIFEST keep track of logs, as TiKV's does.
+    With `is_tracked`, the MANIFEST tracks the WAL files, as TiKV's does.
     """
     made = History(folder / "0")
     manifest_size = rng.choice((None, None, 1500, 4000))
@@ -63,7 +63,7 @@ def live(
 
 @contextmanager
 def opened(path: Path, manifest_size: int | None = None) -> Iterator[Rdict]:
-    """The store, open as TiKV opens it."""
+    """Open the store's RocksDB as TiKV does."""
     options, families = Options.load_latest(str(path))
     options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
     if manifest_size is not None:
@@ -79,7 +79,7 @@ def opened(path: Path, manifest_size: int | None = None) -> Iterator[Rdict]:
 
 
 def content(db: Rdict) -> State:
-    """All that a store holds."""
+    """Return all records of an open store."""
     state: State = {}
     for name in FAMILIES:
         for key, value in db.get_column_family(name).items():
@@ -141,7 +141,7 @@ def _ingest(db: Rdict, family: str, before: State, rng: random.Random, folder: P
 
 
 def _copy(path: Path, to: Path) -> None:
-    """What a kill would leave; files that RocksDB is about to delete may go meanwhile."""
+    """Copy an open store as a kill would leave it, skipping files deleted during the copy."""
     while True:
         try:
             shutil.copytree(path, to)

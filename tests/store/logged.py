@@ -31,7 +31,7 @@ class LoggedStore:
 def make_logged_store(
     path: Path, rng: random.Random, batches: int = 60, *, recycle: bool = False
 ) -> LoggedStore:
-    """Random writes with flushes of single families now and then, which begin a new log each.
+    """Create a store with random writes and flushes of single CFs, each of which starts a WAL.
 
     The raft family is never flushed, so that all logs count.
     """

@@ -42,7 +42,7 @@ class LivingTidb:
         self.highest_id: int | None = None
 
     def answer(self, statement: str) -> Rows:
-        """What TiDB would give."""
+        """Execute a SQL statement as TiDB would, and return its rows."""
         names = _NAMES.findall(statement)
         if statement.endswith("tidb_enable_fast_table_check = OFF"):
             self.is_fast_check_broken = False
@@ -106,7 +106,7 @@ class LivingTidb:
             raise SqlProblem(8200, "TiDB doesn't support this kind of engine for temporary table")
 
     def _check(self, names: Sequence[tuple[str, str]]) -> None:
-        """ADMIN CHECK TABLE, and ADMIN SHOW DDL, which names none."""
+        """Raise any error that TiDB would return for an ADMIN statement on the tables `names`."""
         if not self.is_user_super:
             raise SqlProblem(8121, "privilege check for 'Super' fail")
         if any(self.tables[name]["temp_table_type"] for name in names):
@@ -126,7 +126,7 @@ class LivingTidb:
         self._put(meta_key(b"DBs", b"DB:%d" % database_id), info)
 
     def _create_table(self, database: str, name: str) -> None:
-        """Like a table that is known, with new ids, in the order in which things are created."""
+        """Create a table from the known definition of that name, with newly allocated IDs."""
         model = self._models.get(name.split("_restoring_")[0])
         if model is None:
             raise SqlProblem(1064, "You have an error in your SQL syntax")

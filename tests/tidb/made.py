@@ -200,7 +200,7 @@ def sequence_info(**more: Any) -> Json:
 
 @dataclass
 class Moment:
-    """What there was from a timestamp on: pairs, and TableInfos by the names of their tables."""
+    """The fake TiDB's state at one timestamp: its key-value pairs, databases and tables."""
 
     pairs: dict[bytes, bytes] = field(default_factory=dict)
     databases: dict[str, Json] = field(default_factory=dict)
@@ -208,7 +208,7 @@ class Moment:
 
 
 class MadeTidb:
-    """Writes into a store; `at` tells what there was at a time."""
+    """A fake TiDB that writes into a store; `at` returns its state at a timestamp."""
 
     def __init__(
         self,
@@ -229,7 +229,7 @@ class MadeTidb:
         self.create_database("test", 2)
 
     def put(self, raw_key: bytes, value: bytes | None) -> None:
-        """Commit one pair, or the end of one."""
+        """Commit a put of one key, or a delete if `value` is None."""
         self.ts += 10
         if value is None:
             self.store.must_prewrite_delete(raw_key, raw_key, self.ts)
@@ -240,7 +240,7 @@ class MadeTidb:
         self.store.must_commit(raw_key, self.ts, self.ts + 1)
 
     def mark(self) -> int:
-        """A timestamp as of which all that was written until now is there."""
+        """Record the current state, and return a timestamp at which all writes are visible."""
         self.ts += 10
         moment = Moment(
             dict(self.now.pairs), dict(self.now.databases), copy.deepcopy(self.now.tables)
@@ -312,7 +312,7 @@ class MadeTidb:
         return meta_key(key, b"Table:%d" % info["id"])
 
     def _make_mysql_tidb(self, collations: str | None, *, clustered: bool) -> None:
-        """The table of the cluster's settings, its rows as old or as new clusters have them."""
+        """Create the settings table mysql.tidb, with a clustered key or with row IDs."""
         names = ("VARIABLE_NAME", "VARIABLE_VALUE", "COMMENT")
         info = table_info(
             20,
@@ -334,7 +334,7 @@ class MadeTidb:
 
 
 def _json(document: Json) -> bytes:
-    """As Go writes it."""
+    """Serialize a document as Go's JSON encoder does."""
     text = json.dumps(document, separators=(",", ":"), ensure_ascii=False)
     for character in "<>&\u2028":
         text = text.replace(character, f"\\u{ord(character):04x}")

@@ -20,7 +20,7 @@ AGES = 4
 
 @dataclass
 class MadeColumn:
-    """A column that rows have from the age `since` on, and none from `until` on."""
+    """A column that exists in the schema versions `[since, until)`."""
 
     id: int
     name: str
@@ -32,11 +32,11 @@ class MadeColumn:
 
     @property
     def is_shown(self) -> bool:
-        """Whether whoever reads the table gets it."""
+        """Whether the column appears in the table's decoded rows."""
         return self.until == AGES and not self.more
 
     def document(self, offset: int, flags: int) -> Json:
-        """Its ColumnInfo."""
+        """Return the column's ColumnInfo as a JSON document."""
         fields = self.type.fields
         made_so = made.column(self.id, self.name)
         default = None if self.default is None else self.default.default
@@ -88,7 +88,7 @@ class MadeTable:
         return column
 
     def _make_key(self) -> list[tuple[MadeColumn, int]]:
-        """The columns of the clustered primary key, and how much of them is in it; -1 is all."""
+        """Choose the clustered key's columns, each with its prefix length, or -1 for no prefix."""
         rng = self._rng
         fitting = [
             each
@@ -134,7 +134,7 @@ class MadeTable:
         )
 
     def row(self) -> MadeRow:
-        """A row of some age."""
+        """Return a random row, as written under a random schema version."""
         rng, age = self._rng, self._rng.randrange(AGES)
         in_key = {column.id for column, _ in self._key}
         values: dict[int, Value | None] = {}
@@ -159,7 +159,7 @@ class MadeTable:
         return MadeRow(handle, stored_row(stored, rng), {name: shown[name] for name in names})
 
     def _is_stored(self, column: MadeColumn, age: int) -> bool:
-        """Whether a row has a column, and not its key alone."""
+        """Return whether the value of a row written at schema version `age` stores the column."""
         if age >= column.until:
             return False
         for each, length in self._key:
@@ -185,7 +185,7 @@ class MadeTable:
 
 
 def stored_row(values: dict[int, Value | None], rng: random.Random) -> bytes:
-    """A row in one of the formats."""
+    """Encode column values as a row in format 1 or 2, chosen at random."""
     if rng.random() < 0.25:
         pairs = [
             b"\x08" + varint(2 * each) + (b"\0" if value is None else value.datum)

@@ -16,7 +16,7 @@ SHORT = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 
 class Special(NamedTuple):
-    """What JSON's text has no form for: its kind, its bytes, and the text in its place."""
+    """A binary JSON value that JSON text has no type for: its type code, bytes and display text."""
 
     kind: int
     stored: bytes
@@ -77,7 +77,7 @@ def _special(rng: random.Random) -> Special:
 
 
 def shown_json(document: Any) -> str:
-    """As TiDB writes it."""
+    """Format a JSON document as TiDB displays it."""
     if isinstance(document, dict):
         members = sorted(document.items(), key=lambda member: member[0].encode())
         return "{" + ", ".join(f"{_quoted(k)}: {shown_json(v)}" for k, v in members) + "}"
@@ -100,7 +100,7 @@ def _quoted(text: str) -> str:
 
 
 def _real(number: float) -> str:
-    """As JavaScript does, which has no exponent where that is short enough."""
+    """Format a float as JavaScript does, with an exponent only if it is very large or small."""
     digits, exponent = digits_of(number)
     sign = "-" if number < 0 else ""
     if not number:
@@ -114,7 +114,7 @@ def _real(number: float) -> str:
 
 
 def stored_json(document: Any) -> bytes:
-    """The kind, and what it has."""
+    """Encode a document in TiDB's binary JSON format: a type code, followed by the value."""
     kind, data = _stored(document)
     return bytes([kind]) + data
 

@@ -7,15 +7,13 @@ from decimal import Decimal
 
 
 def single(number: float) -> float:
-    """The FLOAT that is nearest."""
+    """Round a number to the nearest 32-bit float."""
     (nearest,) = struct.unpack("<f", struct.pack("<f", number))
     return float(nearest)
 
 
 def digits_of(number: float, *, is_single: bool = False) -> tuple[str, int]:
-    """The fewest digits that tell a number from all others of its size, and the exponent of ten
-    that belongs to the first of them.
-    """
+    """Return the shortest digits that identify a float, and the first digit's decimal exponent."""
     for more in range(17):
         shown = f"{number:.{more}e}"
         if (single(float(shown)) if is_single else float(shown)) == number:
@@ -25,7 +23,7 @@ def digits_of(number: float, *, is_single: bool = False) -> tuple[str, int]:
 
 
 def shown_real(number: float, *, is_single: bool = False) -> str:
-    """As SQL gives it: with an exponent if it is very large or very small, as six digits then."""
+    """Format a FLOAT or DOUBLE as TiDB displays it, with an exponent if very large or small."""
     if not number:
         return "0"
     digits, exponent = digits_of(number, is_single=is_single)

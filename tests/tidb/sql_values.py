@@ -26,7 +26,7 @@ LETTERS = "abcXYZ 019_,;\"'\\\t\n|éßЖ中😀"
 
 @dataclass(frozen=True)
 class Value:
-    """What SQL shows, what rows of both formats have, and clustered keys.
+    """A column value as SQL text, in row formats 2 (`row`) and 1 (`datum`), and in a key.
 
     `default` is how TiDB keeps it in `origin_default`, None where it cannot be one.
     """
@@ -48,7 +48,7 @@ class SqlType:
 
     @property
     def is_text(self) -> bool:
-        """Whether it has a collation, which clustered keys may have instead of the text."""
+        """Whether the type has a collation, so that a clustered key may store only a sort key."""
         return bool(self.fields["Charset"] == "utf8mb4" and self.fields["Tp"] in TEXTS)
 
 

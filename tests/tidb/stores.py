@@ -39,7 +39,7 @@ def keys_of(table: Json) -> tuple[bytes, ...]:
 
 
 def check_archive(repository: Path, name: str, moment: Moment) -> TablesArchive:
-    """An archive is what br wants, has all tables of a moment, and all of its pairs."""
+    """Assert that a backup is valid for br, and has all tables and pairs of `moment`."""
     archive = TablesArchive.in_folder(repository / name)
     assert archive.problems() == []
     tables = archive.tables()
@@ -70,6 +70,6 @@ def pairs_of(repository: Path, name: str) -> list[tuple[bytes, bytes]]:
 
 
 def opened(path: Path, **options: Any) -> tuple[TikvStore, MadeTidb]:
-    """A new store with a TiDB in it."""
+    """Create a store at `path`, and provide a fake TiDB that writes to it."""
     store = TikvStore(path)
     return store, MadeTidb(store, START_TS, **options)

@@ -5,7 +5,7 @@ from bkctl.regions.region import Region, RegionEpoch
 
 
 class Clock:
-    """Seconds that pass when told to."""
+    """A fake clock that advances only when the test moves it."""
 
     def __init__(self) -> None:
         self.now = 1000.0

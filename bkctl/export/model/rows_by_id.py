@@ -45,7 +45,9 @@ _TYPES = {
 
 
 def table_by_id(table_id: int, fields: Collection[int]) -> Table:
-    """Return a definition with a column for each of `fields`, whose ID is that field.
+    """Build a definition for a table without a schema, from the `fields` found in its rows.
+
+    A field combines a column ID and a stored type, and is used as the new column's ID.
 
     If the rows store one column in several ways, as in both row formats, each way gets a column.
     """
@@ -66,7 +68,7 @@ def table_by_id(table_id: int, fields: Collection[int]) -> Table:
 
 
 class RowsById:
-    """A batch of rows of one table, split into fields.
+    """A batch of rows of a table without a schema, split into values by column ID and type.
 
     `known` are the fields that the exported table has, and `fields` those that these rows have.
     `others` has the indexes of the key-value pairs that are not TiDB rows, which are left out.

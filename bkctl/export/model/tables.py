@@ -112,7 +112,7 @@ class ExportedTables(Struct, frozen=True, dict=True):
         )
 
     def with_found(self, found: Mapping[int, frozenset[int]]) -> ExportedTables:
-        """Add a table for each ID in `found` that has no schema, with the fields found for it."""
+        """Return a copy with a table for each schemaless table ID in `found`, with its columns."""
         added = [
             self._table_by_id(table_id, fields)
             for table_id, fields in sorted(found.items())

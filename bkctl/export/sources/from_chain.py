@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class ChainContents(Contents):
-    """The tables of a backup chain."""
+    """A backup chain as the source of an export, with the tables selected from it."""
 
     def __init__(
         self,

@@ -46,7 +46,7 @@ _RAW_KEYS_END = DATA_PREFIX + b"s"
 
 
 class StoreContents(Contents):
-    """The tables of TiKV stores."""
+    """TiKV stores as the source of an export, with the tables selected from them."""
 
     source: PlannedStores
 
@@ -243,7 +243,7 @@ def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
 
 
 def _hold_gc(request: SourceRequest, stores: Stores) -> None:
-    """Keep GC from the export's timestamp, if there is a PD; raise GcPassedError if it is late."""
+    """Set a service GC safe point for the export if PD is used; raise GcPassedError if too late."""
     if request.gc_hold is None:
         return
     try:

@@ -25,7 +25,7 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo
 
 
 class Contents:
-    """A source with the tables that are selected from it; the subclasses select them.
+    """The base class for the source of an export, with the tables that are selected from it.
 
     - `databases`: the databases to write schema files for.
     - `schemas`: the source's table definitions, and at least the placement policies of `tables`.

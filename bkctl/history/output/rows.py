@@ -110,7 +110,7 @@ class FlatRows:
 
 @contextlib.contextmanager
 def flat_rows(batch: ChangeBatch) -> Iterator[FlatRows]:
-    """Provide a batch of changes for writing, and name the row if one turns out to be corrupt."""
+    """Convert changes to `FlatRows` for a `with` block, and name the row in any CorruptionError."""
     changes, count = batch.changes, len(batch.changes)
     head = (
         [batch.definition.info.full_name.encode()] * count,

@@ -94,7 +94,7 @@ def _describe(chain: ChainReader) -> str:
 
 
 class _Side:
-    """One of the two backup chains, with its schemas."""
+    """The older or the newer of the two compared backup chains, with its table schemas."""
 
     def __init__(self, chain: ChainReader) -> None:
         self.chain = chain
@@ -114,7 +114,7 @@ class _Side:
 
 
 def _document(definition: DatabaseInfo | TableInfo | None) -> Document | None:
-    """Return a parsed definition without counters."""
+    """Return a table or database definition as a JSON document, without its ID counters."""
     if not isinstance(definition, TableInfo):
         return None if definition is None else definition.document
     # A copy, because a table keeps its parsed definition in memory.

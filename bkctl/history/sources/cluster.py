@@ -132,7 +132,10 @@ class ClusterHistory:
         return SchemaReader(lambda start, end: visible_pairs(self._records(start, end), ts))
 
     def _records(self, start: bytes, end: bytes, writes: Pages | None = None) -> MvccRecords:
-        """Return the records of a range: those in `writes`, or else all."""
+        """Return the MVCC records of `[start, end)`.
+
+        `writes` supplies the write CF records. By default, the entire range is scanned for them.
+        """
         upper = encode(end) if end else b""
         pairs = pairs_of(writes or self._scan.pages("write", encode(start), upper))
         return MvccRecords(_batches(pairs), _Cursor(self._scan, "default", upper).fetch)

@@ -1,4 +1,4 @@
-"""Has a running cluster resolve the transaction locks that could hide committed versions."""
+"""Makes a running cluster resolve the transaction locks that could hide committed versions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class ClusterLocks:
         self.bypassed: set[int] = set()
 
     def clear(self, start: bytes, end: bytes) -> None:
-        """Return once the leaders have all commits up to `end_ts` of the keys in `[start, end)`.
+        """Resolve the locks in `[start, end)`, so that all commits up to `end_ts` are visible.
 
         Raise KeyIsLockedError if a transaction neither ends in time nor can be pushed.
         """

@@ -55,7 +55,7 @@ class ClusterScan:
         self._shown_at = time.monotonic()
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:
-        """Note disjoint ranges that are all searched when the first of them is needed."""
+        """Register disjoint key ranges, so that a `search` for one searches all of them at once."""
         self._expected = set(ranges) - self._spans.keys()
 
     def search(self, keys: KeyRange) -> list[Span]:
@@ -66,7 +66,7 @@ class ClusterScan:
         return self._spans[keys]
 
     def changed_pages(self, spans: Sequence[Span]) -> Pages:
-        """Yield at least the records that the histories of the changed keys in `spans` need."""
+        """Yield pages of write CF records with the history of each changed key in `spans`."""
         for whole in spans:
             pending = [whole]
             while pending:
@@ -127,7 +127,10 @@ class ClusterScan:
         return decode((last_raw_key(self._raw, "write", final, upper) or final)[:-TS_SIZE])
 
     def _ends_history(self, key: bytes, record: bytes) -> bool:
-        """Return whether the older records of this record's key are not needed."""
+        """Return whether a write record is a Put or Delete at or before `start_ts`.
+
+        Such a record has the key's initial state, so older records need not be read.
+        """
         is_older = decode_ts(key[-TS_SIZE:]) <= self._start_ts
         return is_older and record[:1] in (bytes([PUT]), bytes([DELETE]))
 
@@ -153,9 +156,10 @@ class ClusterScan:
 
 
 def _cuts(first: bytes, current: bytes, last: bytes, records: int, changed: int) -> list[bytes]:
-    """Return the starts of equally wide parts from `current` to `last`, or none if little is left.
+    """Return split keys that divide the unread keys from `current` to `last` into equal parts.
 
-    There are `records` from the key `first` to the key `current`.
+    `records` records were read from `first` to `current`, which gives an estimate of how many
+    remain. `changed` is the number of changed keys. Return [] if a split is not worthwhile.
     """
     width = max(map(len, (first, current, last)))
     low, middle, high = (

@@ -118,7 +118,10 @@ class HistoryWriter(AllVersionsConsumer, frozen=True):
 def _with_hot_keys_divided(
     batches: Iterable[list[KeyHistory]],
 ) -> Iterator[tuple[list[KeyHistory], bool]]:
-    """Yield each chunk, and whether it is one of a hot key."""
+    """Yield batches of key histories, splitting a key with very many versions into chunks.
+
+    Each batch comes with a flag that is True for such a chunk.
+    """
     for batch in batches:
         first = batch[0]
         if isinstance(first.versions, list):
@@ -132,7 +135,7 @@ def _with_hot_keys_divided(
 
 
 def _in_chunks(entries: Iterable[tuple[KeyHistory, bytes | None]]) -> Iterator[list[KeyHistory]]:
-    """Group entries, each of which comes with the value that determines its size."""
+    """Group key histories into chunks of about `_CHUNK_BYTES`, by the size of the paired values."""
     chunk, size = list[KeyHistory](), 0
     for entry, value in entries:
         chunk.append(entry)

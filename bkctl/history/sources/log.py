@@ -188,7 +188,11 @@ class _LogHistory:
         )
 
     def _verdict(self, physical_id: int, known_at: int | None) -> AuditResult | None:
-        """Return the verdict on a table, or None as long as its writes give no reason for one."""
+        """Return the cached audit of whether a table has ingested rows, which the log lacks.
+
+        Return None without an audit if the row's old value is known (`known_at` is not None) and no
+        ingestion can have overwritten it.
+        """
         if physical_id not in self._verdicts:
             if known_at is not None and not self._is_overwritten(physical_id):
                 return None
@@ -214,7 +218,7 @@ class _LogHistory:
         return keys_of_ids(ids_created_after(self._chain, self._log, self._work_dir))
 
     def _check_needs_no_base(self, key: bytes) -> None:
-        """Raise UsageError if a key that the base does not cover may have had a value then."""
+        """Raise UsageError if `key`, which the base backup omits, may have an old value."""
         if key in self._new_keys or (key.startswith(META) and self._schemas.databases):
             return
         table_id = table_of(key)

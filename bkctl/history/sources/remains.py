@@ -20,7 +20,7 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 
 def remains_of(keys: Iterable[KeyHistory], start_ts: int, safe_point: int) -> Iterator[KeyHistory]:
-    """Yield the histories that follow each key's oldest remaining version."""
+    """Yield key histories that start from each key's oldest version that survived GC."""
     for each in keys:
         oldest, versions = split_oldest(each, safe_point)
         if oldest and SCHEMAS <= each.key < SCHEMAS_END:
@@ -48,7 +48,7 @@ def split_oldest(key: KeyHistory, safe_point: int) -> tuple[Version | None, Iter
 def fetch_remaining(
     fetch: Callable[[ByteStrings], Iterable[Batch]], keys: ByteStrings
 ) -> Iterator[Batch]:
-    """Yield the results of `fetch`, with an empty value for each key that has lost its own."""
+    """Fetch the default CF values of `keys`, with an empty value in place of each missing one."""
     done, size = 0, len(keys)
     while done < len(keys):
         try:

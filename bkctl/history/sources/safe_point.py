@@ -18,7 +18,7 @@ OLDER_SOURCES = (
 
 
 class GcState(Struct, frozen=True):
-    """The GC safe point of a source if it is known, and the hold if there is a PD."""
+    """A source's GC safe point if it is known, and bkctl's service safe point if PD is used."""
 
     safe_point: int | None = None
     hold: GcHold | None = None
@@ -44,7 +44,7 @@ def check_safe_point(safe_point: int | None, start_ts: int) -> None:
 
 
 def hold_history(hold: GcHold, cluster_id: int, start_ts: int) -> None:
-    """Keep GC from the versions since `start_ts`; raise GcPassedError if it is too late."""
+    """Set a service GC safe point at `start_ts`; raise GcPassedError if GC is already past it."""
     try:
         hold.begin(cluster_id, 0, start_ts)
     except GcPassedError as e:

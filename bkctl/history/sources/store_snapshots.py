@@ -53,7 +53,7 @@ class StoreSnapshots:
     def first_portion(
         self, wanted: Iterable[KeyRange], *, takes_all: bool
     ) -> tuple[KeySet, list[BackupRange]]:
-        """Return as many of the ascending `wanted` keys as one scan should read, and their ranges.
+        """Return the first keys of `wanted` that fit into one scan, and the ranges to scan.
 
         Without `takes_all`, the ranges that cannot have changed are left out.
         """
@@ -74,7 +74,7 @@ class StoreSnapshots:
     def scan(
         self, ranges: Sequence[BackupRange], output: ScanOutput, context: RunContext
     ) -> RunResult:
-        """Scan ascending `ranges` into `output`, with all of the source's remedies."""
+        """Scan ascending `ranges` into `output`, with retries and repairs for ranges that fail."""
         lower, upper = ranges[0].data_start_key, ranges[-1].data_end_key
         reads = tuple(
             replace(

@@ -62,7 +62,7 @@ _KEPT_BYTES, _KEPT_PORTIONS = 256 << 20, 64
 
 
 class Portion:
-    """The result of one scan of `keys`. Its files are removed once nothing refers to it.
+    """The key histories from one scan of `keys`, in files that are deleted with this object.
 
     `errors` are the key ranges that could not be read. They are raised only if these keys are
     requested, because a scan reads ahead.
@@ -106,13 +106,13 @@ def _remove(output: ScanOutput, files: Sequence[BackupFile]) -> None:
 
 
 class RecentPortions:
-    """The portions that were used last, up to a total size."""
+    """An LRU cache of scan results (`Portion`), limited by their total size."""
 
     def __init__(self) -> None:
         self._kept: list[Portion] = []
 
     def find(self, raw_key: bytes, *, takes_all: bool) -> Portion | None:
-        """Return a portion that has `raw_key`, if one is kept."""
+        """Return the cached scan result that covers `raw_key` and has the same `takes_all`."""
         for each in reversed(self._kept):
             if each.takes_all == takes_all and raw_key in each.keys:
                 self._kept.remove(each)
@@ -121,19 +121,19 @@ class RecentPortions:
         return None
 
     def add(self, portion: Portion) -> None:
-        """Keep `portion`, and release the others that exceed the limits."""
+        """Cache a scan result, and evict the least recently used results if the cache is full."""
         kept = self._kept
         while len(kept) >= _KEPT_PORTIONS or sum(each.size for each in kept) > _KEPT_BYTES:
             del kept[0]
         kept.append(portion)
 
     def clear(self) -> None:
-        """Release all portions."""
+        """Remove all scan results from the cache."""
         self._kept.clear()
 
 
 class _Scans(Listener):
-    """Counts the scans of a portion, of which there are several if ranges were retried."""
+    """A listener that counts scans. More than one scan means that ranges were retried."""
 
     count = 0
 
@@ -195,7 +195,10 @@ class StoreHistory:
         return found
 
     def without_past(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Version]]:
-        """Yield the keys and writes that `changed` omits, as GC may have removed the old value."""
+        """Yield each key and write whose previous value GC may have removed.
+
+        `changed` omits these writes, because their before images are unknown.
+        """
         for each in self._read(KeyRange(start, end), takes_all=False):
             if oldest := split_oldest(each, self.intact_ts)[0]:
                 yield each.key, oldest
@@ -222,7 +225,7 @@ class StoreHistory:
             keys = KeyRange(part.end_key, keys.end_key)
 
     def _scan(self, keys: KeyRange, *, takes_all: bool) -> Portion:
-        """Scan a portion that starts with `keys`, and continues with the tables expected next."""
+        """Scan the start of `keys`, and read ahead into the next ranges that `expect` announced."""
         if not self._is_stale and have_released(self._snapshots.job.stores):
             self._is_stale = self._has_released = True
         if self._is_stale:
@@ -249,7 +252,7 @@ class StoreHistory:
         return portion
 
     def _after_retries(self, result: RunResult) -> None:
-        """Give up the snapshots if later portions would need the same retries."""
+        """Renew the store snapshots or mark them stale, so later scans avoid the same retries."""
         snapshots, hold = self._snapshots, self._request.gc_hold
         self._is_stale = result.has_losses or (snapshots.is_live and not result.repairs)
         is_salvaged = isinstance(snapshots.job.stores, SalvagedStores)

@@ -101,7 +101,7 @@ def visible_pairs(records: MvccRecords, ts: int) -> Iterator[tuple[bytes, bytes]
 
 
 def _selected(writes: Iterable[Batch], start_ts: int, end_ts: int) -> Iterator[Batch]:
-    """Yield the versions in the time range, each key's followed by its Put as of `start_ts`."""
+    """Filter write CF records: keep those in the time range, and the Put that precedes them."""
     picker = Picker(0, start_ts)
     last_key, is_last_changed = b"", False
     for keys, values in _in_small_batches(writes):
@@ -132,7 +132,7 @@ def _in_small_batches(batches: Iterable[Batch]) -> Iterator[Batch]:
 
 
 def _regrouped(batches: Iterable[Batch]) -> Iterator[tuple[bytes, Batch]]:
-    """Regroup batches, so that each has either whole keys, or some records of one hot key.
+    """Regroup write CF records so that a key spans batches only if it has very many versions.
 
     Yield each with the data key of the hot key, or else with an empty key.
     """
@@ -207,7 +207,7 @@ def _oldest_first(
 def _histories(
     keys: ByteStrings, stored: ByteStrings, source: MvccRecords, start_ts: int
 ) -> Iterator[list[KeyHistory]]:
-    """Yield the histories of whole keys from their selected records."""
+    """Build key histories from write CF records that include all needed versions of each key."""
     read, records = VersionKeys.read(keys, b""), _parse(keys, stored)
     starts = records.start_ts(np.arange(len(keys)))
     is_put, is_short = records.types == PUT, records.short_lengths >= 0
@@ -220,7 +220,7 @@ def _histories(
     is_version = read.commit_ts > np.uint64(start_ts)
 
     def completed(first: int, stop: int) -> list[KeyHistory]:
-        """Return the histories of the keys with these numbers, and release their values."""
+        """Return the histories of the keys at positions `[first, stop)`, and free their values."""
         low, high = bounds[first], bounds[stop]
         # Versions are stored newest first, so reverse all of them, and slice from the end.
         rows = low + np.flatnonzero(is_version[low:high])[::-1]

@@ -33,7 +33,7 @@ _WESTMOST, _EASTMOST = timedelta(hours=-12), timedelta(hours=14)
 
 
 def describe_successor(table: PhysicalTable, since: int, names: Set[str]) -> str:
-    """Return that another table has a name that this one had at `since` or later, or "".
+    """Return a warning if another table now has a name that `table` had since `since`, or "".
 
     `names` are the names of the tables that exist at the end, in lowercase.
     """
@@ -48,7 +48,7 @@ def describe_successor(table: PhysicalTable, since: int, names: Set[str]) -> str
 
 
 class Expiry:
-    """Tells whether a table's TTL job will delete a row that an undo brings back."""
+    """Predicts whether a table's TTL job will delete a row that an undo restores."""
 
     def __init__(self, table: PhysicalTable, live: LiveTables | None) -> None:
         self._info, model = table.definitions[-1].info, table.definitions[-1].model
@@ -57,7 +57,10 @@ class Expiry:
         self._now = datetime.now(timezone.utc).replace(tzinfo=None)
 
     def describe(self, after: Literals | None, wanted: Literals) -> str:
-        """Return what the job does to a row that is reverted from `after` to `wanted`, or ""."""
+        """Return a warning if the TTL job may delete a row once it is reverted, or else "".
+
+        `after` is the row after the unwanted change, and `wanted` is the reverted row.
+        """
         if (ttl := self._ttl) is None:
             return ""
         name = ttl.column.folded
@@ -76,7 +79,7 @@ class Expiry:
         return f"its TTL job {effect}; to keep them, change the TTL or set TTL_ENABLE = 'OFF'"
 
     def _is_expired(self, ttl: TimeToLive, row: Literals) -> bool | None:
-        """Return None if only TiDB knows the row's time, or the time zone in which it counts."""
+        """Return whether a row's TTL has expired, or None if only TiDB can determine that."""
         column = self._expressions.columns[ttl.column.folded]
         literal = for_utc(row.get(column.name.folded, ""))
         if literal == NULL:

@@ -65,7 +65,10 @@ class _Failure(Struct, frozen=True):
 
 
 class UndoApplier:
-    """Applies a plan, and updates its conflicts and counts. `advance` gets numbers of rows done."""
+    """Runs an undo plan's SQL statements, and updates the plan's conflicts and row counts.
+
+    `advance` is called with the number of newly finished rows, to report progress.
+    """
 
     def __init__(self, sql: SqlClient, plan: UndoPlan, advance: Callable[[int], None]) -> None:
         self._sql, self._plan, self._advance = sql, plan, advance
@@ -114,7 +117,7 @@ class UndoApplier:
                 return
 
     def reload(self) -> None:
-        """Make TiDB use the reverted rows of system tables, or record that it does not yet."""
+        """Make TiDB reload the system tables that were reverted; record failures in the plan."""
         for table, statement in self._plan.reloads.items():
             try:
                 self._sql.rows(statement)
@@ -124,7 +127,10 @@ class UndoApplier:
         self._plan.reloads.clear()
 
     def _batches(self, *, backward: bool) -> Iterator[list[StatementGroup]]:
-        """Yield the plan's batches, regrouped so that children of the same parents are together."""
+        """Yield the plan's statement groups in batches, sorted by their foreign key checks.
+
+        Rows with the same parent row then share a transaction, which locks the parent only once.
+        """
         for action, batches in groupby(self._plan.batches(backward=backward), self._action_of):
             if action is None:
                 yield from batches
@@ -135,7 +141,10 @@ class UndoApplier:
                     yield some[first : first + _BATCH_GROUPS]
 
     def _action_of(self, batch: Sequence[StatementGroup]) -> Action | None:
-        """Return the action of a batch of single rows, some of which have checks; or else None."""
+        """Return a batch's statement kind if it can be sorted by foreign key checks, or None.
+
+        That requires that each group has one statement, and that some group has a check.
+        """
         if any(each.size > 1 for each in batch) or not any(each.has_checks for each in batch):
             return None
         return next(self._plan.steps(batch[:1])).action
@@ -144,7 +153,7 @@ class UndoApplier:
         return [each.check for each in self._plan.steps([group]) if each.action is Action.GUARD]
 
     def _run_batch(self, groups: list[StatementGroup]) -> None:
-        """Finish the groups, except those that are left for the next pass."""
+        """Commit statement groups with retries, leaving blocked groups for a later pass."""
         attempt, awaited = 1, None
         while groups:
             offered = groups[: self._most_groups]
@@ -177,7 +186,11 @@ class UndoApplier:
     def _after_lock(
         self, groups: Sequence[StatementGroup], error: LockedError, seconds: float
     ) -> tuple[list[StatementGroup], Step | None]:
-        """Return the groups to continue with, and the step of the first one to queue for."""
+        """Decide how to retry after a transaction has failed on another client's lock.
+
+        Return the statement groups to retry, and the step whose lock to wait for first, if any.
+        Groups that need a long-held lock are postponed.
+        """
         lock, pages = lock_of(error.step), self._plan.pages(groups)
         blocked = {group: None for page in pages for group, step in page if lock_of(step) == lock}
         others = [each for each in groups if each not in blocked]
@@ -191,7 +204,7 @@ class UndoApplier:
         return [*blocked, *others], error.step
 
     def _give_way(self, error: LockedError, seconds: float) -> None:
-        """Pause after a transaction that has met a lock, or raise `error` if that does not end."""
+        """Back off after a lock conflict. Raise `error` if conflicts have cost too much time."""
         self._setbacks += 1
         self._lost_seconds += max(seconds + _pause(seconds), _LEAST_LOSS_SECONDS)
         if self._lost_seconds > _PATIENCE_SECONDS and self._setbacks >= _ATTEMPTS:
@@ -200,7 +213,9 @@ class UndoApplier:
     def _try_transaction(
         self, offered: Sequence[StatementGroup] | None, awaited: Step | None
     ) -> dict[StatementGroup, _Failure]:
-        """Finish the first of the `offered` groups, or the entire plan for None, in one commit.
+        """Run as many `offered` statement groups as time allows in one transaction.
+
+        If `offered` is None, run the entire plan. Wait for the lock of the step `awaited` first.
 
         If any groups fail, commit nothing, and return them. A commit would record a lock on a row
         that a statement did not change, which could look like a write to the next undo.
@@ -243,7 +258,10 @@ class UndoApplier:
         return self._plan.pages(groups or self._plan.groups())
 
     def _examine(self, group: StatementGroup, failure: _Failure) -> None:
-        """Find out why a statement had no effect, and record that unless it is tried again."""
+        """Read the row of a failed statement, and record it as a conflict or as already reverted.
+
+        Record nothing if the statement will be retried in the next pass.
+        """
         step, error = failure.step, failure.error
         columns = "".join(f", CAST({quoted(each.column)} AS BINARY)" for each in step.values)
         with self._sql.transaction() as transaction, running(transaction, step):
@@ -280,7 +298,10 @@ class UndoApplier:
     def _leave_alone(
         self, group: StatementGroup, reason: str, cause: Conflict | None = None
     ) -> None:
-        """Record all rows of a group as conflicts; the one that has failed as `cause`."""
+        """Skip a statement group, and record each of its rows as a conflict with `reason`.
+
+        `cause` is the more specific conflict for the row whose statement failed.
+        """
         rows = 0
         for step in self._plan.steps([group]):
             if step.action is Action.GUARD:
@@ -306,7 +327,10 @@ class UndoApplier:
 def _in_time(
     groups: Sequence[StatementGroup], locks: UndoLocks, seconds: float
 ) -> Iterator[Sequence[StatementGroup]]:
-    """Yield the first group, and then as many as the transaction has time for, a few at once."""
+    """Yield slices of `groups` until the transaction would hold its locks for over `seconds`.
+
+    The first group is always yielded.
+    """
     start, stop, size = 0, 1, groups[0].size
     while start < stop:
         yield groups[start:stop]
@@ -321,7 +345,7 @@ def _in_time(
 
 
 def _pause(seconds: float) -> float:
-    """Leave the locks to other clients for as long as they were held, and return that time."""
+    """Sleep for `seconds`, up to a limit, so other clients get the locks. Return the time slept."""
     seconds = min(seconds, _MOST_PAUSE_SECONDS)
     time.sleep(seconds)
     return seconds

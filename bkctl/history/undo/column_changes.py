@@ -1,4 +1,4 @@
-"""Finds what converted, dropped and added columns mean for the writes to a table."""
+"""Adjusts an undo for columns that DDL has converted, dropped or added."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _EMPTY_ROW = b"\x80" + bytes(5)
 
 
 class ColumnChanges:
-    """Examines the updates of a table, and removes those by which DDL has converted its rows."""
+    """Finds the effects of column DDL on an undo, and discards updates that only convert a type."""
 
     def __init__(self, writes: TableWrites) -> None:
         self._database, self._sql = writes.database, writes.sql
@@ -40,7 +40,7 @@ class ColumnChanges:
                 self._examine(batch)
 
     def describe_dropped(self) -> str:
-        """Return which of the columns that selected updates changed were dropped since, or ""."""
+        """Return a warning that names the columns to revert that were since dropped, or ""."""
         if not self._damaged:
             return ""
         return (
@@ -49,7 +49,7 @@ class ColumnChanges:
         )
 
     def checked(self, decision: RowDecision, current: Row | None) -> RowDecision:
-        """Return a decision, or a conflict if it needs a value that cannot be converted."""
+        """Return `decision`, or a conflict if a value cannot be converted to its column's type."""
         if not self._columns.has_conversions or decision.wanted == current:
             return decision
         values = (each for row in (decision.wanted, current) for each in row or ())
@@ -58,7 +58,10 @@ class ColumnChanges:
         return RowDecision(current, CONVERTED, list(range(len(self._sql.columns))))
 
     def unfilled(self, outcome: DecidedRow) -> list[int]:
-        """Return the added columns that were filled while a returning row did not exist."""
+        """Return the positions of added columns in which a re-inserted row has only the default.
+
+        Only columns that later updates have filled in other rows count.
+        """
         wanted = outcome.decision.wanted
         if not (self._filled and wanted and outcome.before) or (outcome.after and outcome.current):
             return []
@@ -87,7 +90,7 @@ class ColumnChanges:
                 self._filled |= {n: value for n, value in defaults.items() if before[n] != after[n]}
 
     def _defaults(self, key: bytes) -> Iterator[tuple[int, str]]:
-        """Yield the position of each added column, and its value in rows that are older."""
+        """Yield the position of each added column, and its default in rows that predate it."""
         with self._sql.stored_rows([(key, _EMPTY_ROW)]) as rows:
             for column in self._columns.added:
                 if (n := self._sql.places[column.name.folded]) not in self._sql.automatic:

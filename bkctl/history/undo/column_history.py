@@ -35,7 +35,10 @@ _BLOBS = range(249, 253)
 
 
 class ColumnHistory:
-    """The columns of one table. A history has `added` some, and `dropped` some at a timestamp."""
+    """Tracks a table's columns through DDL, and converts old values to the newest column types.
+
+    `added` lists the added columns, and `dropped` the dropped columns with their timestamps.
+    """
 
     def __init__(self, table: PhysicalTable, database: sqlite3.Connection) -> None:
         self._database, self._id = database, table.definitions[-1].info.id
@@ -59,7 +62,7 @@ class ColumnHistory:
         self.has_conversions = bool(self._targets)
 
     def learn(self, rows: TableRows) -> None:
-        """Record the conversions in the rows that store a value in both types."""
+        """Record how TiDB converted values, from rows that have both the old and the new column."""
         for column in self._targets:
             if former := self._former.get(column.id):
                 old, new = (literals(each, rows.cells(each)) for each in (former, column))
@@ -70,7 +73,10 @@ class ColumnHistory:
                 )
 
     def literals(self, column: Column, rows: TableRows) -> list[str]:
-        """Return a column's values. One that cannot be converted ends with `OLD_TYPE`."""
+        """Return a column's values as SQL literals in its newest type.
+
+        The literal of a value that cannot be converted ends with `OLD_TYPE`.
+        """
         found = literals(column, rows.cells(column))
         if former := self._former.get(column.id):
             old = self.literals(former, rows)
@@ -79,7 +85,7 @@ class ColumnHistory:
         return found
 
     def are_converted(self, before: TableRows, after: TableRows) -> Mask:
-        """Return which updates are the first to store a column in a new type."""
+        """Return a mask of the updates that store a column in its new type for the first time."""
         found = np.zeros(len(after), np.bool_)
         for each in self._targets:
             found |= after.stores(each) & ~before.stores(each)
@@ -97,7 +103,7 @@ class ColumnHistory:
 
 
 def same_value(literal: str, old: Column, new: Column) -> str:
-    """Return the literal of a value in a new type, or "" unless that surely holds it unchanged."""
+    """Convert a SQL literal from column `old` to `new`; return "" if its value might change."""
     source, target = old.type, new.type
     if literal == NULL:
         return ""

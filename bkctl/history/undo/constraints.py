@@ -1,4 +1,4 @@
-"""Reduces a row to tokens for the unique values that it holds, and those of its foreign keys."""
+"""Represents a row's unique index values and foreign key values as comparable tokens."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HAS_CHILDREN = "rows of a foreign key refer to it"
 
 
 class Role(IntEnum):
-    """What a value means to a row.
+    """The part that one of a row's values plays in a unique index or a foreign key.
 
     - `UNIQUE`: its key, or its value in a unique index.
     - `RELATED`: the values from which TiDB computes its entry in a unique index.
@@ -38,7 +38,7 @@ Token = tuple[Role, bytes]
 
 
 class Reference(Struct, frozen=True):
-    """An enforced foreign key. The names are in lowercase, and the sources are those in SQL."""
+    """An enforced foreign key, with lowercase names. The `*_source` fields are quoted for SQL."""
 
     child: str
     columns: tuple[str, ...]
@@ -49,7 +49,11 @@ class Reference(Struct, frozen=True):
 
 
 class _Constraint(Struct, frozen=True):
-    """The values with the same `name` can be equal. `parts` are columns and prefix lengths."""
+    """A unique index or one side of a foreign key.
+
+    Values are compared only between constraints with the same `name`. `parts` are pairs of a column
+    position and a prefix length.
+    """
 
     role: Role
     name: object
@@ -90,9 +94,10 @@ class Constraints:
         self._all += self._foreign
 
     def tokens(self, rows: Sequence[Row | None], *, is_moved: bool) -> list[set[Token]]:
-        """Return the tokens of several images of a row.
+        """Return the unique values and foreign key values of each version of a row, as tokens.
 
-        Keys are tokens only if a row of the table `is_moved`, because they have one row otherwise.
+        The row's key is included only with `is_moved`, which means that some row of the table has
+        changed its key. Otherwise no two rows can compete for a key.
         """
         found: dict[Row | None, set[Token]] = {None: set()}
         for row in rows:
@@ -103,14 +108,17 @@ class Constraints:
         return [found[row] for row in rows]
 
     def lost_references(self, before: Row | None, after: Row | None) -> set[Token]:
-        """Return the tokens of foreign keys that a write has taken from a row."""
+        """Return the foreign key values, as tokens, that the row `before` has and `after` lacks."""
         if not self._foreign or before is None:
             return set()
         kept = self._tokens(self._foreign, after) if after else set()
         return self._tokens(self._foreign, before) - kept
 
     def guards(self, current: Row | None, wanted: Row | None) -> Iterator[tuple[str, str]]:
-        """Yield the queries that find a row if a change keeps a foreign key, with the problem."""
+        """Yield the foreign key checks for changing a row from `current` to `wanted`.
+
+        Each check is a query that must return a row, and the message to report if it does not.
+        """
         for each in self._foreign:
             row, other = (wanted, current) if each.role is Role.CHILD else (current, wanted)
             kept = self._tokens([each], other) if other else set()
@@ -141,7 +149,7 @@ def _finding(source: str, columns: Sequence[str], values: Sequence[str]) -> str:
 
 
 def _fold(column: Column, literal: str, length: int) -> str:
-    """Return a text that is the same for values that an index takes for equal.
+    """Normalize a literal by collation and prefix length, so that equal index values match.
 
     The rules for letters only approximate TiDB's collations, and TiDB has the last word.
     """

@@ -52,7 +52,7 @@ class Counters:
         return not self._model.is_clustered and self._shard_bits < self._model.max_shard_row_id_bits
 
     def safe_row_id(self, row_id: int) -> int:
-        """Return a row ID, or its substitute if inserting it would exhaust the counter."""
+        """Return `row_id`, or a replacement ID if inserting it would exhaust the row ID counter."""
         most = self._model.max_shard_row_id_bits
         if row_id < 0 or not row_id >> (_ROW_ID_BITS - most):
             return row_id
@@ -78,7 +78,10 @@ class Counters:
         return f"its ID would exhaust {self._option} if that has been lowered; add --tidb to check"
 
     def describe_exhaustion(self, after: Literals, wanted: Literals) -> str:
-        """Return that the counter stays exhausted after a row is reverted to `wanted`, or ""."""
+        """Return a warning if the row `after` exhausted the ID counter, or else "".
+
+        Reverting the row to `wanted` does not lower the counter.
+        """
         if not self._id(wanted) < self._id(after) == self._limit:
             return ""
         if self._live is None:
@@ -93,12 +96,12 @@ class Counters:
         )
 
     def _id(self, values: Literals) -> int:
-        """Return the value to which a row raises the counter of its column."""
+        """Return a row's AUTO_INCREMENT or AUTO_RANDOM value without shard bits, or 0 if none."""
         literal = values.get(self._column, NULL)
         return 0 if literal == NULL else max(int(literal), 0) & self._limit
 
     def _number(self, row_id: int) -> int:
-        """Return the value to which a row ID raises the counter."""
+        """Return a row ID without its shard bits, which is the part that raises the ID counter."""
         return row_id & ((1 << (_ROW_ID_BITS - self._shard_bits)) - 1)
 
     @property

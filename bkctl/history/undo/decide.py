@@ -33,7 +33,7 @@ _MOST_ENTRIES, _RECENT_ENTRIES = 32, 16
 
 
 class Author(IntEnum):
-    """Whose write it is: of a transaction to revert, of another one, or of an earlier undo."""
+    """The origin of a write: a transaction to revert, another transaction, or an earlier undo."""
 
     SELECTED = 0
     OTHER = 1
@@ -41,7 +41,10 @@ class Author(IntEnum):
 
 
 class Write(Struct, frozen=True, gc=False):
-    """A write to a row. It `is_uncertain` if `before` and `after` may be different rows."""
+    """A committed write to a row, with the row's values before and after it.
+
+    `is_uncertain` is set if the transaction may have put a different row under the same key.
+    """
 
     ts: int
     author: int
@@ -53,7 +56,9 @@ class Write(Struct, frozen=True, gc=False):
 
 
 class RowDecision(Struct, frozen=True):
-    """The row as it should be, or None for no row; and why the columns `conflicting` conflict.
+    """The result of undoing one row: its `wanted` values, or None if it should not exist.
+
+    If the row has a conflict, `reason` explains it, and `conflicting` has the column positions.
 
     - `is_settled`: another client has already deleted the row.
     - `is_uncertain`: the row may be reverted only if none of its columns is written meanwhile.
@@ -69,7 +74,7 @@ class RowDecision(Struct, frozen=True):
 
 
 class _Entry(Struct, frozen=True, gc=False):
-    """A write and the row before it, which is () if the entry stands for several writes."""
+    """A write on a history stack. `previous` is the row before it, or () for merged writes."""
 
     ts: int
     is_selected: bool
@@ -79,14 +84,18 @@ class _Entry(Struct, frozen=True, gc=False):
 
 
 class RowHistory:
-    """The writes to one row, in a size that does not grow with their number.
+    """Tracks the writes to one row in bounded memory, and decides how to revert the row.
 
     `before` is the row before the first selected write, which was committed at `since`, and
     `after` the row after the last one. `since` is 0 if no write is selected.
     """
 
     def __init__(self, automatic: Set[int]) -> None:
-        """`automatic` are the ON UPDATE columns, which keep later values without a conflict."""
+        """Start an empty history.
+
+        `automatic` has the positions of the columns that TiDB sets itself, such as ON UPDATE
+        columns. They keep later values without a conflict.
+        """
         self.before: Row | None = None
         self.after: Row | None = None
         self.current: Row | None = None
@@ -121,7 +130,7 @@ class RowHistory:
         self.current = write.after
 
     def add_lock(self, ts: int) -> None:
-        """Record a lock, which is all that an UPDATE leaves if it sets the same values."""
+        """Record a lock on the row at `ts`, which may be an UPDATE that changed no value."""
         self._locked_at = ts
 
     def decide(self, *, overwrites: bool) -> RowDecision:
@@ -136,7 +145,7 @@ class RowHistory:
 
     @property
     def can_overwrite(self) -> bool:
-        """Whether it is known what the row was before, and under which key it is now."""
+        """Whether a conflict can be overwritten: the row's old values and current key are known."""
         return not self._doubt and not any(
             each.is_uncertain and not each.is_selected for each in self._whole
         )
@@ -146,7 +155,7 @@ class RowHistory:
         return sum(each.is_selected for stack in stacks for each in stack)
 
     def _repeats_selected(self, write: Write) -> bool:
-        """Return whether a write of an undo reverses the one that reverted selected writes."""
+        """Return whether `write` undoes an earlier undo, and so repeats the change to revert."""
         if write.author != Author.UNDO or (reversal := self._reversal) is None:
             return False
         old, new = write.before, write.after
@@ -176,7 +185,7 @@ class RowHistory:
             _append(self._touches, entry)
 
     def _take_back(self, write: Write) -> None:
-        """Pop the writes that an earlier undo has reverted."""
+        """Remove from the history the writes that `write`, a write of an earlier undo, reverted."""
         old, new = write.before, write.after
         replaced_at = self._whole[-1].ts if self._whole else 0
         if old and new and old != new and self._can_reset(old, new, replaced_at, write.ts):
@@ -195,7 +204,7 @@ class RowHistory:
             self._push(write, is_selected=False)
 
     def _can_reset(self, old: Row, new: Row, since: int, until: int) -> bool:
-        """Return whether reverting writes to columns between two times can make `new` of `old`."""
+        """Return whether reverting updates in (`since`, `until`) can turn row `old` into `new`."""
         columns = (n for n in _differing(old, new) if n not in self._automatic)
         entries = (self._entry_with(n, new[n], until) for n in columns)
         return all(each and each.ts > since for each in entries)
@@ -209,7 +218,7 @@ class RowHistory:
                 _append(self._columns[n], _Entry(write.ts, False, old))
 
     def _entry_with(self, n: int, value: str, until: int) -> _Entry | None:
-        """Return the last write before `until` that replaced a value of a column."""
+        """Return the last write before `until` that overwrote `value` in column `n`, or None."""
         stack = (each for each in reversed(self._columns.get(n, ())) if each.ts < until)
         return next((each for each in stack if each.previous and each.previous[n] == value), None)
 
@@ -218,7 +227,7 @@ class RowHistory:
             _pop_from(stack, ts)
 
     def _drop_void(self) -> None:
-        """Forget the latest selected writes if they cancel each other."""
+        """Discard the latest writes to revert if together they leave the values unchanged."""
         current, stacks = self.current, [self._whole, *self._columns.values()]
         if len(run := _selected_run(self._whole)) > 1:
             is_plain = not any(each.is_uncertain for each in run)
@@ -233,7 +242,7 @@ class RowHistory:
                 _pop_from(stack, run[0].ts)
 
     def _decide_replaced(self, first: _Entry, overwrites: bool) -> RowDecision:
-        """Decide for a row that a selected write has inserted, deleted, or may have replaced."""
+        """Decide how to revert a row that the write `first` inserted, deleted or maybe replaced."""
         current, reverted = self.current, self._decide_columns(first.previous, first.ts, overwrites)
         is_uncertain = any(each.is_uncertain for each in self._whole if each.ts >= first.ts)
         stacks = (self._whole, *self._columns.values())
@@ -253,7 +262,7 @@ class RowHistory:
         return RowDecision(reverted.wanted if overwrites else current, reason, self._everything())
 
     def _decide_columns(self, row: Row | None, until: int, overwrites: bool) -> RowDecision:
-        """Decide which of the writes to columns before `until` to revert in `row`."""
+        """Decide column by column how to revert the updates that `row` received before `until`."""
         others = [each for each in self._whole if each.ts < until]
         if row is None:
             firsts = ((n, _first_selected(stack)) for n, stack in sorted(self._columns.items()))
@@ -291,7 +300,10 @@ class RowHistory:
 
 
 def _append(stack: list[_Entry], entry: _Entry) -> None:
-    """Push an entry. Of the old ones, keep the first selected one, and that others followed it."""
+    """Push a write onto a history stack, and compact the stack if it exceeds `_MOST_ENTRIES`.
+
+    Of the older entries, the first write to revert is kept, and later writes are merged into one.
+    """
     stack.append(entry)
     if len(stack) <= _MOST_ENTRIES:
         return
@@ -322,7 +334,7 @@ def _has_other_after(stack: Sequence[_Entry], ts: int) -> bool:
 
 
 def _selected_run(stack: Sequence[_Entry]) -> Sequence[_Entry]:
-    """Return the selected entries at the top of a stack."""
+    """Return the consecutive writes at the top of a history stack that are to be reverted."""
     start = len(stack)
     while start and stack[start - 1].is_selected:
         start -= 1

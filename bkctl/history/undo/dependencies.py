@@ -135,7 +135,7 @@ _EXCLUDED_CASCADES = f"""
 
 
 class DecidedRow(Struct, frozen=True, array_like=True):
-    """A row that a selected transaction has written, and the decision for this row alone."""
+    """A row to revert, with the decision made for it before dependencies on other rows apply."""
 
     table: str
     before: Row | None
@@ -147,7 +147,7 @@ class DecidedRow(Struct, frozen=True, array_like=True):
 
 
 class DependencyResult(Struct, frozen=True):
-    """A row's outcome, and what the other rows mean for it.
+    """The decision for a row, after its dependencies on other rows have been resolved.
 
     - `group`: the same number for rows that depend on each other, or 0.
     - `blocked`: None, or why the row is left alone; "" if its own decision is the reason.
@@ -161,14 +161,17 @@ class DependencyResult(Struct, frozen=True):
 
 
 class Dependencies:
-    """The rows of all tables, with their tokens. The caller numbers the rows."""
+    """Finds the rows that depend on each other through unique indexes and foreign keys.
+
+    The caller assigns each row an `id`, and passes its constrained values as tokens.
+    """
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
         database.executescript(_SCHEMA)
 
     def add_outcome(self, id: int, since: int, outcome: DecidedRow) -> None:
-        """Add a row whose first selected write was committed at `since`."""
+        """Add a row and its decision. `since` is the commit time of its first write to revert."""
         decision = outcome.decision
         # A row that another client has reverted stops only those that are not reverted yet.
         obstacle = 2 if decision.is_settled else int(bool(decision.reason))
@@ -180,7 +183,10 @@ class Dependencies:
         )
 
     def add_tokens(self, id: int, states: Sequence[Set[Token]]) -> None:
-        """Add a row's tokens before the selected writes, after them, now, and as wanted."""
+        """Record a row's unique values and foreign key values in each of four `states`.
+
+        The states are: before the writes to revert, after them, now, and after the undo.
+        """
         if not any(states):
             return
         self._database.executemany(
@@ -194,7 +200,7 @@ class Dependencies:
     def add_losses(
         self, id: int, write: Write, tokens: Iterable[Token], excluded_table: str
     ) -> None:
-        """Record that a write has, or may have, removed tokens of foreign keys from a row.
+        """Record that a write has, or may have, removed the foreign key values `tokens` from a row.
 
         `excluded_table` names the table if the write is selected, but the table is not reverted.
         """
@@ -204,26 +210,29 @@ class Dependencies:
                 self._database.execute("INSERT INTO losses VALUES (?, ?, ?, ?, ?, ?)", row)
 
     def make_loss_final(self, id: int, ts: int, tokens: Iterable[Token]) -> None:
-        """Record that a new row has taken the key of the one that lost these tokens at `ts`."""
+        """Record that the foreign key values removed at `ts` belong to a row that no longer exists.
+
+        Call this when a new row reuses the key of the row `id`.
+        """
         query = "UPDATE losses SET id = -id WHERE role = ? AND token = ? AND ts = ? AND id = ?"
         self._database.executemany(query, [(int(role), token, ts, id) for role, token in tokens])
 
     def add_ties(self, id: int, tokens: Iterable[bytes]) -> None:
-        """Tie a row to all other rows with one of these tokens."""
+        """Make the row `id` revert only together with all rows that share one of `tokens`."""
         for token in tokens:
             self._database.execute("INSERT OR IGNORE INTO ties VALUES (?, ?)", (token, id))
 
     def add_replacement(self, id: int, table: str, write: Write) -> None:
-        """Record a selected insert or delete that may be a part of a REPLACE."""
+        """Record an insert or delete to revert that may be one half of a REPLACE statement."""
         row = f"{table} {write.ts}".encode(), id, write.before is None
         self._database.execute("INSERT INTO replacements VALUES (?, ?, ?)", row)
 
     def excluded_cascades(self) -> list[str]:
-        """Return the tables that are not reverted although a selected cascade has changed them."""
+        """Return the excluded tables that a reverted write changed by a foreign key cascade."""
         return [name for (name,) in self._database.execute(_EXCLUDED_CASCADES)]
 
     def resolve(self) -> Iterator[DependencyResult]:
-        """Yield the verdict on each row. The rows of a group follow each other."""
+        """Resolve the dependencies, and yield each row's result, with dependent rows adjacent."""
         run = self._database.execute
         self._database.executescript(_TIE_HANDOVERS)
         run(_TIE_REPLACEMENTS)

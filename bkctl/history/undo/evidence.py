@@ -1,4 +1,4 @@
-"""Finds out from a transaction's values which of its old rows are which of its new rows.
+"""Matches the rows before a transaction with the rows after it, by their column values.
 
 A value is distinctive if at most one row that the transaction wrote had it before, and at most one
 has it afterwards. If both exist, it links them. A unique index identifies rows, and so does a
@@ -93,7 +93,10 @@ _FIND_PAIRS = """
 
 
 def weigh_evidence(writes: TableWrites, *, is_net: bool) -> None:
-    """Fill `stayed`, `pairs` and `unrelated` for the `examined` transactions."""
+    """Match old rows with new rows by their values, and store the result in the scratch database.
+
+    Read the transactions in the table `examined`, and fill `stayed`, `pairs` and `unrelated`.
+    """
     database = writes.database
     if not database.execute("SELECT 1 FROM examined").fetchone():
         return
@@ -104,7 +107,7 @@ def weigh_evidence(writes: TableWrites, *, is_net: bool) -> None:
 
 
 def digest(*parts: object) -> bytes:
-    """Return a short value that is equal only for equal parts."""
+    """Return a 16-byte hash of `parts`."""
     return blake2b(repr(parts).encode(), digest_size=16).digest()
 
 

@@ -64,7 +64,7 @@ class Expressions:
         )
 
     def inputs(self, name: str) -> frozenset[str]:
-        """Return the ordinary columns that a column is computed from, or else that column."""
+        """Return the ordinary columns that a generated column depends on; for others, `{name}`."""
         if name in self._inputs:
             return self._inputs[name]
         column = self.columns[name]
@@ -100,7 +100,10 @@ class Expressions:
         )
 
     def value(self, name: str, row: Literals, *, is_recomputed: bool = False) -> str:
-        """Return an expression for a column's value, which reads stored columns from `row`."""
+        """Return a SQL expression for the value of the column `name` in `row`.
+
+        A virtual column is computed from its inputs; with `is_recomputed`, a stored one is too.
+        """
         column = self.columns[name]
         if column.is_virtual or (is_recomputed and column.generated_expr_string):
             return _typed(column, self._with_values(column.generated_expr_string, row))

@@ -1,4 +1,4 @@
-"""Looks up the index entry that a row had at some time. Only there is a virtual column stored.
+"""Looks up a row's past index entries, the only place where virtual columns are stored.
 
     key     index prefix | one datum per column | [partition ID] [handle, unless it is unique]
     value   up to 9 bytes: [integer handle]
@@ -90,7 +90,7 @@ def _split_key(index: Index, key: bytes) -> tuple[list[bytes | None], bytes]:
 
 
 def _split_value(value: bytes) -> tuple[bytes, int]:
-    """Return the handle as it is in a row key, or b"", and the partition ID, or 0."""
+    """Parse an index value into the row handle (b"" if absent) and partition ID (0 if absent)."""
     if len(value) <= _PLAIN_VALUE:
         return _flip_sign(value[:_ID_SIZE]) if len(value) >= _ID_SIZE else b"", 0
     end = len(value) - value[0]

@@ -41,7 +41,7 @@ def for_any_zone(column: Column, literal: str) -> str:
 
 
 def for_utc(value: str) -> str:
-    """Return the literal from which `for_any_zone` has made an expression."""
+    """Strip the time zone conversion that `for_any_zone` added, and return the UTC literal."""
     return value.removeprefix(_FROM_UTC[0]).removesuffix(_FROM_UTC[1])
 
 

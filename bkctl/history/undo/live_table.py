@@ -59,7 +59,7 @@ class LiveTables:
         return str(self._ask("SELECT @@global.tidb_ttl_job_enable")[0][0]) in ("1", "ON")
 
     def next_id(self, info: TableInfo, kinds: Sequence[str]) -> int:
-        """Return the next unreserved value of the first of these counters that a table has."""
+        """Return the next unallocated ID of the first counter in `kinds` that the table has."""
         rows = self._ask(f"SHOW TABLE {quoted(info.database.name, info.name)} NEXT_ROW_ID")
         values = {kind: int(value) % (1 << 64) for *_, value, kind in rows}
         return next((values[kind] for kind in kinds if kind in values), 0)

@@ -30,7 +30,7 @@ _POLL_SHARE, _MOST_POLL_SECONDS, _POLL_PAUSE_SECONDS = 0.25, 1.0, 0.001
 
 
 class LockedError(StatementRejectedError):
-    """Another client holds a lock that `step` needs; for a second or more if it `is_lasting`."""
+    """Another client holds a lock that `step` needs. `is_lasting` is set if the wait timed out."""
 
     def __init__(self, error: StatementRejectedError, step: Step) -> None:
         super().__init__(f"{error}, for {step.table} where {step.row}", error.code)
@@ -58,13 +58,13 @@ class UndoLocks:
         return time.monotonic() - self._since
 
     def wait_for(self, step: Step) -> None:
-        """Queue for a step's lock, which must be the transaction's first."""
+        """Wait for the row lock that `step` needs. The transaction must hold no other lock yet."""
         with running(self._transaction, step):
             self._transaction.rows(lock_of(step))
         self._since = time.monotonic()
 
     def add(self, steps: Sequence[Step]) -> None:
-        """Lock the keys that some steps write, and note their guards."""
+        """Lock the rows that `steps` write; save their foreign key checks for `check_guards`."""
         run, written = self._database.execute, {}
         for step in steps:
             if step.action is Action.GUARD:
@@ -80,7 +80,10 @@ class UndoLocks:
             self._lock_rows(list(own))
 
     def check_guards(self) -> bool:
-        """Run the guards, and return whether all pass. The busiest parents are locked last."""
+        """Run the saved foreign key checks, and return whether all pass.
+
+        The parent rows with the most references are locked last, so that they are held briefly.
+        """
         run, have_passed = self._database.execute, True
         with contextlib.closing(run("SELECT step FROM due_guards ORDER BY uses, rowid")) as rows:
             for (stored,) in rows:
@@ -92,12 +95,12 @@ class UndoLocks:
         return have_passed
 
     def has_failed(self, step: Step) -> bool:
-        """Return whether a step is a guard that `check_guards` has not passed."""
+        """Return whether `step` is a foreign key check that failed in `check_guards`."""
         query = "SELECT 1 FROM due_guards WHERE name = ? AND has_failed"
         return bool(self._database.execute(query, _name_of(step)).fetchone())
 
     def _lock_rows(self, steps: Sequence[Step]) -> None:
-        """Lock rows of one table in one statement, or else search for the one that is locked."""
+        """Lock rows of one table in one statement. On a conflict, bisect to find the locked row."""
         if len(steps) == 1:
             self._take(steps[0])
             return
@@ -111,7 +114,7 @@ class UndoLocks:
             self._lock_rows(steps[len(steps) // 2 :])
 
     def _take(self, step: Step) -> bool:
-        """Take a step's lock without queueing for it, and return whether its query finds a row."""
+        """Lock a step's row with NOWAIT and brief retries; return whether the query found a row."""
         query = _LOCK_CLAUSE.sub(r"\g<0> NOWAIT", lock_of(step))
         deadline = time.monotonic() + min(_POLL_SHARE * self.seconds, _MOST_POLL_SECONDS)
         while True:
@@ -125,7 +128,7 @@ class UndoLocks:
 
 
 def lock_of(step: Step) -> str:
-    """Return the query that takes a step's lock."""
+    """Return the SELECT ... FOR UPDATE query that locks the row that `step` needs."""
     if step.action is Action.GUARD:
         return step.check
     return f"SELECT 1 FROM {step.source} WHERE {step.row} FOR UPDATE"
@@ -133,7 +136,7 @@ def lock_of(step: Step) -> str:
 
 @contextlib.contextmanager
 def running(transaction: SqlTransaction, step: Step) -> Iterator[None]:
-    """Apply a step's settings during the block, and raise LockedError if it meets a lock.
+    """Set a step's session variables during the block; convert lock conflicts to LockedError.
 
     Any error but a rejection ends the session, and with it the settings.
     """

@@ -141,7 +141,7 @@ _MATCH_KEYS = """
 
 
 def match_primary_keys(writes: TableWrites) -> None:
-    """Record the moves in a table whose rows have kept their primary keys: those to new row IDs."""
+    """Record the rows that moved to a new row ID, assuming that no primary key was changed."""
     database, sql = writes.database, writes.sql
     database.execute(f"INSERT INTO unrelated SELECT id FROM writes WHERE {_REPLACED}")
     if sql.is_clustered:
@@ -157,7 +157,9 @@ def match_primary_keys(writes: TableWrites) -> None:
 
 
 def find_moves(writes: TableWrites, *, is_net: bool, has_opaque_index: bool) -> None:
-    """Record the moves, the uncertain writes and the unrelated writes of a table.
+    """Find the rows that moved to another key, and record them in the scratch database.
+
+    Also record the writes that may be moves, and the writes that are known not to be.
 
     A net difference `is_net` has no transactions, so its uncertain writes do not depend on each
     other. With `has_opaque_index`, it is unknown whether an insert has replaced a deleted row.

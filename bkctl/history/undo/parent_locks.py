@@ -15,7 +15,10 @@ from bkctl.history.undo.statements import TableStatements
 
 
 class ParentLocks:
-    """The references that transactions have added to the child `tables`."""
+    """Distinguishes the locks of foreign key checks on parent rows from other row locks.
+
+    `tables` has the names of the child tables whose changes were added so far.
+    """
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
@@ -25,7 +28,7 @@ class ParentLocks:
     def add(
         self, sql: TableStatements, constraints: Constraints, batches: Iterable[ChangeBatch]
     ) -> None:
-        """Record the references that the changes of a child table have added."""
+        """Record the foreign key values that each transaction has written to a child table."""
         self.tables.add(sql.name.lower())
         for batch in batches:
             puts = [each for each in batch.changes if each.after]
@@ -40,7 +43,7 @@ class ParentLocks:
                 )
 
     def is_check(self, txn: int, constraints: Constraints, row: Row | None) -> bool:
-        """Return whether a transaction has added a reference to a row that it locked."""
+        """Return whether `txn` wrote a child row of `row`, which explains its lock on `row`."""
         query = "SELECT 1 FROM checks WHERE txn = ? AND token = ?"
         return any(
             role is Role.PARENT and self._database.execute(query, (txn, token)).fetchone()

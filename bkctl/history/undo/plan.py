@@ -114,7 +114,7 @@ class _Planner:
         self._ids = count(1)
 
     def run(self, changed: dict[str, list[PhysicalTable]]) -> None:
-        """Plan the undo of the `changed` tables, with regard to those that foreign keys link."""
+        """Plan the undo of the `changed` tables, respecting their foreign keys to other tables."""
         for name, parts in changed.items():
             self._plan.counts[name].clear()  # the table is listed even if nothing is left to do
             self._read_table(parts, is_reverted=True)
@@ -133,7 +133,7 @@ class _Planner:
             self._explain(name)
 
     def _explain(self, name: str) -> None:
-        """Add what the user must know about a changed table, beyond its conflicts."""
+        """Add warnings about a table's ambiguous rows and added or dropped columns to the plan."""
         plan, sql = self._plan, self._statements[name]
         if name in self._ambiguous and sql.primary:
             plan.notes.append(f"table {name}: {_TWO_READINGS}")
@@ -149,7 +149,7 @@ class _Planner:
                 plan.left_out[name] = dropped
 
     def _read_relatives(self, changed: set[str]) -> None:
-        """Read the parents and children of the changed tables, and all that a cascade reached."""
+        """Read the tables that foreign keys link to the `changed` tables, following cascades."""
         linked = (each for name in changed for each in self._references[name])
         pending, seen = [name for one in linked for name in (one.parent, one.child)], set(changed)
         while pending:
@@ -165,7 +165,10 @@ class _Planner:
         return Author.UNDO if version.start_ts in self._marked else Author.OTHER
 
     def _read_table(self, parts: Sequence[PhysicalTable], *, is_reverted: bool) -> bool:
-        """Add a table's rows to the dependencies. Return whether any write to it is selected."""
+        """Add a table's changed rows to the dependency graph.
+
+        Return whether any of the transactions to revert has written to the table.
+        """
         live = [each for each in parts if each.until is None]
         if not live:
             return False
@@ -205,7 +208,7 @@ class _Planner:
         return is_selected
 
     def _read_checks(self, parent: str) -> None:
-        """Read which transactions have checked a foreign key to a table."""
+        """Read the changes to the child tables of `parent`, to recognize foreign key locks."""
         children = {each.child for each in self._references[parent] if each.parent == parent}
         for name in sorted(children - self._parent_locks.tables):
             parts = [each for each in self._tables[name] if each.until is None]
@@ -238,7 +241,11 @@ class _Planner:
         *,
         is_reverted: bool,
     ) -> tuple[int, RowHistory, bool]:
-        """Return a row's number, its history, and whether it may have been exchanged."""
+        """Build a row's history from its writes `own`, and record its dependencies.
+
+        Return the ID assigned to the row, the history, and whether a later transaction may have
+        swapped the row with another.
+        """
         id, name, dependencies = next(self._ids), writes.sql.name, self._dependencies
         # Like ON UPDATE columns, generated ones change with other columns, and cause no conflict.
         row = RowHistory(writes.sql.automatic.union(writes.sql.generated))
@@ -314,7 +321,10 @@ class _Planner:
         *,
         is_exchanged: bool,
     ) -> None:
-        """Record a row as it is before the selected writes, after them, now, and as wanted."""
+        """Record a row's unique values and foreign key values in the dependency graph.
+
+        `states` has the row before the writes to revert, after them, now, and after the undo.
+        """
         if is_exchanged:
             last = states[-1] or states[-2]
             self._whereabouts.add_row(
@@ -323,7 +333,7 @@ class _Planner:
         self._dependencies.add_tokens(id, constraints.tokens(states, is_moved=writes.has_moves))
 
     def _steps(self, verdict: DependencyResult) -> Iterator[Step]:
-        """Yield a row's statements, and record its conflict."""
+        """Yield the statements that revert a row, and add its conflict, if any, to the plan."""
         outcome, plan = verdict.outcome, self._plan
         sql, decision, current = self._statements[outcome.table], outcome.decision, outcome.current
         wanted, reason = decision.wanted, decision.reason
@@ -380,7 +390,7 @@ class _Planner:
     def _add_conflict(
         self, outcome: DecidedRow, reason: str, columns: Iterable[int], *, is_overwritten: bool
     ) -> None:
-        """List a row under its current key, and under the one that it had before."""
+        """Add a row's conflict to the plan; a row that moved is also listed under its old key."""
         before, after, current = outcome.before, outcome.after, outcome.current
         values = self._statements[outcome.table].describe(columns, before, after, current)
         places = {key_of(each): condition_of(each) for each in (before, after, current) if each}

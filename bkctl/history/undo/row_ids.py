@@ -27,7 +27,7 @@ def row_id_of(key: bytes) -> int:
 
 
 def substitute(row_id: int) -> int:
-    """Return the substitute for a row ID."""
+    """Return the row ID to insert in place of one that would exhaust the table's ID counter."""
     return row_id - _SIGN_BIT
 
 
@@ -64,7 +64,10 @@ def _substituted(history: History, table: PhysicalTable) -> Iterator[KeyHistory]
 
 
 def _merged(one: KeyHistory, other: KeyHistory) -> Iterator[Version]:
-    """Yield the versions of both keys; a commit that has written both has moved the row."""
+    """Merge a row's versions under its original and its replacement row ID, in commit order.
+
+    A commit that has written both keys has moved the row.
+    """
     commit_ts = attrgetter("commit_ts")
     for _, same in groupby(heapq.merge(one.versions, other.versions, key=commit_ts), commit_ts):
         yield min(same, key=lambda each: (each.is_lock, each.value is None))

@@ -1,4 +1,4 @@
-"""Checks that SQL can write the rows that an undo wants, exactly and without side effects."""
+"""Checks that SQL can write the reverted rows exactly and without side effects."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _BATCH_ROWS, _LARGE_ROW = 200, 1 << 16
 
 
 class CandidateRow(Struct, frozen=True):
-    """A row whose first selected write was committed at `since`, and the decision for it."""
+    """A row awaiting the safety checks. `since` is the commit time of its first write to revert."""
 
     id: int
     since: int
@@ -38,7 +38,10 @@ class CandidateRow(Struct, frozen=True):
 
 
 class Safeguards:
-    """Checks the rows of one table. `remaining` collects the damage that outlasts the undo."""
+    """Checks the rows to revert in one table for problems with time zones, ID counters and TTL.
+
+    `remaining` collects warnings about problems that the undo does not fix.
+    """
 
     def __init__(
         self,
@@ -58,7 +61,7 @@ class Safeguards:
         self.remaining: set[str] = set()
 
     def is_batch_full(self, rows: Sequence[CandidateRow]) -> bool:
-        """Return whether to check these rows now. Only the queries for time zones need batches."""
+        """Return whether to pass `rows` to `check` now; only time zone queries need batches."""
         if not self._sql.expressions.has_zoned_values or len(rows) == _BATCH_ROWS:
             return True
         outcome = rows[-1].outcome
@@ -66,7 +69,7 @@ class Safeguards:
         return sum(len(value) for row in images for value in row or ()) > _LARGE_ROW
 
     def check(self, rows: Sequence[CandidateRow]) -> Iterator[CandidateRow]:
-        """Yield each row with its time zone, or with the reason to leave it alone."""
+        """Yield each row with the time zone to revert it in, or as a conflict if that is unsafe."""
         if not self._has_risks:
             yield from rows
             return
@@ -131,7 +134,7 @@ class Safeguards:
         return replace(outcome, decision=decision, is_overwritten=False)
 
     def _look_ahead(self, outcome: DecidedRow) -> None:
-        """Record what stays wrong, also if an earlier undo has already reverted the row."""
+        """Add warnings to `remaining` if the reverted row will expire or exhausted a counter."""
         if outcome.decision.reason and outcome.decision.wanted == outcome.current:
             return
         rows = outcome.after, outcome.decision.wanted

@@ -73,7 +73,7 @@ def _transaction(steps: Iterable[Step], *, is_atomic: bool) -> Iterator[str]:
 
 
 def _lines(statement: str, count: str) -> tuple[str, ...]:
-    """Return the lines that run a statement, and then `count`, which records a failure.
+    """Return the script lines for `statement`, followed by the SQL `count`, which counts failures.
 
     SQL has no escapes in names, so a statement with a control character is written in hexadecimal.
     """

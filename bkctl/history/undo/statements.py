@@ -40,7 +40,7 @@ def key_of(row: Row) -> bytes:
 
 
 def condition_of(row: Row) -> str:
-    """Return the condition that selects a row."""
+    """Return the SQL condition that selects a row."""
     return row[-1].partition(" ")[2]
 
 
@@ -100,7 +100,7 @@ class TableStatements:
         return sorted({self.places[one] for name in known for one in self.expressions.inputs(name)})
 
     def unique_indexes(self) -> list[list[int]]:
-        """Return the columns of each unique index that tells more about a row than its key does."""
+        """Return the column positions of each unique index that lacks the full clustered key."""
         found = (
             self.sources_of(each.name.folded for each in index.columns)
             for index in self.model.indexes
@@ -121,11 +121,11 @@ class TableStatements:
     def stored_rows(
         self, images: Sequence[tuple[bytes, bytes]]
     ) -> AbstractContextManager[TableRows]:
-        """Provide the columns for some keys and stored values."""
+        """Decode (row key, stored value) pairs into columns, for use in a `with` block."""
         return decoding(self._definition, [key for key, _ in images], [row for _, row in images])
 
     def decode(self, images: Sequence[tuple[bytes, bytes]]) -> list[Row]:
-        """Return the rows for some keys and stored values."""
+        """Decode pairs of a row key and stored value into rows of SQL literals."""
         keys = [key for key, _ in images]
         with self.stored_rows(images) as rows:
             values = [self.literals(column, rows) for column in self._stored]
@@ -141,7 +141,7 @@ class TableStatements:
         return list(zip(*values, places, strict=True))
 
     def literals(self, column: Column, rows: TableRows) -> list[str]:
-        """Return a column's values as they are in decoded rows."""
+        """Return a column's values as SQL literals, in the form that `decode` uses."""
         found = self.column_history.literals(column, rows)
         if self.expressions.has_zoned_values:
             return [for_any_zone(column, each) for each in found]
@@ -157,7 +157,10 @@ class TableStatements:
         return dict(zip(self._folded, row, strict=False))
 
     def with_generated(self, wanted: Row, before: Row | None, current: Row | None) -> Row:
-        """Return a wanted row in which each generated column belongs to its inputs."""
+        """Return the row `wanted` with generated column values that match their input columns.
+
+        Each value is copied from `before` or `current` if the inputs agree, or is marked unknown.
+        """
         row = list(wanted)
         for n, inputs in self._inputs.items():
             same = (one for one in (before, current) if one and _agree(one, wanted, inputs))
@@ -167,14 +170,17 @@ class TableStatements:
         return tuple(row)
 
     def can_update(self, current: Row, wanted: Row) -> bool:
-        """Return whether an UPDATE suffices. It recomputes a column only if an input changes."""
+        """Return whether an UPDATE can turn `current` into `wanted`, without DELETE and INSERT.
+
+        The key must stay the same, and a generated column can change only with one of its inputs.
+        """
         return key_of(current) == key_of(wanted) and not any(
             current[n] != wanted[n] and _agree(current, wanted, inputs)
             for n, inputs in self._inputs.items()
         )
 
     def describe(self, columns: Iterable[int], *rows: Row | None) -> list[Values]:
-        """Return some columns of the rows before the change, after it, and now."""
+        """Return the values of `columns` before the change, after it and now, for a report."""
         return [
             Values(self.columns[n].name.text, *(for_utc(row[n]) if row else None for row in rows))
             for n in columns
@@ -191,7 +197,7 @@ class TableStatements:
         is_uncertain: bool,
         time_zone: str = UTC,
     ) -> list[Step]:
-        """Return the statements for a row, which run in `time_zone`.
+        """Return the statements that change a row from `current` to `wanted` in `time_zone`.
 
         A row that moves, or for which `replaces` is set, is deleted and inserted again, so that
         rows can exchange unique values in any order. If it `is_uncertain`, an update expects the
@@ -237,7 +243,7 @@ class TableStatements:
         return self._verified(step, wanted, columns)
 
     def _verified(self, step: Step, wanted: Row, columns: Sequence[int]) -> Step:
-        """Add a check of the values that TiDB computes, or may adjust without an error."""
+        """Return `step` with a query that checks values that TiDB computes or may adjust."""
         doubtful = [
             n
             for n, inputs in self._inputs.items()
@@ -291,7 +297,7 @@ class TableStatements:
         return f"UPDATE {self._source(current)} SET {', '.join(assignments)} WHERE {condition}"
 
     def _checked(self, columns: Sequence[int]) -> Sequence[int]:
-        """Leave out the columns that TiDB changes by itself whenever another column is written."""
+        """Return `columns` without the ON UPDATE columns, unless no other column would remain."""
         return [n for n in columns if n not in self.automatic] or columns
 
     def _having(self, where: str, row: Row, columns: Iterable[int]) -> str:
@@ -304,7 +310,7 @@ def _agree(one: Row, other: Row, columns: Iterable[int]) -> bool:
 
 
 def _key_comparison(column: Column) -> str:
-    """Return a key column and its operator.
+    """Return the start of a SQL comparison on a key column: its quoted name and `=` or `<=>`.
 
     With `=`, TiDB would put the constant in place of a text column in the rest of the condition,
     so the exact comparison would miss a change of its trailing spaces.

@@ -36,7 +36,7 @@ _MIXED, _ALONE = 3, 4
 
 
 class Action(IntEnum):
-    """The kinds of statements in the order in which they run, so that unique values become free."""
+    """The kinds of undo statements, in an execution order that frees unique values before reuse."""
 
     DELETE = 0
     UPDATE = 1
@@ -45,7 +45,7 @@ class Action(IntEnum):
 
 
 class Values(Struct, frozen=True):
-    """A column's values as SQL literals: before the change, after it, and now; None is no row."""
+    """A column's SQL literals before the change, after it, and now; None if the row is absent."""
 
     column: str
     before: str | None
@@ -54,7 +54,7 @@ class Values(Struct, frozen=True):
 
 
 class Conflict(Struct, frozen=True):
-    """A row in which the undo meets a later write. `row` is the SQL condition that selects it."""
+    """A row whose undo conflicts with a later write. `row` is the SQL condition that selects it."""
 
     table: str
     row: str
@@ -72,7 +72,7 @@ class LaterWrite(Struct, frozen=True):
 
 
 class Step(Struct, frozen=True, array_like=True):
-    """A statement that reverts one row, or one of the two that move it.
+    """One SQL statement of an undo. A row that moves needs two: a DELETE and an INSERT.
 
     - `source` and `row`: the table or partition, and the condition that selects the row.
     - `statement`: changes the row only if it has the expected values.
@@ -105,7 +105,7 @@ class Step(Struct, frozen=True, array_like=True):
 
 
 class StatementGroup(Struct, frozen=True):
-    """Statements that are committed together or not at all; `size` does not count guards."""
+    """Statements that must commit atomically. `size` counts them, without foreign key checks."""
 
     id: int
     size: int
@@ -137,7 +137,7 @@ class UndoPlan:
 
     @property
     def is_exact(self) -> bool:
-        """Whether no row and no table is left alone."""
+        """Whether the plan reverts everything that was requested, skipping no row or table."""
         return not self.left_out and not self.total("conflicts")
 
     def add_group(self, steps: Iterable[Step]) -> None:
@@ -172,7 +172,7 @@ class UndoPlan:
         self.database.execute("INSERT INTO later_writes VALUES (?)", (_ENCODER.encode(write),))
 
     def remove(self, groups: Iterable[StatementGroup]) -> None:
-        """Remove groups that need not run again."""
+        """Remove finished statement groups from the plan."""
         self.database.executemany("DELETE FROM groups WHERE id = ?", [(one.id,) for one in groups])
 
     def withdraw(self) -> None:
@@ -184,7 +184,7 @@ class UndoPlan:
                 counts[outcome] = 0
 
     def batches(self, *, backward: bool = False) -> Iterator[list[StatementGroup]]:
-        """Yield the groups in lists that suit one transaction."""
+        """Yield the statement groups in batches that are small enough for one transaction."""
         order = "< ? ORDER BY id DESC" if backward else "> ? ORDER BY id"
         last = 1 << 62 if backward else 0
         while True:
@@ -205,7 +205,7 @@ class UndoPlan:
     def pages(
         self, groups: Iterable[StatementGroup]
     ) -> Iterator[list[tuple[StatementGroup, Step]]]:
-        """Yield the statements of some groups in the order in which they must run, in parts."""
+        """Yield the statements of `groups` in execution order, in lists of limited size."""
         page, size = list[tuple[StatementGroup, Step]](), 0
         query = "SELECT step FROM steps WHERE number = ? ORDER BY action, rowid"
         for group in groups:
@@ -219,7 +219,7 @@ class UndoPlan:
             yield page
 
     def groups(self) -> Iterator[StatementGroup]:
-        """Yield all groups in the order in which they must run."""
+        """Yield all statement groups in execution order."""
         return (group for batch in self.batches() for group in batch)
 
     def steps(self, groups: Iterable[StatementGroup] | None = None) -> Iterator[Step]:

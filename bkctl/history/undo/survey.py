@@ -18,7 +18,7 @@ from bkctl.tidb.schema.table_info import read_foreign_keys
 
 
 class UndoRequest(Struct, frozen=True):
-    """What to revert: the commits up to `end_ts`, or only those of the transactions `txns`.
+    """The commits to revert: all up to `end_ts`, or only those of the transactions `txns`.
 
     `has_same_keys` is the user's statement that no transaction has changed a row's primary key.
     """
@@ -34,7 +34,9 @@ class UndoRequest(Struct, frozen=True):
 
 
 class Survey(Struct):
-    """What was selected in a table: by which of the requested `txns`, and the `obstacle` if any.
+    """Whether the commits to revert changed a table, and whether the table can be reverted.
+
+    `txns` are the requested transactions that changed it. `obstacle` is why it cannot be reverted.
 
     `successor` describes another table that has taken the name under which this one was changed.
     """
@@ -46,7 +48,7 @@ class Survey(Struct):
 
 
 def by_name(tables: Iterable[PhysicalTable]) -> dict[str, list[PhysicalTable]]:
-    """Return the partitions of each table, and the tables of that name that it has replaced."""
+    """Group tables and partitions by their latest full table name, including dropped tables."""
     found = defaultdict(list)
     for table in tables:
         found[table.definitions[-1].info.full_name].append(table)
@@ -54,7 +56,7 @@ def by_name(tables: Iterable[PhysicalTable]) -> dict[str, list[PhysicalTable]]:
 
 
 def references(tables: Sequence[PhysicalTable]) -> list[Reference]:
-    """Return the enforced foreign keys of the tables that exist at the end."""
+    """Return the enforced foreign keys of the tables that exist at the end of the history."""
     newest = (table.definitions[-1].info for table in tables if table.until is None)
     return [
         Reference(
@@ -78,7 +80,9 @@ def survey(
     live: LiveTables | None,
     names: Set[str],
 ) -> Survey:
-    """Survey a table. Rows move between partitions, so an obstacle in one applies to all.
+    """Determine whether the requested commits changed a table, and whether it can be reverted.
+
+    Rows move between the partitions `parts`, so an obstacle in one partition applies to all.
 
     `names` are the names of the tables that exist at the end, in lowercase.
     """

@@ -56,7 +56,10 @@ _WITH_MOVES = f"""
 
 
 class RowWrite(Struct, frozen=True, gc=False):
-    """A write to the row `identity`, or its lock. `ties` are the tokens of an uncertain write."""
+    """A write or lock, attributed to the row `identity` even if the row has changed its key.
+
+    Writes that may have swapped rows with each other share a token in `ties`.
+    """
 
     identity: bytes
     write: Write
@@ -67,7 +70,10 @@ class RowWrite(Struct, frozen=True, gc=False):
 
 
 class TableWrites:
-    """The writes to all partitions of one table. The next instance replaces them."""
+    """The writes to all partitions of one table, kept in a scratch database.
+
+    Creating another instance on the same database deletes them.
+    """
 
     def __init__(self, database: sqlite3.Connection, sql: TableStatements) -> None:
         self.database, self.sql = database, sql
@@ -119,7 +125,7 @@ class TableWrites:
                 self.database.execute("INSERT INTO reverted_keys VALUES (?)", (row.key,))
 
     def is_reverted(self, keys: Iterable[bytes]) -> bool:
-        """Return whether an earlier undo has left all these keys as they were at first."""
+        """Return whether an earlier undo has restored the original values of all `keys`."""
         query = "SELECT 1 FROM reverted_keys WHERE key = ?"
         return self._has_undo and all(
             self.database.execute(query, (key,)).fetchone() for key in keys
@@ -131,12 +137,15 @@ class TableWrites:
         return bool(self.database.execute(query, (int(Author.OTHER),)).fetchone())
 
     def decoded(self, query: str) -> Iterator[tuple[Row | None, Row | None, Sequence[Any]]]:
-        """Run a query that starts with two keys and images; yield the rows and other fields."""
+        """Run `query` as `batches` does; yield the decoded old row, new row and other fields."""
         for batch in self.batches(query):
             yield from self._decode(batch)
 
     def batches(self, query: str) -> Iterator[Sequence[Sequence[Any]]]:
-        """Run a query that starts with two keys and images, and yield its records in batches."""
+        """Run `query` on the scratch database, and yield its records in batches of limited size.
+
+        The first four fields must be the key and stored value of an old row, then of a new row.
+        """
         batch: list[Sequence[Any]] = []
         size = 0
         for record in self.database.execute(query):
@@ -169,7 +178,7 @@ class TableWrites:
             yield RowWrite(identity, write, bool(is_lock), ties, txn, bool(is_unrelated))
 
     def _follow_moves(self) -> bool:
-        """Assign each write to its row. Return False if no row has moved."""
+        """Attribute each write to a row across key changes. Return whether any row has moved."""
         run = self.database.execute
         moves = run(
             "SELECT source, target, after IS NULL FROM moves JOIN writes ON id = source ORDER BY ts"

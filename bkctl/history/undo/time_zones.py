@@ -1,4 +1,4 @@
-"""Finds for each row a time zone in which TiDB computes what the row had before the change.
+"""Finds the session time zone that reproduces a row's generated values and partition.
 
 The evidence is in the row's stored generated columns, its index entries and its partition. Each
 piece becomes a SQL condition, which TiDB evaluates in one zone after another. This writes nothing.
@@ -41,7 +41,7 @@ class Image(Struct, frozen=True):
 
 
 class Reversal(Struct, frozen=True):
-    """A row before the change, now, and after the undo; None is no row.
+    """A row's states before the change, now, and after the undo; None if the row is absent.
 
     `assigned` are the columns that an UPDATE sets, or None if the row is deleted or inserted.
     """
@@ -53,7 +53,7 @@ class Reversal(Struct, frozen=True):
 
 
 class ZoneEvidence:
-    """Describes what must hold in the time zone in which a row of a table is reverted."""
+    """Builds SQL conditions that test whether a session time zone reverts a row correctly."""
 
     def __init__(
         self, table: PhysicalTable, expressions: Expressions, entries: ChangedIndexEntries
@@ -62,14 +62,17 @@ class ZoneEvidence:
         self._info, self._model = table.definitions[-1].info, table.definitions[-1].model
 
     def condition(self, row: Reversal) -> str:
-        """Return the condition, or "" if the row's statements do the same in every time zone."""
+        """Return a SQL condition that holds in the time zones that revert `row` correctly.
+
+        Return "" if the time zone does not matter.
+        """
         if self._expressions.has_zoned_filter:
             return _UNKNOWN  # nothing shows that a row was left out of a partial index
         parts = [*self._of_columns(row), *self._of_indexes(row), *self._of_partitions(row)]
         return " AND ".join(dict.fromkeys([*parts, *self._unambiguous(row)])) if parts else ""
 
     def _is_assigned(self, row: Reversal, name: str) -> bool:
-        """Return whether the statements write a column, or one that it is computed from."""
+        """Return whether reverting `row` writes the column `name` or one of its input columns."""
         return row.assigned is None or not row.assigned.isdisjoint(self._expressions.inputs(name))
 
     def _of_columns(self, row: Reversal) -> Iterator[str]:
@@ -95,7 +98,7 @@ class ZoneEvidence:
                     yield from self._of_entry(index, row.before, row.current)
 
     def _of_entry(self, index: Index, image: Image, current: Image | None) -> Iterator[str]:
-        """Yield the conditions under which TiDB computes the index entry that a row had."""
+        """Yield SQL conditions that hold if the time zone reproduces a row's index entry."""
         expressions = self._expressions
         zoned = {
             place: each
@@ -137,7 +140,9 @@ class ZoneEvidence:
                 yield self._expressions.yields_partition(table_of(image.key) or 0, image.values)
 
     def _unambiguous(self, row: Reversal) -> Iterator[str]:
-        """Yield that no TIMESTAMP is in the other one of two hours that have the same local time.
+        """Yield SQL conditions that each TIMESTAMP survives conversion to local time and back.
+
+        They can fail in the hour that repeats when daylight saving time ends.
 
         TiDB converts all of a row's timestamps to local time and back when it writes the row.
         """
@@ -164,7 +169,10 @@ class ZoneFinder:
         self._live = live
 
     def find(self, conditions: Sequence[str]) -> dict[str, str | None]:
-        """Return the first zone in which each condition holds. Others are None or left out."""
+        """Map each SQL condition to the first time zone in which it holds.
+
+        A condition that holds in no time zone maps to None or is omitted.
+        """
         found: dict[str, str | None] = {_UNKNOWN: None}
         pending = [each for each in dict.fromkeys(conditions) if each not in found]
         # Most rows were written in the server's own zone.
@@ -192,7 +200,7 @@ def _batches(conditions: Sequence[str]) -> Iterator[Sequence[str]]:
 def _evaluate(
     session: SqlTransaction, conditions: Sequence[str], zone: str
 ) -> dict[str, str | None]:
-    """Return the zone for the conditions that hold, and None for those that TiDB rejects."""
+    """Evaluate SQL conditions; map the true ones to `zone`, and those that TiDB rejects to None."""
     try:
         [results] = session.rows("SELECT " + ", ".join(f"({each}) AS c" for each in conditions))
     except StatementRejectedError:

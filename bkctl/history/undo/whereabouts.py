@@ -32,24 +32,28 @@ _CANDIDATES = """
 
 
 class Whereabouts:
-    """The uncertain writes of transactions that are not reverted, and the rows that they wrote."""
+    """Tracks later writes that may have swapped rows, to find where a conflicting row is now."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
         database.executescript(_SCHEMA)
 
     def add_write(self, id: int, ts: int, tokens: Iterable[bytes]) -> None:
-        """Record that a write may have exchanged a row with those that share one of the tokens."""
+        """Record that a write at `ts` may have swapped row `id` with rows that share a token."""
         for token in tokens:
             self._database.execute("INSERT INTO exchanges VALUES (?, ?, ?)", (ts, id, token))
 
     def add_row(self, id: int, table: str, where: str | None, conflict_since: int | None) -> None:
-        """Add a row with its condition, if it exists; and if it conflicts, when it was changed."""
+        """Register a row that may have been swapped with another.
+
+        `where` is the SQL condition that selects it, or None if it does not exist. `conflict_since`
+        is the time of its change if it has a conflict, or else None.
+        """
         row = id, table, where, conflict_since is not None, conflict_since
         self._database.execute("INSERT INTO exchanged VALUES (?, ?, ?, ?, ?)", row)
 
     def candidates(self) -> Iterator[tuple[str, str]]:
-        """Yield the table and condition of each further row that may be one of the conflicts."""
+        """Yield the table and SQL condition of each key that a conflicting row may have now."""
         run = self._database.execute
         for (ts,) in run("SELECT DISTINCT ts FROM exchanges ORDER BY ts"):
             run(_SPREAD, {"ts": ts})

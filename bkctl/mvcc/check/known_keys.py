@@ -1,4 +1,4 @@
-"""Count the keys whose state a store knows, to compare stores that have lost recent writes."""
+"""Count a store's readable and deleted keys, to compare stores that lost recent writes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _MOST_LISTED, _LEAST_LISTED = 1000, 1
 
 
 class KnownKeyCount(Struct):
-    """What a store has in one key range.
+    """The number of readable and deleted keys that a store has in one key range.
 
     - `known`: the number of keys with a readable value or a deletion.
     - `newest_ts`: the newest commit timestamp.
@@ -46,7 +46,7 @@ class CountKeys(Struct, frozen=True):
 
 
 def count_keys(request: CountKeys) -> Iterator[KnownKeyCount]:
-    """Yield the count of each range, up to its first corrupt record."""
+    """Yield the key count of each requested range, stopping at its first corrupt record."""
     with closing(open_database(request.db_dir, request.source)) as database:
         for lower, upper in request.spans:
             count = KnownKeyCount()

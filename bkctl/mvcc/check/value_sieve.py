@@ -12,7 +12,7 @@ from bkctl.store.db.database import Database
 
 
 class ValueSieve:
-    """Filters the entries of one scan, in key order.
+    """Removes the entries with unreadable values from a scan, and records their keys.
 
     - `lost`: at most `most` ranges of raw user keys in which every entry was removed.
     - `rest`: the range of the entries that were removed after those, among which others were kept.

@@ -57,7 +57,7 @@ class KeySum:
         self.add_selected(keys, self.numbers(keys))
 
     def add_selected(self, keys: ByteStrings, numbers: U64, selected: Mask | None = None) -> None:
-        """Add the `selected` ones of `keys`, or all; `numbers` are the hashes of all of them."""
+        """Add the keys that `selected` marks, or all if it is None; `numbers` are their hashes."""
         self.add_numbers(numbers if selected is None else numbers[selected])
 
     def numbers(self, keys: ByteStrings) -> U64:
@@ -106,7 +106,7 @@ class KeySum:
         return numbers
 
     def record_numbers(self, keys: ByteStrings, records: WriteRecords) -> U64:
-        """Return the result of `version_numbers` for parsed write records."""
+        """Return a 64-bit hash of each key version, given its parsed write record."""
         long_rows = np.flatnonzero(records.short_lengths < 0)
         short = ByteStrings(records.data, records.short_starts, records.short_lengths.clip(0))
         start_ts = records.start_ts(long_rows)
@@ -181,7 +181,7 @@ class SegmentBudget(Struct, frozen=True):
     limit: int
 
     def without(self, used: int) -> SegmentBudget:
-        """Return the budget for a part of the range, if the rest has `used` segments."""
+        """Return the budget that remains after `used` segments, which is at least one segment."""
         return SegmentBudget(max(1, self.share - used), max(1, self.limit - used))
 
 

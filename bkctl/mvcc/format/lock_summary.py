@@ -49,7 +49,7 @@ class LocksByKey:
         self._summaries = [lock for lock in ordered if lock.last_key]
 
     def within(self, start: bytes, end: bytes) -> tuple[DecidedLock, ...]:
-        """Return the entries that may stand for a lock in `[start, end)`; an empty end is open."""
+        """Return the locks and lock summaries in `[start, end)`; an empty end is unbounded."""
         first = bisect_left(self._single, start, key=_key)
         stop = bisect_left(self._single, end, key=_key) if end else None
         return (

@@ -105,7 +105,7 @@ class FileState(Struct, frozen=True, array_like=True):
     sequence: Annotated[int, Meta(ge=0)] = 0
 
     def has_in_bulk(self, file: LiveFile) -> bool:
-        """Return whether a file that overlaps the key range belongs to the bulk."""
+        """Return whether `file` is one of the range's large, stable SST files (the "bulk")."""
         return file.level >= self.level and file.number <= self.number
 
 
@@ -264,7 +264,7 @@ def _choose_bulk(sizes: dict[LiveFile, int]) -> list[LiveFile]:
 
 
 def _divide(files: Iterable[LiveFile], state: FileState) -> Sequence[list[LiveFile]]:
-    """Return the bulk and the overlay among `files`."""
+    """Split `files` into the large, stable SST files (bulk) and all the others (overlay)."""
     bulk: list[LiveFile] = []
     overlay: list[LiveFile] = []
     for file in files:
@@ -273,7 +273,7 @@ def _divide(files: Iterable[LiveFile], state: FileState) -> Sequence[list[LiveFi
 
 
 class _Overlay:
-    """Collects the digests and the changes of an overlay's records, which arrive in any order.
+    """Collects digests and changes from a range's small SST files, in any record order.
 
     `earlier` is the digest of the records up to the last backup's sequence number, and `later` that
     of the others.
@@ -300,7 +300,7 @@ class _Overlay:
         self.newest_ts = max(self.newest_ts, int(decode_timestamps(columns.keys).max()))
 
     def keep_changes(self, columns: Columns, bulk_sequence: int) -> bool:
-        """Hold the versions in the backup's time range; return False if they may not be all.
+        """Keep the versions in the backup's time range; return False if some may be missing.
 
         `bulk_sequence` is the highest sequence number in the bulk.
         """
@@ -318,7 +318,7 @@ class _Overlay:
         return self._held_bytes <= MAX_HELD_BYTES
 
     def changes(self) -> Batch | None:
-        """Return the held versions in key order, each with its last written record."""
+        """Return the kept versions in key order, each with its most recently written record."""
         self._held.sort()
         newest = {key: value for key, _, value in self._held}
         if not newest:

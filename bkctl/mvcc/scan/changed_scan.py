@@ -69,7 +69,7 @@ _CREDIT_WITHOUT_TRYING = 1 / 32
 
 
 class Recorder(Struct):
-    """Describes the segments of a store's key ranges for the next backup.
+    """Records digests and SST file states of key ranges, for the next incremental backup.
 
     - `secret`: the key for keyed hashing of the digests.
     - `budget`: the number of segments into which a range may be divided.
@@ -112,7 +112,7 @@ class Recorder(Struct):
 
 
 class _Credit(Struct):
-    """A score that decides whether to try a segment's digest.
+    """A score that decides whether to compare a segment's digest before reading the chain.
 
     That saves reading the chain if it matches, but costs a second scan of the store if it does not.
     The score rises with each match and falls with each mismatch. Digests are skipped while it is
@@ -276,12 +276,12 @@ class _SegmentChanges:
 
 
 def _is_affected(segment: Segment, doubt: Doubt) -> bool:
-    """Return whether a segment has doubtful values, so that its digest and files prove nothing."""
+    """Return whether an import may have replaced a segment's values unnoticed by its digest."""
     return doubt is Doubt.ALL or (doubt is Doubt.IMPORTED and segment.has_imports)
 
 
 def _extended(segment: Segment, found: Additions, since: int) -> Segment:
-    """Return a segment as of this backup, given what its files have added after `since`."""
+    """Return `segment` with its digest and file state updated for the additions `found`."""
     segment = replace(segment, has_imports=segment.has_imports or found.has_imports)
     if found.changes is None or not segment.digest:
         return replace(segment, files=found.state)
@@ -292,7 +292,7 @@ def _extended(segment: Segment, found: Additions, since: int) -> Segment:
 
 
 class _NewerRecords:
-    """Selects the records that were committed since the last backup, if those are all changes.
+    """Selects the records committed since the last backup, and checks that no others changed.
 
     Commit timestamps do not reveal every change: GC may have removed a delete, for example. So this
     also hashes the versions that the store has as of the last backup. If the hash equals the
@@ -316,7 +316,7 @@ class _NewerRecords:
         self.held: list[Batch] | None = None
 
     def read(self, reads: Iterable[Batch]) -> bool:
-        """Read all records of the store, and return whether the selected ones are all changes."""
+        """Scan the write records, and return whether the newer records are the only changes."""
         keys: list[bytes] = []
         values: list[bytes] = []
         size = 0

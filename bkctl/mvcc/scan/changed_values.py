@@ -49,7 +49,7 @@ class ChainRecordSource(Protocol):
 
 
 class Doubt(Enum):
-    """The default CF values of a key range that may have been replaced."""
+    """Which default CF values of a key range an import may have replaced."""
 
     NONE = auto()
     IMPORTED = auto()
@@ -57,7 +57,7 @@ class Doubt(Enum):
 
 
 def find_doubt(database: Database, lower: bytes, upper: bytes, mark: StoreMark | None) -> Doubt:
-    """Return what the store's MANIFEST leaves open about the values in `[lower, upper)`.
+    """Return which default CF values in `[lower, upper)` an ingestion may have replaced.
 
     `mark` is this store's position when the last backup read the range from it, if it did.
     """

@@ -46,7 +46,7 @@ class Bypass:
         self.known = set(known)
 
     def learn(self, lock: Lock) -> bool:
-        """Add a lock's transaction to `known` if its primary lock allows it, and return whether."""
+        """Return whether a lock's transaction can only commit later; if so, add it to `known`."""
         if not is_pushed_past(lock, self._end_ts, self._open_stores()):
             return False
         self.known.add(lock.start_ts)

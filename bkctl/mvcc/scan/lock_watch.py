@@ -38,7 +38,7 @@ class LockQuery(Struct, frozen=True):
 
 
 class LockNews(Struct, frozen=True):
-    """What has happened in a store since the previous look, or since its snapshot.
+    """The changes in a store since the previous `look` call, or since its snapshot.
 
     - `has_changed`: whether anything was written, or TiKV has started or stopped.
     - `ended`: the locks that would no longer block a read of a new snapshot.
@@ -52,17 +52,17 @@ class LockNews(Struct, frozen=True):
 
 
 class StoreLockWatch(Protocol):
-    """A watch on a local or remote store."""
+    """Watches a local or remote store for the release of transaction locks."""
 
     def look(self, query: LockQuery) -> LockNews:
-        """Return what has happened since the previous call, or since the store's snapshot."""
+        """Report which locks of `query` were released since the last call or the snapshot."""
 
     def close(self) -> None:
         """End the watch."""
 
 
 class LockWatch:
-    """A watch on a local store, which needs no snapshot to stay open."""
+    """Watches a local store's WAL for released transaction locks, without an open snapshot."""
 
     def __init__(self, options: SourceOptions, mark: FileSetMark) -> None:
         """Watch from `mark`, which was taken before the snapshot that has the locks."""
@@ -71,7 +71,7 @@ class LockWatch:
         self._layout: StoreLayout | None = None
 
     def look(self, query: LockQuery) -> LockNews:
-        """Return what has happened since the previous call."""
+        """Report which locks of `query` were released since the last call."""
         options = self._options
         if self._layout is None:
             try:
@@ -105,7 +105,7 @@ class LockWatch:
 
 
 class _Endings:
-    """Recognizes the writes that end locks.
+    """Recognizes the WAL writes after which a transaction lock no longer blocks a read.
 
     A lock's key has no timestamp, so the key alone tells the lock CF from the other two.
     """

@@ -343,7 +343,7 @@ class _OpenLog:
             return ApplyProgress(replica, trouble=e)
 
     def _judged(self, progress: ApplyProgress) -> ApplyProgress:
-        """Return `progress`, with an error only if the store's own log is unusable or in doubt."""
+        """Return `progress`, clearing errors of borrowed entries and flagging a damaged own log."""
         if isinstance(self._log, BorrowedLog):
             return_unusable_entries(progress, self._log)
         if self._doubts is not None:

@@ -18,7 +18,7 @@ from bkctl.store.datadir.owner import Proof, ProvedReplica
 
 
 class ProvedKeys:
-    """The key ranges of proved replicas, with their epoch versions."""
+    """The key ranges and epoch versions of replicas that a running cluster confirmed as current."""
 
     def __init__(self, replicas: Iterable[ProvedReplica | ReplicaStatus]) -> None:
         self._sorted = sorted(replicas, key=attrgetter("start_key"))
@@ -28,7 +28,7 @@ class ProvedKeys:
             self._ends.append(max((not each.end_key, each.end_key), *self._ends[-1:], (False, b"")))
 
     def precede(self, status: ReplicaStatus) -> bool:
-        """Return whether all keys of a replica were proved at lower versions than it has."""
+        """Return whether confirmed replicas with older epochs cover all keys of `status`."""
         key = status.start_key
         for each in self._overlapping(status):
             if each.version < status.version and each.start_key <= key:
@@ -38,7 +38,7 @@ class ProvedKeys:
         return False
 
     def supersede(self, status: ReplicaStatus) -> bool:
-        """Return whether some key of a replica was proved at a higher version than it has."""
+        """Return whether a confirmed replica with a newer epoch version overlaps `status`."""
         return any(each.version > status.version for each in self._overlapping(status))
 
     def _overlapping(self, status: ReplicaStatus) -> Iterator[ProvedReplica | ReplicaStatus]:
@@ -52,7 +52,10 @@ class ProvedKeys:
 
 
 def mark_proved(statuses: Iterable[ReplicaStatus], proof: Proof) -> Iterator[ReplicaStatus]:
-    """Yield the statuses of a snapshot that was taken after `proof`, with `is_proved` set."""
+    """Yield `statuses`, with `is_proved` set for each replica that `proof` confirms as current.
+
+    The store snapshot must have been taken after the proof.
+    """
     same = {(each.region_id, each.version, each.peer_id) for each in proof.replicas}
     keys, store_id = ProvedKeys(proof.replicas), proof.owner.store_id
     for each in statuses:

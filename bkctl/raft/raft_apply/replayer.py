@@ -165,7 +165,7 @@ class RaftReplayer(Replayer):
     def lend(
         self, keep_from: Mapping[int, int], wanted: Mapping[int, LogEnd]
     ) -> Iterator[list[Excerpt]]:
-        """Yield the entries that `LendEntries` describes, in batches."""
+        """Yield batches of the Raft entries that another store lacks; its logs end at `wanted`."""
         if self._pin is not None:
             yield from self._replies(
                 LendEntries(replace(self._pin, salvages=True), keep_from, wanted)

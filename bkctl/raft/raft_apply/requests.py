@@ -50,7 +50,7 @@ class PinLog(Struct, frozen=True):
 
 
 class RenewPin(Struct, frozen=True):
-    """A request to move the snapshot that `pin` took to the present, which takes milliseconds."""
+    """A request to update the Raft log snapshot of `pin` to the log's current state."""
 
     pin: PinLog
 

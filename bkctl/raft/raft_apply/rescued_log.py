@@ -23,7 +23,7 @@ class LogDoubts:
     """Tracks the Regions of a store whose Raft log may be incomplete."""
 
     def __init__(self, salvaged: SalvagedLog, replicas: Iterable[Replica]) -> None:
-        """Compare the store's own Raft log with the `replicas` in its KV store."""
+        """Find the Regions whose Raft log is incomplete, given the `replicas` in the KV store."""
         self._damage, self._complete = salvaged.damage, salvaged.complete
         self._inconsistent: dict[int, str] = {}
         self._outrun: set[int] = set()
@@ -60,7 +60,7 @@ class LogDoubts:
         return self._inconsistent.get(region_id, "")
 
     def position(self, replica: Replica, log: RaftLog) -> LogPosition:
-        """Return a replica's Raft indexes; a log in doubt ends with its last usable entry."""
+        """Return a replica's Raft indexes. An incomplete log ends at its last usable entry."""
         region_id, applied = replica.region.id, replica.applied
         if not self.reason(region_id):
             try:

@@ -37,7 +37,7 @@ def applied_indexes(records: Mapping[bytes, bytes]) -> dict[int, int]:
 
 
 class Refill:
-    """Repeats the Raft entries whose writes a gap in one store's WAL may have lost."""
+    """Reapplies the Raft entries whose writes a gap in one store's WAL may have lost."""
 
     def __init__(
         self, kv: KvStore, store_id: int, log: RaftLog, doubts: LogDoubts, find_sst: FindSst
@@ -49,7 +49,7 @@ class Refill:
         self._stored = {each.region.id: each for each in self._replicas.at_first()}
 
     def run(self, before: Mapping[bytes, bytes]) -> KeySet:
-        """Repeat the entries, and return the data keys that may still lack writes.
+        """Reapply the Raft entries, and return the data keys that may still lack writes.
 
         `before` has the records of the `raft` column family that are known to precede the gap.
         """

@@ -37,7 +37,7 @@ _MAX_ROWS = 400_000
 
 
 class AppendSummary:
-    """The items of consecutive append files, without those that cannot affect the replay."""
+    """The operations in Raft Engine's append files, without those that later ones supersede."""
 
     def __init__(self, keep_from: Mapping[int, int]) -> None:
         """Start empty; `keep_from` maps a Region ID to the first Raft index that is needed."""
@@ -47,11 +47,11 @@ class AppendSummary:
 
     @property
     def size(self) -> int:
-        """The number of items that are held."""
+        """The number of log items in the summary."""
         return sum(part.size for part in (*self._settled, *self._parts))
 
     def narrow(self, keep_from: Mapping[int, int]) -> None:
-        """Replace `keep_from`, which must not need more entries than before."""
+        """Raise the first needed Raft index of each Region to `keep_from`; it must not be lower."""
         # The last element stands for all other Regions, of which every entry is needed.
         pairs = [*sorted(keep_from.items()), ((1 << 64) - 1, 0)]
         self._region_ids, self._keep = np.array(pairs, np.uint64).T.copy()
@@ -61,19 +61,19 @@ class AppendSummary:
             self.add(parts.pop(0))
 
     def add(self, rows: ItemRows) -> None:
-        """Add the items that follow in the log."""
+        """Add the next items of the Raft Engine log to the summary."""
         self._parts.append(rows)
         self._room -= rows.size
         if self._room < 0:
             self._reduce()
 
     def forget_before(self, place: int) -> None:
-        """Remove the items of the files before `place`, which the store has purged."""
+        """Remove the items before the log position `place`, whose files TiKV has purged."""
         for parts in (self._settled, self._parts):
             parts[:] = [part.take(np.flatnonzero(part.columns[PLACE] >= place)) for part in parts]
 
     def items(self) -> Iterator[tuple[Item, int]]:
-        """Yield each item with the place of its batch; those of one Region are in order."""
+        """Yield each log item with its batch's position, in log order within each Region."""
         self._reduce()
         for part in (*self._settled, *self._parts):
             yield from part.items()
@@ -97,7 +97,9 @@ class AppendSummary:
             self._parts, self._room = [rows], max(_STEP_ROWS, 2 * rows.size)
 
     def _superseded(self, columns: U64, changes: I64) -> Mask:
-        """Return which of the rows `changes` can be dropped, and extend the entries that remain.
+        """Return a mask of the superseded log items among the rows `changes` of `columns`.
+
+        Dropped runs of entries are merged into the preceding item, which is changed in place.
 
         `changes` are the entries and commands, grouped by Region.
         """

@@ -25,7 +25,7 @@ _read_size = struct.Struct(">3xI").unpack_from
 
 
 class BatchRun(NamedTuple):
-    """The offsets in a buffer of consecutive log batches, of their items, and of their ends."""
+    """The offsets in a buffer at which each log batch starts, has its items, and ends."""
 
     starts: I64
     items_at: I64
@@ -52,7 +52,7 @@ def valid_batches(data: bytes, signature: int) -> BatchRun:
 
 
 def _plausible_batches(data: bytes) -> BatchRun:
-    """Follow the sizes in the batch headers, for as long as the headers are valid."""
+    """Find consecutive log batches in `data` by their headers, without verifying checksums."""
     offsets, pos, last = [0], 0, len(data) - _MIN_SIZE
     add = offsets.append
     while pos <= last:
@@ -77,7 +77,10 @@ def _plausible_batches(data: bytes) -> BatchRun:
 
 
 def _without_constants(data: bytes, run: BatchRun, signature: int) -> memoryview:
-    """Return a copy of the batches whose CRC-32 is all ones at the end of each valid batch."""
+    """Return a copy of the log batches, adjusted so that one CRC-32 pass verifies them all.
+
+    The running CRC-32 of the copy is all ones at the end of each valid batch.
+    """
     copy = bytearray(memoryview(data)[: run.ends[-1]])
     _at_every_byte(copy, f"V{HEADER.size}")[run.starts] = bytes(HEADER.size)
     words = _at_every_byte(copy, "<u4")

@@ -76,7 +76,7 @@ class BorrowedLog(RaftLog):
         yield from lender.entries(region_id, max(low, lent_first), high)
 
     def _is_continued_by(self, other: RaftLog, region_id: int) -> bool:
-        """Return whether `other` agrees with the committed entries, and joins the own log."""
+        """Return whether `other` extends this store's log of a Region without a gap or conflict."""
         first, theirs = other.first_index(region_id), _state(other, region_id)
         if first is None or other.last_index(region_id) != theirs.last_index:
             return False

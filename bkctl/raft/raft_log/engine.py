@@ -154,7 +154,7 @@ class PinnedRaftEngine:
         return self._files.files
 
     def renew(self) -> None:
-        """Move the snapshot to the present, reading only what was written since."""
+        """Update the snapshot to the log's current state, reading only the newly written data."""
         self._files.close()
         self._pin()
 
@@ -229,7 +229,10 @@ class PinnedRaftEngine:
         return [file for file in self.files if file.id.queue is queue]
 
     def _scan_append_queue(self, max_items: int | None = None) -> bool:
-        """Scan on to the snapshot's end or `max_items`; return False if a file was overwritten."""
+        """Continue scanning the append files, until they end or `max_items` items are held.
+
+        Return False if TiKV overwrote a file during the scan, which must then start again.
+        """
         scan = self._appended
         for file in [] if self._is_scanned else scan.unread(self._queue(Queue.APPEND)):
             if max_items is not None and scan.summary.size >= max_items:
@@ -303,13 +306,13 @@ class _AppendScan:
         self.summary.narrow(keep_from)
 
     def restart(self) -> None:
-        """Forget all that was read."""
+        """Discard the results, so that the scan starts again from the first file."""
         self.summary = AppendSummary(self._keep_from)
         # By file number, in order: the file's slot, its signature, and the offset that was reached.
         self._read: dict[int, tuple[int, int, int]] = {}
 
     def unread(self, files: Sequence[LogFile]) -> list[LogFile]:
-        """Forget the files before `files`, and return those that may have more to read."""
+        """Return the `files` that have unread data, and discard the items of purged older files."""
         oldest = self._read.get(files[0].id.number)
         if oldest is None:
             self.restart()
@@ -332,7 +335,7 @@ class _AppendScan:
         self._read[file.id.number] = slot, walk.signature, walk.end
 
     def files(self, files: Sequence[LogFile]) -> dict[int, tuple[LogFile, int]]:
-        """Return each of `files`, which have been read, with its signature, by its slot."""
+        """Map the index of each scanned file in `files` to the file and its checksum signature."""
         found = ((file, self._read[file.id.number]) for file in files)
         return {slot: (file, signature) for file, (slot, signature, _) in found}
 

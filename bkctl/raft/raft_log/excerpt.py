@@ -1,4 +1,4 @@
-"""Carries the Raft entries that a lagging store needs from another store, to be borrowed there.
+"""Transfers the Raft entries that a lagging store lacks from another store that has them.
 
     borrower, lender   `log_ends`     where each Region's log ends
     coordinator        `missing_in`   the entries that the borrower lacks and the lender may have
@@ -55,7 +55,7 @@ class Excerpt(Struct, frozen=True):
 
 
 def log_ends(log: RaftLog, replicas: Mapping[int, LogEnd]) -> dict[int, LogEnd]:
-    """Return the end of each Region's log; `replicas` has what the KV store knows of them."""
+    """Return where each Region's Raft log ends, adding the KV store's data from `replicas`."""
     found = dict(replicas)
     for region_id in log.region_ids():
         known = replicas.get(region_id, LogEnd())
@@ -73,7 +73,7 @@ def log_ends(log: RaftLog, replicas: Mapping[int, LogEnd]) -> dict[int, LogEnd]:
 def missing_in(
     store_id: int, own: Mapping[int, LogEnd], other: Mapping[int, LogEnd]
 ) -> dict[int, LogEnd]:
-    """Return the ends of a store's `own` logs for the Regions in which `other` may be newer."""
+    """Return where a store's Raft logs end, for each Region whose log in `other` may be newer."""
     found = {}
     for region_id, theirs in other.items():
         # A Region that the store does not know may come from a split that it has yet to apply.
@@ -87,7 +87,7 @@ def missing_in(
 def excerpts_of(
     log: RaftLog, wanted: Mapping[int, LogEnd], own: Mapping[int, LogEnd]
 ) -> Iterator[list[Excerpt]]:
-    """Yield, in batches, the entries of `log` that can continue the logs that end at `wanted`.
+    """Yield batches of the entries of `log` that another store lacks; its logs end at `wanted`.
 
     `own` are the ends in the lender's snapshot. A running store's `log` can go further, and is cut
     there, so that the borrower reaches the same index as the lender.
@@ -135,7 +135,7 @@ class _Chunk(Struct, frozen=True):
 
 
 class ExcerptLog(RaftLog):
-    """The part of another store's Raft log that it has lent."""
+    """A Raft log made of the entries received from another store, kept in a temporary file."""
 
     def __init__(self, path: Path, file: IO[bytes], cipher: Cipher | None) -> None:
         """Keep the entries in the empty `file`, encrypted with `cipher`; `path` is for messages."""

@@ -100,7 +100,7 @@ class Walk:
                 yield found
 
     def rows(self, place: int, start: int = 0) -> Iterator[ItemRows]:
-        """Yield the same items as the iteration, but in bulk, which is many times faster.
+        """Yield the file's log items in NumPy batches, which is much faster than iterating.
 
         `place` is the location of the file's first byte, and `start` is the `end` of an earlier
         walk that this one continues.
@@ -180,7 +180,7 @@ class Walk:
         return None
 
     def _valid_run(self) -> tuple[bytes, BatchRun] | None:
-        """Return the next bytes and the valid batches that they start with, if there are any."""
+        """Read ahead, and return the bytes and offsets of the next valid log batches, or None."""
         size = min(
             self._bulk_size, (self._file.size if self._until is None else self._until) - self.end
         )

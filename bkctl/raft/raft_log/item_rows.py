@@ -58,7 +58,7 @@ class ItemRows(NamedTuple):
         return int(self.columns.shape[1])
 
     def take(self, rows: I64) -> ItemRows:
-        """Return a copy with the given rows, and only their strings."""
+        """Return a copy that has only the given rows, and only their keys and values."""
         columns = self.columns.take(rows, axis=1)
         own = _with_strings(columns)
         starts, sizes = (columns[column][own].view(np.int64) for column in (INDEX, COUNT))
@@ -66,7 +66,7 @@ class ItemRows(NamedTuple):
         return ItemRows(columns, strings)
 
     def items(self) -> Iterator[tuple[Item, int]]:
-        """Yield each row as an item, without the end offsets of entries, and its batch's place."""
+        """Yield each row as an `Item` without entry offsets, and the position of its log batch."""
         strings = self.strings.tobytes()
         for region_id, kind, index, count, place in zip(*self.columns.tolist(), strict=True):
             if kind == STATE:
@@ -153,7 +153,7 @@ class _Tokens:
         return self._ends.take(self._ended_before.take(at, mode="clip") + more, mode="clip")
 
     def numbers(self, at: I64) -> tuple[I64, I64]:
-        """Return the varints, which are right only up to eight bytes, and the positions after."""
+        """Decode varints of up to 8 bytes at the offsets `at`; return values and end offsets."""
         word = self.words(at)
         last_bits = ~word & ~0x7F7F7F7F7F7F7F7F
         word &= (last_bits ^ last_bits - 1) & 0x7F7F7F7F7F7F7F7F
@@ -163,7 +163,7 @@ class _Tokens:
 
 
 def _find_items(tokens: _Tokens, starts: I64, ends: I64) -> tuple[I64, I64, Mask]:
-    """Return each item's position and batch, and for each batch whether its items end with it.
+    """Return each log item's offset and batch number, and a mask of the fully parsed batches.
 
     The items are assumed to be of the usual kinds, which `_decode_items` checks.
     """
@@ -199,7 +199,7 @@ def _skip_items(tokens: _Tokens, at: I64) -> I64:
 
 
 def _decode_items(tokens: _Tokens, positions: I64) -> tuple[U64, Mask]:
-    """Return the columns of the items, and for each whether it is of a usual kind and size."""
+    """Decode log items into columns, and return a mask of those that this fast path supports."""
     columns = np.empty((PLACE + 1, len(positions)), np.int64)
     columns[REGION], at = tokens.numbers(positions)
     word = tokens.words(at)

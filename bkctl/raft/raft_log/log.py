@@ -134,10 +134,10 @@ class PinnedRaftLog(Protocol):
         """Close the files and the log that was read from them; may be called twice."""
 
     def renew(self) -> None:
-        """Move a snapshot that was taken early to the present; this takes milliseconds."""
+        """Update the snapshot to the Raft log's current state, which takes milliseconds."""
 
     def read_ahead(self) -> None:
-        """Do the part of `read` that must not wait in a running store; this call is optional."""
+        """Optionally start reading the files that a running TiKV will overwrite first."""
 
     def read(
         self, keep_from: Mapping[int, int], applied_terms: Mapping[int, int] | None = None

@@ -16,7 +16,7 @@ _MIN_CHARGE = 64 << 10
 
 
 class LogReads:
-    """Reads with the policy of `store`, but can defer the waits for its read limit."""
+    """Reads Raft log files within the store's read rate limit, whose waits can be deferred."""
 
     def __init__(self, store: PolicyReader = UNRESTRICTED) -> None:
         self.store = store
@@ -40,7 +40,7 @@ class LogReads:
 
     @contextlib.contextmanager
     def hurrying(self, is_urgent: bool = True) -> Iterator[None]:
-        """Read without waiting for the limit, in a race with the store, until `catch_up`."""
+        """If `is_urgent`, defer the block's waits for the read rate limit until `catch_up`."""
         self._is_hurrying = is_urgent
         try:
             yield
@@ -48,6 +48,6 @@ class LogReads:
             self._is_hurrying = False
 
     def catch_up(self) -> None:
-        """Wait until the read limit covers the reads that did not wait for it."""
+        """Wait as long as the rate limit requires for the bytes that were read in `hurrying`."""
         deferred, self._deferred = self._deferred, 0
         self.store.charge(deferred)

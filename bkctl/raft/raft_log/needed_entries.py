@@ -118,7 +118,7 @@ def copy_entries(
 
 
 def _runs(tables: Mapping[int, RegionTable]) -> Iterator[tuple[int, int, int]]:
-    """Yield the Region ID and the range of indexes for each element of the tables' `places`."""
+    """Yield (Region ID, first index, end index) for each run of entries in one log batch."""
     for region_id, table in tables.items():
         if table.places:
             bounds = [table.first, *table.starts[1:], table.end]

@@ -88,7 +88,10 @@ def _batches(view: StoreSnapshot, log: Path) -> Iterator[bytes]:
 
 
 def _without_compactions(batch: bytes, keep_from: Mapping[int, int]) -> bytes:
-    """Redirect the deletions of needed entries to unused keys, which keeps the sequence numbers."""
+    """Return a write batch in which the deletions of needed Raft entries have no effect.
+
+    Their keys are changed to unused keys, which preserves the sequence numbers.
+    """
     changed = bytearray(batch)
     for key_at in _compactions(batch, keep_from):
         changed[key_at] = 0
@@ -96,7 +99,7 @@ def _without_compactions(batch: bytes, keep_from: Mapping[int, int]) -> bytes:
 
 
 def _compactions(batch: bytes, keep_from: Mapping[int, int]) -> list[int]:
-    """Return the offsets in a write batch of the keys of needed entries that it compacts."""
+    """Return the key offsets of a write batch's log compaction deletes that hit needed entries."""
     if _ENTRY_DELETION not in batch:
         return []
     deleted: list[tuple[int, int, int]] = []

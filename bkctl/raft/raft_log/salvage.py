@@ -1,4 +1,4 @@
-"""Reads what is provably valid in a corrupt Raft log.
+"""Reads the provably valid parts of a corrupt Raft log.
 
 An unreadable batch may have added, replaced or committed entries of any Region. Two parts of the
 log remain usable:
@@ -138,7 +138,7 @@ def _batches(file: LogFile, *, is_newest: bool) -> Iterator[tuple[FoundBatch, in
 
 
 def _resume(file: LogFile, start: int) -> FileFormat | None:
-    """Return how to read on from the first valid batch at or after `start`, if there is one."""
+    """Return a file format that starts at the first valid batch from `start` on, or None."""
     offset = find_batch(file, start)
     if offset is None:
         return None

@@ -36,7 +36,7 @@ _TYPE_BYTE = re.compile(rb"[\x00-\x05\x07](?!\x00{4})(?=(.{4}))", re.DOTALL)
 
 
 class Checksums(Struct, frozen=True):
-    """The algorithm of a file's checksums, CRC-32C or XXH3, and the number that format 6 adds."""
+    """An SST file's checksum algorithm, and the base context checksum of format version 6."""
 
     type: ChecksumType = ChecksumType.CRC32C
     base_context: int = 0
@@ -96,7 +96,7 @@ class _RunningCrc32c:
     _crc = 0
 
     def add(self, more: memoryview) -> int:
-        """Return the stored checksum of a block that ends with `more`, modulo 2 ** 32."""
+        """Append `more` to the block, and return its checksum so far, valid modulo 2 ** 32."""
         crc = self._crc = crc32c(more, self._crc)
         return (crc >> 15 | crc << 17) + MASK_DELTA
 
@@ -106,7 +106,7 @@ class _RunningXxh3:
         self._hash = xxhash.xxh3_64()
 
     def add(self, more: memoryview) -> int:
-        """Return the stored checksum of a block that ends with `more`, modulo 2 ** 32."""
+        """Append `more` to the block, and return its checksum so far, valid modulo 2 ** 32."""
         self._hash.update(more[:-1])
         checksum = self._hash.intdigest() ^ more[-1] * LAST_BYTE_FACTOR
         self._hash.update(more[-1:])

@@ -170,7 +170,7 @@ class Decompressor:
         return bodies, sizes
 
     def put_all(self, bodies: Sequence[Body], places: Sequence[memoryview]) -> bool:
-        """Do as `put` does for one or more blocks, with less work per block if all are lz4.
+        """Decompress several blocks into the buffers `places`, with a fast path for lz4.
 
         Return False, with any content in `places`, unless `put` would return True for each.
         """

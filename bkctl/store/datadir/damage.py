@@ -51,7 +51,7 @@ class DamageLog:
         self.has_lost_regions = False
 
     def lose_regions(self, why: str) -> None:
-        """Give up the Region records and the Raft log, which makes all keys uncertain."""
+        """Record that the Region records and Raft log are unusable, so all keys are uncertain."""
         self.has_lost_regions = True
         self.uncertain.append(
             UncertainKeys(

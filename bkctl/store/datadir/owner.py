@@ -53,7 +53,7 @@ class ProvedReplica(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Proof(Struct, frozen=True):
-    """The replicas of `owner` that had every acknowledged write, before a snapshot was taken."""
+    """The replicas of a running store that were confirmed as current just before a snapshot."""
 
     owner: Owner
     cluster_id: int

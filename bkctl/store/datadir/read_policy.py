@@ -71,7 +71,7 @@ class PolicyReader(Struct, frozen=True):
 
     @contextlib.contextmanager
     def metered(self) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Count what RocksDB reads inside the `with` statement against the read limit.
+        """Count the bytes that RocksDB reads in the `with` block against the read rate limit.
 
         The caller adds the records that it gets to the yielded list. Their size is counted instead
         if the kernel does not report how much a thread has read.
@@ -111,7 +111,7 @@ os.register_at_fork(after_in_child=_cancellations.clear)
 
 
 def begin_reading(directory: Path) -> PolicyReader:
-    """Adopt the policy of the snapshot that `directory` is part of, and return its StoreReads.
+    """Apply the read policy of the snapshot that contains `directory`, and return its reader.
 
     This may lower the priority of the process. A directory outside a snapshot has no restrictions.
     Raise StorageError if the policy cannot be read.
@@ -135,7 +135,7 @@ def begin_reading(directory: Path) -> PolicyReader:
 
 
 def _thread_reads() -> tuple[int, int] | None:
-    """Return the bytes that this thread has read so far, and those that this query adds to them.
+    """Return this thread's count of bytes read, and the bytes read to obtain that count.
 
     Return None if the kernel does not count them.
     """

@@ -104,7 +104,7 @@ def released_error(folder: Path) -> ShortageError:
 
 
 def guarded_folder(directory: Path) -> Path | None:
-    """Return the snapshot that `directory` is part of if it may release files, and otherwise None.
+    """Return the snapshot directory above `directory` if it may close files early, or None.
 
     From then on, this process closes the files that the snapshot releases.
     """
@@ -116,7 +116,7 @@ def guarded_folder(directory: Path) -> Path | None:
 
 
 class _Reaper:
-    """Revokes this process's descriptors of deleted store files that no snapshot holds."""
+    """Closes this process's descriptors of deleted store files that no snapshot holds."""
 
     def __init__(self) -> None:
         # By snapshot, each store directory with the directory that has the links to its files.
@@ -151,7 +151,7 @@ class _Reaper:
                     return
 
     def _look(self) -> bool:
-        """Have stale descriptors revoked; return False once nothing is left to watch."""
+        """Close the descriptors of released files; return False once no snapshot is watched."""
         gone = {folder for folder in self._snapshots if not folder.exists()}
         if not gone and not any(map(has_released, self._snapshots)):
             return True

@@ -54,15 +54,19 @@ class Volume(Struct, frozen=True):
         return status.f_bavail * status.f_frsize
 
     def limits_holding(self, free: int) -> bool:
-        """Return whether `free` bytes are so few that deleted files may have to be released."""
+        """Return whether `free` bytes are too few to keep files open that TiKV has deleted."""
         return free < self.reserve + self.capacity * _HOLDING_MARGIN
 
     def limits_writing(self, free: int) -> bool:
-        """Return whether `free` bytes are so few that bkctl's own files count too."""
+        """Return whether `free` bytes are so few that bkctl's own files may endanger TiKV."""
         return free < self.reserve + self.capacity * _WRITING_MARGIN
 
     def is_endangered(self, free: int, deleted: int, written: int = 0) -> bool:
-        """Return whether bkctl occupies too much, with `deleted` files and `written` files."""
+        """Return whether bkctl's use of the volume may leave TiKV short of space.
+
+        `deleted` is the size of the deleted files that bkctl keeps open, and `written` is the size
+        of its own files. All arguments are in bytes.
+        """
         occupied = deleted + (written if self.limits_writing(free) else 0)
         if occupied <= min(_NEGLIGIBLE_BYTES, self.capacity * _NEGLIGIBLE_SHARE, free / 4):
             return False

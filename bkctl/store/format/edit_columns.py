@@ -61,7 +61,7 @@ class EditColumns(Struct, frozen=True):
 
 
 class _Rows:
-    """Rows of numbers, each of which belongs to the edit whose index is its first column."""
+    """A table of numbers decoded from MANIFEST edits; the first column is the edit's index."""
 
     def __init__(self, width: int) -> None:
         self._parts = [np.empty((width, 0), np.int64)]
@@ -70,7 +70,7 @@ class _Rows:
         self._parts.append(np.stack(columns))
 
     def of(self, is_wanted: NDArray[np.bool_]) -> Offsets:
-        """Return the columns of the wanted edits' rows, in the order of the edits."""
+        """Return the rows of the edits that the mask `is_wanted` selects, as sorted columns."""
         rows = np.concatenate(self._parts, axis=1)
         rows = rows[:, is_wanted[rows[0]]]
         return np.asarray(rows[:, np.argsort(rows[0], kind="stable")], np.int64)

@@ -36,11 +36,11 @@ class StoreMark(Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, lineage: Lineage) -> StoreMark:
-        """Return the position at which a lineage was recorded."""
+        """Return the store's MANIFEST position at the time when `lineage` was recorded."""
         return cls(lineage.manifest, lineage.edits, lineage.checksum, lineage.last_sequence)
 
     def may_have_ingested(self, file: LiveFile) -> bool:
-        """Return whether a file's MANIFEST entry is like that of a later default CF ingestion."""
+        """Return whether `file` looks like a default CF file ingested after this position."""
         is_single = file.smallest_sequence == file.largest_sequence > self.sequence
         return is_single and file.family == VALUE_FAMILY
 
@@ -73,13 +73,13 @@ class IngestHistory(Struct, frozen=True):
 
     @classmethod
     def of(cls, state: ManifestState, lineage: Lineage) -> IngestHistory:
-        """Return the history of a store whose logs have not been replayed."""
+        """Build the ingestion history from a snapshot's MANIFEST, before its logs are replayed."""
         position = lineage.manifest, lineage.edits, lineage.checksum
         mark = StoreMark(*position, state.last_sequence, state.next_file)
         return cls(mark, state.edits.checksums.tobytes(), Raw(msgpack.encode(state.edits.values)))
 
     def since(self, earlier: StoreMark, files: Iterable[LiveFile]) -> Ingested:
-        """Return what was ingested after `earlier`, including the `files`."""
+        """Return the key ranges ingested after the position `earlier`, and those of `files`."""
         end = earlier.edits * _CHECKSUM_SIZE
         checksums = memoryview(self.checksums)[max(0, end - _CHECKSUM_SIZE) : end].cast("I")
         is_same = earlier.manifest == self.mark.manifest

@@ -33,7 +33,7 @@ class RecordChunk(Struct, frozen=True):
 
 
 def ordinary_records(file: SstSource, offset: int, chunk_size: int) -> Iterator[RecordChunk]:
-    """Yield the ordinary records from `offset` on, with their checksums verified."""
+    """Yield chunks of verified log records from `offset` on, until one needs the slow reader."""
     while offset < file.size:
         base = offset - offset % BLOCK_SIZE
         chunk = _leading_records(file.read_at(base, chunk_size), base, offset - base)
@@ -56,7 +56,9 @@ def at_every_offset(data: bytes, kind: str) -> NDArray[np.int64]:
 
 
 def _leading_records(blocks: bytes, base: int, skipped: int) -> RecordChunk | None:
-    """Return the leading ordinary records of `blocks`, which are at offset `base` of the file.
+    """Parse log records at the start of `blocks`, until one needs the slow reader.
+
+    `base` is the file offset of `blocks`.
 
     The first record starts at offset `skipped` of `blocks`. Return None if it is not ordinary.
     """

@@ -41,7 +41,7 @@ class RemovalTracker(VersionSet):
 
     @property
     def removals(self) -> list[RemovedSst]:
-        """The removals after which RocksDB has written no edit."""
+        """The SST files that a repair tool removed, or [] if RocksDB has written edits since."""
         return self._removals if self._last_removal == len(self._edits.checksums) else []
 
     def _apply(self, edit: VersionEdit) -> None:
@@ -61,7 +61,7 @@ class RemovalTracker(VersionSet):
         super()._apply(edit)
 
     def undo(self, removals: Iterable[RemovedSst]) -> None:
-        """List the removed files again, each on its own level; call this before `take_changes`."""
+        """Add the removed SST files back at their old levels; call this before `take_changes`."""
         for each in removals:
             self._change_files(each.file.family_id, (), [(each.file.number, each.entry)])
             self._known.add(each.file.number)

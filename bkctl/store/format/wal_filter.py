@@ -90,7 +90,7 @@ def unflushed_batches(
 
 
 def _filler(family: int) -> bytes:
-    """Return a write that only uses up a sequence number, because `family` ignores it."""
+    """Return a dummy write for the flushed CF `family`, which only uses up a sequence number."""
     return (_FAMILY_DELETION + encode_uvarint(family) if family else _DELETION) + b"\0"
 
 

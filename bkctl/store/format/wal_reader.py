@@ -73,7 +73,7 @@ class WalProgress:
         self.summary = WalSummary(0, None, None)
 
     def note(self, first: int, next_sequence: int, highest: int) -> None:
-        """Add consecutive write batches, described as in WalSummary."""
+        """Add the sequence numbers of consecutive write batches to the WAL file's summary."""
         seen = self.summary
         first = first if seen.first is None else seen.first
         self.summary = WalSummary(seen.size, first, next_sequence, max(seen.highest, highest))

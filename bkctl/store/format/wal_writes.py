@@ -114,9 +114,9 @@ def _guess_writes(chunk: WalChunk) -> Offsets:
 
 
 def _walk_lanes(data: bytes, starts: Offsets, ends: Offsets) -> Offsets | None:
-    """Return the sorted offsets of the writes from each of `starts` up to its element of `ends`.
+    """Return the sorted offsets of the WAL writes in the byte ranges `[starts[i], ends[i])`.
 
-    Return None unless ordinary writes fill each lane exactly.
+    Return None unless each range consists exactly of writes that this fast path supports.
     """
     tables = _tables()
     words, beyond = at_every_offset(data, "<u2"), len(data) - len(PADDING) + 1
@@ -158,7 +158,7 @@ def _string_sizes(data: bytes, words: Offsets, positions: Offsets) -> Offsets:
 
 
 def _walk(data: bytes, pos: int, end: int, offsets: list[int]) -> bool:
-    """Append the offsets of one lane's writes; return whether ordinary writes fill it exactly."""
+    """Append the offsets of the writes in `data[pos:end]`; return whether all were parsed."""
     try:
         while pos < end:
             offsets.append(pos)

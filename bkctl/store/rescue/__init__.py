@@ -1,1 +1,1 @@
-"""Recover what the files of a store hold, where its MANIFEST or their own indexes do not say."""
+"""Recover a store's data when its MANIFEST or the indexes of its SST files are corrupt."""

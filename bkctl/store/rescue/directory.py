@@ -49,7 +49,7 @@ class StoreDirectory:
 
     @cached_property
     def wal_facts(self) -> WalFacts:
-        """What the WAL files contain."""
+        """A summary of the readable records in the store's WAL files."""
         return survey_wals(self.logs, self.open, self._check_cancelled)
 
     def open(self, path: Path) -> FileReader:
@@ -62,7 +62,7 @@ class StoreDirectory:
         return DecryptedFile(path, key, self._pread)
 
     def untracked(self, state: ManifestState) -> tuple[list[SstFacts], list[str]]:
-        """Describe the SST files that `state` never mentions; also return the errors of others."""
+        """Describe the SST files that the MANIFEST omits, and list errors for unreadable ones."""
         found = [self._survey(number) for number in self.ssts if number not in state.known_numbers]
         return (
             [each for each in found if isinstance(each, SstFacts)],
@@ -95,7 +95,7 @@ class StoreDirectory:
         return ""
 
     def _is_logged(self, file: SstFacts, state: ManifestState) -> bool:
-        """Return whether the WAL still has whatever `file` adds to the files of `state`."""
+        """Return whether the records of the untracked `file` are in the WAL or in listed files."""
         flushed = (each.largest_sequence for each in state.live_files if each.family == file.family)
         if 0 < file.largest_sequence <= max(flushed, default=0):
             return True

@@ -79,7 +79,7 @@ def rebuild(directory: StoreDirectory, prefix: ManifestState) -> Rebuilt:
 
 
 def _lacking(directory: StoreDirectory, files: Sequence[LiveFile]) -> str:
-    """Return the metadata that every TiKV store has, but that is in none of this store's files."""
+    """Name the metadata that every TiKV store has, but that none of `files` contains."""
     wal = directory.wal_facts
     has_flushed_regions = any(file.family == "raft" for file in files)
     if not has_flushed_regions and "raft" not in wal.families.values():
@@ -95,7 +95,7 @@ def _lacking(directory: StoreDirectory, files: Sequence[LiveFile]) -> str:
 def _with_sequences(
     kept: Iterable[LiveFile], found: Iterable[SstFacts], ids: dict[str, int]
 ) -> list[LiveFile]:
-    """Return all files, giving an ingested one the sequence number after those of older files."""
+    """Return MANIFEST entries for all files, with sequence numbers for the ingested files."""
     files, newest = list[LiveFile](), 0
     every: list[LiveFile | SstFacts] = [*kept, *found]
     for each in sorted(every, key=attrgetter("number")):

@@ -51,7 +51,7 @@ _MAX_METAINDEX = 1 << 10
 
 
 class ListedSst(Struct, frozen=True):
-    """What the MANIFEST says about an SST file; all bounds are inclusive."""
+    """An SST file's properties according to the MANIFEST; all bounds are inclusive."""
 
     size: int
     smallest_key: bytes
@@ -69,7 +69,7 @@ class Remains:
     """
 
     def __init__(self, reader: SstSource, listed: ListedSst) -> None:
-        """Search a file, whose reads must not fail.
+        """Search a damaged SST file for valid blocks; `reader` must not raise I/O errors.
 
         Raise CorruptionError if nothing in it is usable, or if it is not the `listed` file.
         """
@@ -109,7 +109,7 @@ class Remains:
         raise CorruptionError("its first block is not valid")
 
     def _find_metadata(self, last: list[BlockHandle]) -> None:
-        """Read the metaindex and the properties, through the footer or else from `last`."""
+        """Read the metaindex and properties via the footer, or from the final blocks `last`."""
         reader, size = self._reader, self._listed.size
         with contextlib.suppress(CorruptionError):
             sst = SstReader(reader, "", ingested=True)
@@ -195,7 +195,7 @@ class Remains:
 
     @property
     def _is_ingested(self) -> bool:
-        """Whether the sequence number of all records is the one in the MANIFEST."""
+        """Whether the file was ingested, so that the MANIFEST has its records' sequence number."""
         if self._properties is not None:
             return EXTERNAL_VERSION in self._properties.user
         listed = self._listed

@@ -81,13 +81,13 @@ class LostFolder:
         self._state, self._check_cancelled = state, check_cancelled
 
     def ssts(self) -> Iterator[SetAside]:
-        """Yield the SST files that are not shown to be harmless."""
+        """Yield the SST files in `lost/` that may have records that the store lacks."""
         for path, listed in self.unexplained():
             if found := self._examine(path, listed, has_old_state=self._history.is_whole):
                 yield found
 
     def unexplained(self) -> Iterator[tuple[Path, LiveFile | None]]:
-        """Yield the SST files that the MANIFESTs do not show to be harmless, without reading them.
+        """Yield the SST files in `lost/` that are neither obsolete nor still in the store.
 
         With each comes its entry in an old MANIFEST, if the store was using it.
         """
@@ -99,7 +99,7 @@ class LostFolder:
                 yield path, listed
 
     def logs(self) -> Iterator[SetAside]:
-        """Yield the WAL files of which the repair cannot have converted all writes."""
+        """Yield the WAL files in `lost/` whose corruption made the repair skip some writes."""
         for number, path in numbered(self._folder, r"(\d+)\.log").items():
             self._check_cancelled()
             try:
@@ -113,7 +113,7 @@ class LostFolder:
 
     @cached_property
     def _history(self) -> _History:
-        """What the old MANIFESTs say. Each repair leaves one, and their numbers have no order."""
+        """The SST files that the old MANIFESTs in `lost/` list; each repair leaves one MANIFEST."""
         paths = numbered(self._folder, MANIFESTS).values()
         history = _History(is_whole=bool(paths))
         for state in map(self._old_state, paths):
@@ -150,7 +150,7 @@ class LostFolder:
         return SetAside(path, what, file, is_bounded=True) if what else None
 
     def _examine_unindexed(self, path: Path, *, has_old_state: bool) -> SetAside | None:
-        """Compare the leading blocks of a file that a killed flush or compaction may have left."""
+        """Compare an SST file without an index, as a killed flush leaves it, with the store."""
         first, family, last, sequence = b"", "", b"", 0
         for keys, values, trailers in self._leading_blocks(path):
             first, family = first or keys[0], family or family_of_record(keys[0], values[0])
@@ -185,7 +185,7 @@ class LostFolder:
                 yield keys, values, trailers
 
     def _difference(self, file: LiveFile, blocks: Iterator[_Block]) -> str:
-        """Return what the store lacks of a file's records, or "" if it has all of them."""
+        """Describe the records of `file` that the store lacks, or return "" if it has them all."""
         lookup = Lookup(self._tables, file.family, file.smallest_key, file.largest_key + b"\0")
         deletions, before = 0, b""
         try:

@@ -30,7 +30,7 @@ _STORED_IDENT_KEY = bytes([len(IDENT_KEY)]) + IDENT_KEY
 
 
 class SstFacts(Struct, frozen=True):
-    """What an SST file says about itself.
+    """The properties of an SST file, as read from the file itself.
 
     `family_id` is None if the file does not record it. The key bounds are inclusive, and are wider
     than the true ones if the first or last block is corrupt. `largest_sequence` is 0 for an
@@ -48,7 +48,7 @@ class SstFacts(Struct, frozen=True):
 
 
 class WalFacts(Struct):
-    """What the readable records of a store's WAL files show.
+    """A summary of the readable records in a store's WAL files.
 
     - `first`, `last`: the lowest and highest sequence number, or None and 0 without any write.
     - `families`: by column family ID, the name that the family's first value suggests.

@@ -34,7 +34,7 @@ Stored = tuple[ByteStrings, StoredValues]
 
 
 class Ways(Struct, frozen=True):
-    """What a scan needs in order to read one column family of a store.
+    """The readers with which a scan can read one column family of a store.
 
     - `tables`: a function that returns the SST files for bkctl's own reader. The function raises
       UnreadableError if some records of the column family are not in those files.

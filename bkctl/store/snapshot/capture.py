@@ -69,7 +69,10 @@ class _FileSet(Generic[_File]):
         return len(self._unopened)
 
     def note(self, changes: Mapping[int, _File | None], *, is_complete: bool) -> None:
-        """Close the deleted files, and note the new ones; a complete list deletes all others."""
+        """Apply MANIFEST changes: close the deleted files, and queue the new files for `open`.
+
+        With `is_complete`, `changes` lists all live files, so any other file counts as deleted.
+        """
         gone = self._names.keys() - changes.keys() if is_complete else set()
         for number, file in changes.items():
             if file is None:
@@ -228,7 +231,7 @@ class Capture:
             self._blobs.note({file.number: file for file in self._rescued_blobs}, is_complete=True)
 
     def untracked(self, state: ManifestState) -> list[int]:
-        """Return the SST files in the directory that the captured `state` does not explain."""
+        """Return the numbers of the SST files on disk that the MANIFEST `state` does not know."""
         numbers = set(self.listed_ssts) - state.known_numbers - {f.number for f in self.removed}
         first = state.log_history.next_file
         if numbers and first < state.next_file and self._is_continued(first):
@@ -237,7 +240,9 @@ class Capture:
         return sorted(numbers)
 
     def _is_continued(self, first: int) -> bool:
-        """Return whether the MANIFEST, whose first file number is `first`, replaced a full one.
+        """Return whether RocksDB started this MANIFEST because the previous one grew too large.
+
+        `first` is the first file number that this MANIFEST records.
 
         RocksDB writes an OPTIONS file after the MANIFEST with which it opens a store.
         """

@@ -65,7 +65,7 @@ def check_lost_folder(
 
 
 def _check_running(folder: LostFolder) -> tuple[str, ...]:
-    """Refuse only a loss that an old MANIFEST proves, and return a warning about other files.
+    """Check a running store's `lost/`: raise for a proven loss, and return warnings otherwise.
 
     Their records are not compared: TiKV has overwritten and removed records since the repair.
     """

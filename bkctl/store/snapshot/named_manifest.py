@@ -194,7 +194,7 @@ class FollowedManifest(Generic[_Versions]):
                 self.problem = manifest_error(self.named.path, e)
 
     def _apply_chunks(self, descriptor: int) -> bool:
-        """Apply the ordinary records of a long history; return False if the rest is too short."""
+        """Apply MANIFEST records in bulk; return False if too few remain for that to pay off."""
         named, versions = self.named, self.versions
         if named.size - self._offset < _CHUNK_SIZE or not isinstance(versions, VersionSet):
             return False

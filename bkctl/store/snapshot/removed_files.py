@@ -28,7 +28,9 @@ _REMOVED = "a repair tool has removed this file from the MANIFEST"
 def find_removals(
     layout: StoreLayout, manifest: Path, versions: RemovalTracker, pread: Pread
 ) -> list[RemovedSst]:
-    """Return the removals since RocksDB last had the store open; `versions` is from `manifest`.
+    """Return the SST files that a repair tool has removed since RocksDB last opened the store.
+
+    `versions` is the parsed state of `manifest`.
 
     Files that were moved to `lost/` are left to the check of that directory.
     """
@@ -71,7 +73,7 @@ def _order(name: str) -> tuple[int, str]:
 
 
 def _removals_in(manifest: NamedManifest, pread: Pread) -> list[RemovedSst]:
-    """Return the removals in an old MANIFEST that the tool has started, without reading others."""
+    """Return the SST files that a repair tool removed at the start of an old MANIFEST."""
     versions = RemovalTracker()
     # Without this MANIFEST, its removed file is still compared with the store as an untracked one.
     with contextlib.suppress(CorruptionError, SourceError), manifest.opened() as descriptor:
@@ -83,7 +85,7 @@ def _removals_in(manifest: NamedManifest, pread: Pread) -> list[RemovedSst]:
 
 
 def refusal(db_dir: Path, file: LiveFile) -> CorruptionError:
-    """Return the error for a store that needs the removed `file`."""
+    """Return the error for a store that needs `file`, which a repair tool has removed."""
     return CorruptionError(
         f"{db_dir / file.name}: {_REMOVED}, so the store lacks its records (column family "
         f"{file.family}, keys {file.smallest_key.hex().upper()} to "
@@ -99,7 +101,7 @@ def affected_keys(file: LiveFile, held: KeySet) -> KeySet:
 
 
 def doubts(db_dir: Path, file: LiveFile, held: KeySet) -> list[UncertainKeys]:
-    """Return the keys among `held` that are uncertain because the removed `file` is read."""
+    """Return the key ranges in `held` that become uncertain if a removed SST file is read."""
     why = (
         f"{db_dir / file.name}: {_REMOVED}, and TiKV deletes it when it starts; its valid records "
         "are read"

@@ -45,7 +45,7 @@ _SPACE_STEP = 1 / 16
 
 
 class Needs(Struct, frozen=True):
-    """What a command still has to read from a store snapshot, and where it writes.
+    """The data that a command still has to read from a store snapshot, and where it writes.
 
     - `families`: the column families that are read in `spans`.
     - `spans`: sorted, disjoint ranges [start, end) of data keys.
@@ -77,7 +77,7 @@ class ReleaseCause(Struct, frozen=True):
     is_renewable: bool
 
     def error(self) -> ShortageError:
-        """Return the error for work that needs the snapshot."""
+        """Return the error to raise for a read from the released snapshot."""
         return (LowSpaceError if self.is_renewable else TempSpaceError)(self.reason)
 
 
@@ -183,7 +183,7 @@ class SpaceGuard:
 
     @contextlib.contextmanager
     def explaining(self) -> Iterator[None]:
-        """Replace an error in the block with that of `release`, if it was set meanwhile."""
+        """If the snapshot's files were released, report that instead of an error in the block."""
         try:
             yield
         except (BkctlError, OSError) as e:

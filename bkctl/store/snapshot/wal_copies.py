@@ -149,7 +149,10 @@ class WalCopies:
     def _salvage(
         self, logs: Sequence[OpenLog], files: Sequence[OpenFile], cause: str, damage: DamageLog
     ) -> int:
-        """Copy all valid write batches unfiltered, because the gap is located by counting them."""
+        """Copy all valid batches of a corrupt WAL, and record the gap in `damage`.
+
+        The batches are not filtered, because the gap is located by counting them.
+        """
         pairs = list(zip(logs, files, strict=True))
         start = find_gap(
             (
@@ -234,7 +237,7 @@ class WalCopies:
             raise WalReusedError
 
     def _while_fitting(self, batches: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield `batches` until space runs short, and then only count them, to name the amount."""
+        """Yield `batches` while disk space lasts; then only sum their sizes for the error."""
         for batch in batches:
             self._check()
             self._copied += len(batch)

@@ -98,7 +98,7 @@ class ParallelFilters:
         self._running: deque[tuple[Helper, Iterator[_Answer]]] = deque()
 
     def next_batches(self, file: OpenFile, progress: WalProgress) -> Iterator[bytes]:
-        """Do as `LogFilter.batches` does for the next file, after the previous one has ended."""
+        """Yield the next WAL file's filtered batches; exhaust them before calling this again."""
         try:
             self._start_idle()
             helper, answers = self._running.popleft()

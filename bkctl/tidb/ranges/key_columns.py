@@ -1,4 +1,4 @@
-"""Finds the value of a key column at which arbitrary bytes divide the column's encoded values.
+"""Converts arbitrary key bytes to the nearest value of a key column, for SQL conditions.
 
 The end of a key range need not be a key: an SST file's index has shortened keys, and an exclusive
 end has a byte appended. Such bytes are therefore not decoded, but compared with encoded values.
@@ -114,7 +114,10 @@ def integer_handle(column: Column | None, *, in_index: bool) -> KeyColumn:
 
 
 def _search(value_at: Callable[[int], Value], first: int, last: int, data: bytes) -> int:
-    """Return the first number whose value `data` starts with or sorts before, or `last + 1`."""
+    """Find by binary search the first number whose encoded value is not less than `data`.
+
+    A value that is a prefix of `data` counts as equal. Return `last + 1` if there is none.
+    """
     while first <= last:
         middle = (first + last) // 2
         encoded = value_at(middle).encoded
@@ -128,7 +131,7 @@ def _search(value_at: Callable[[int], Value], first: int, last: int, data: bytes
 def _ordered(
     value_at: Callable[[int], Value], first: int, last: int
 ) -> Callable[[bytes], ValuePosition]:
-    """Return the locator of a type whose values are numbered in order from `first` to `last`."""
+    """Return a function that locates key bytes among sorted values numbered `first` to `last`."""
 
     def locate(data: bytes) -> ValuePosition:
         number = _search(value_at, first, last, data)
@@ -206,7 +209,7 @@ def _times(column: Column) -> Callable[[bytes], ValuePosition]:
 
 
 def _moments(column: Column) -> Callable[[bytes], ValuePosition]:
-    """Return the locator of a date type. A table can have invalid dates, such as 2024-00-00."""
+    """Return a function that locates key bytes among dates, including those like 2024-00-00."""
     name, kind, places = quoted(column.name.text), column.type.kind, _fraction_digits(column)
     step = _DAY if kind == kinds.DATE else 10 ** (6 - places)
     origin, end = datetime.datetime.min, datetime.datetime.max
@@ -244,7 +247,7 @@ def _moments(column: Column) -> Callable[[bytes], ValuePosition]:
 
 
 def _texts(column: Column, prefix_length: int) -> Callable[[bytes], ValuePosition]:
-    """Return the locator of a string type, whose keys hold the sort keys of its collation."""
+    """Return a function that locates key bytes among the sort keys of a string column."""
     name, collation = quoted(column.name.text), column.type.collation.lower()
     name = f"LEFT({name}, {prefix_length})" if prefix_length > 0 else name
 

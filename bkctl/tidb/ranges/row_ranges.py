@@ -58,7 +58,7 @@ class Cut(Struct, frozen=True):
 
 
 def find_cut(layout: KeyLayout, data: bytes, *, is_end: bool) -> Cut:
-    """Return the position that has exactly the keys less than `data` before it.
+    """Convert the key bytes `data` to a boundary that is expressed in column values.
 
     If SQL cannot express that position, return one that makes the range wider.
     """

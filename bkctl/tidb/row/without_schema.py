@@ -20,7 +20,7 @@ _MAX_COLUMN_ID = 1 << 32
 
 
 class StoredType(IntEnum):
-    """What a row itself records about the type of a value."""
+    """The type of a column value, as far as the stored row shows it without a schema."""
 
     NULL = 0
     BYTES = 1

@@ -23,7 +23,7 @@ _BITS = 64
 
 
 class Rebuild(Struct, frozen=True):
-    """The `indexes` to replace in order, and the statements to run before and after that."""
+    """A plan to rebuild `indexes` in order, with the SQL statements to run before and after."""
 
     before: tuple[str, ...]
     indexes: tuple[Index, ...]

@@ -44,7 +44,7 @@ def restart_statements(table: Table, name: str) -> list[str]:
 
 
 def is_unused_copy(table: Table, found: Table) -> bool:
-    """Return whether a sequence with the definition of `table` has given no value to a user.
+    """Return whether the sequence `found`, re-created from `table`, has never issued a value.
 
     That is so if it stands where CREATE SEQUENCE or one of the `restart_statements` leaves it.
     """

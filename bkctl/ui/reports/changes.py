@@ -59,7 +59,7 @@ def print_transactions(
 def print_transactions_json(
     history: History, transactions: Transactions, ddl: Sequence[Ddl]
 ) -> None:
-    """Print the same as one JSON document, with timestamps as strings."""
+    """Print the transactions and DDL statements as a JSON document, with timestamps as strings."""
     window = [(str(history.start_ts), str(history.end_ts), history.is_net)]
     rows = (
         (

@@ -94,7 +94,7 @@ def comparison_failures(name: str, comparisons: Sequence[LogComparison]) -> Iter
 
 
 def comparison_lines(comparisons: Sequence[LogComparison]) -> Iterator[str]:
-    """Yield what was compared, the findings, and last what to do about them."""
+    """Yield the report lines of log comparisons: their scope, findings and remedies."""
     for found in comparisons:
         naming.use(found.names)
         yield from _lines(found)

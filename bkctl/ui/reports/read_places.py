@@ -25,7 +25,7 @@ def read_place_fields(place: ReadPlace | None) -> dict[str, object]:
 
 
 def read_place_lines(place: ReadPlace | None) -> Iterator[str]:
-    """Yield a line for the hosts, and one for this machine, if each has read files."""
+    """Yield report lines that name the hosts that read the backup, and why any was read here."""
     if place is not None and place.hosts:
         names = ", ".join(place.hosts[:_MAX_SHOWN])
         more = " and others" if place.hosts[_MAX_SHOWN:] else ""
@@ -35,7 +35,7 @@ def read_place_lines(place: ReadPlace | None) -> Iterator[str]:
 
 
 def route_line(place: ReadPlace) -> str:
-    """Return the line of a restore's report that says which way the data takes."""
+    """Return the report line that says whether restored data passes through the hosts or here."""
     way = format_count(len(place.hosts), "host") if place.hosts else "this machine"
     also = ", and this machine" if place.hosts and place.reason else ""
     return f"through {way}{also}" + (f", because {place.reason}" if place.reason else "")

@@ -84,7 +84,7 @@ def replica_failures(check: ReplicaCheck) -> Iterator[Failure]:
 
 
 def replica_lines(check: ReplicaCheck) -> Iterator[str]:
-    """Yield the verdict, the first differences with example rows, and what to do."""
+    """Yield the report lines of a replica comparison: verdict, example rows and remedies."""
     verdict = "they agree" if check.regions else "nothing to compare"
     if check.differences:
         regions = len({each.region_id for each in check.differences})

@@ -91,7 +91,7 @@ def row_failures(report: RowReport) -> Iterator[Failure]:
 
 
 def row_check_lines(report: RowReport) -> Iterator[str]:
-    """Yield what was checked, the findings, and last what to do about them."""
+    """Yield the report lines of a row check: its scope, findings and remedies."""
     if report.obstacle:
         yield f"rows were not checked, because {report.obstacle}"
         return

@@ -92,7 +92,7 @@ class FormattedRows(Struct, frozen=True):
     chunks: Iterable[str]
 
     def lines(self) -> Iterator[str]:
-        """Yield the chunks."""
+        """Yield the chunks of preformatted JSON rows."""
         return iter(self.chunks)
 
 

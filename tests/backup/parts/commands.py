@@ -9,7 +9,7 @@ from tests.support.console import Outcome, bkctl
 
 
 class Fleet:
-    """Stores' directories, a storage that they share, and the options that all parts have."""
+    """Runs per-store backups (`--part`) of several stores with a shared storage and options."""
 
     def __init__(self, stores: list[Path], storage: Path, **options: object) -> None:
         self.stores, self.storage = stores, storage
@@ -21,7 +21,7 @@ class Fleet:
 
     @property
     def folder(self) -> Path:
-        """The backup's."""
+        """The backup's directory."""
         return self.storage / self.name
 
     def part(self, number: int, *more: object) -> Outcome:
@@ -52,7 +52,7 @@ class Fleet:
         return bkctl("seal", self.name, "--storage", self.storage, "--json", *more)
 
     def together(self, *numbers: int) -> Any:
-        """The report of a backup of the stores at one place."""
+        """Back up the given stores with one command, without `--part`, and return the report."""
         dbs = [word for number in numbers for word in ("--db", self.stores[number])]
         done = bkctl(
             "backup",
@@ -73,9 +73,9 @@ class Fleet:
 
 
 def content(report: Any) -> list[object]:
-    """What two reports of the same backup have in common.
+    """Return the fields of a report that must be equal however the backup was taken.
 
-    Each part knows by its own store what that was to have, so that times may differ a bit.
+    Exact recovery points are omitted, because each per-store backup derives its own.
     """
     covered: list[dict[str, object]] = []
     for each in report["covered"]:

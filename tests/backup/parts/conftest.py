@@ -33,6 +33,6 @@ def taken_once(dead3: list[Path], tmp_path_factory: pytest.TempPathFactory) -> F
 
 @pytest.fixture
 def taken(taken_once: Fleet, tmp_path: Path) -> Fleet:
-    """A copy, to be changed."""
+    """Return a copy of the unsealed `--part` backup, which the test may modify."""
     shutil.copytree(taken_once.storage, tmp_path / "repository")
     return Fleet(taken_once.stores, tmp_path / "repository", **ACKED)

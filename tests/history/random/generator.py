@@ -23,7 +23,7 @@ class Transaction:
 
 
 class Generator:
-    """Makes transactions that all succeed. Few keys and values make them meet each other often."""
+    """Generates random valid transactions on so few keys and values that they often overlap."""
 
     def __init__(self, table: Table, seed: str) -> None:
         self._table, self._rng = table, random.Random(seed)
@@ -34,7 +34,7 @@ class Generator:
         self._open = Transaction()
 
     def initial(self) -> Transaction:
-        """Return the transaction that replaces all rows of the table with the first ones."""
+        """Return the transaction that resets the table to its initial rows."""
         self._open = Transaction([f"DELETE FROM {self._table.full_name}"])
         for _ in range(self._rng.randint(2, 5)):
             self._insert()
@@ -141,7 +141,7 @@ class Generator:
             self._write(handle, self._updated(row, values))
 
     def _shift(self) -> None:
-        """Move each unique number to its neighbor's, or else update all rows."""
+        """Shift the unique column `rank` by one in all rows; without it, update all rows."""
         names = [each.name for each in self._table.columns]
         if "rank" not in names:
             self._update_all()

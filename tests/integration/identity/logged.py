@@ -16,7 +16,7 @@ from tests.integration.tools import br, run_bkctl
 
 
 class Origin(Enum):
-    """How the first rows come into their tables."""
+    """The way in which the initial rows are loaded into their tables."""
 
     WRITTEN = "INSERT"
     IMPORTED = "IMPORT INTO FROM SELECT"
@@ -26,7 +26,7 @@ class Origin(Enum):
 def play_logged(
     cluster: Cluster, stage: Stage, log: Path, origin: Origin, first_seed: int
 ) -> Iterator[tuple[Trial, History]]:
-    """Play a story of each shape on an empty stage, and yield them once the log has them all."""
+    """Run a random history for each table shape, and yield them once the log backup has them."""
     stories = [make_up(first_seed + n, shape) for n, shape in enumerate(SHAPES)]
     with tempfile.TemporaryDirectory(dir=cluster.home) as base:
         _prepare(cluster, stage, stories, origin, base)

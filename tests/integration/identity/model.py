@@ -27,7 +27,7 @@ _UNDECIDED: Values = {}
 
 @dataclass(frozen=True)
 class Commit:
-    """The state after a transaction, and where each row was that is not new."""
+    """The tables after a transaction; `origins` has the previous position of each existing row."""
 
     is_bad: bool
     state: State
@@ -38,7 +38,7 @@ class Commit:
 
 
 class Model:
-    """The answers for a history, whose first commit inserts the first rows."""
+    """Computes the correct results of undoing a history, whose first commit loads the rows."""
 
     def __init__(self, commits: list[Commit]) -> None:
         self._commits = commits
@@ -59,12 +59,12 @@ class Model:
         self._bad = tuple(n for n, commit in enumerate(commits) if commit.is_bad)
 
     def answer(self) -> list[tuple[str, Values | str]]:
-        """Return the right rows, for a message."""
+        """Return the rows that a correct undo leaves, for a failure message."""
         rows = self._replay(self._bad)
         return [(who[0].name, _by_key(row, rows) or "a conflict") for who, row in rows.items()]
 
     def allows(self, found: State, listed: set[Place]) -> bool:
-        """Return whether each row is right, or is listed under a handle that it once had."""
+        """Return whether each `found` row is correct, or was reported in `listed` as a conflict."""
         named = {who for names in self._names for place, who in names.items() if place in listed}
         replays = {
             reverted: self._replay(reverted)
@@ -82,7 +82,7 @@ class Model:
         )
 
     def count_free(self, found: State) -> tuple[int, int]:
-        """Return how many damaged rows have no real conflict, and how many of them were left."""
+        """Count the damaged rows without a real conflict, and those of them left unreverted."""
         right, damaged = self._replay(self._bad), self._rows[-1]
         free = {who for who in right | damaged if right.get(who) != damaged.get(who)}
         free -= self._written_again() | {who for who in right if right[who] is _UNDECIDED}
@@ -119,7 +119,7 @@ class Model:
         return found
 
     def _is_whole(self, n: int, chosen: _Rows, replays: dict[tuple[int, ...], _Rows]) -> bool:
-        """Return whether the rows of a commit that depend on each other all keep it, or none."""
+        """Return whether commit `n`, if it is indivisible, was reverted in all rows or in none."""
         if not self._commits[n].is_indivisible:
             return True
         before, after = self._rows[n - 1], self._rows[n]
@@ -201,7 +201,7 @@ def _by_key(row: Values, rows: _Rows) -> Values:
 
 
 def _mixtures(rows: list[Values | None]) -> list[Values | None]:
-    """Return each row that takes its columns from these rows, and None if that is among them."""
+    """Return all combinations of the column values of `rows`, plus None if `rows` has it."""
     whole = [row for row in rows if row]
     columns = {name: dict.fromkeys(row[name] for row in whole) for row in whole for name in row}
     mixed = [dict(zip(columns, each, strict=True)) for each in product(*columns.values()) if each]
@@ -211,7 +211,7 @@ def _mixtures(rows: list[Values | None]) -> list[Values | None]:
 def _matches(
     choices: list[tuple[Who, list[Values | None]]], found: list[tuple[Table, Values]], chosen: _Rows
 ) -> Iterator[_Rows]:
-    """Yield each way to get the found rows by one choice for each identity; None is no row."""
+    """Yield each choice of one candidate per row identity that gives exactly the `found` rows."""
     if not choices:
         if not found:
             yield chosen
@@ -226,7 +226,7 @@ def _matches(
 
 
 def twins(commits: list[Commit]) -> Iterator[tuple[str, list[Commit]]]:
-    """Yield plainer histories with the same committed states, each with what tells it apart.
+    """Yield simpler histories with the same committed states, each with a description.
 
     No tool can tell such a history from the true one, and a useful tool must revert it.
     """
@@ -244,9 +244,10 @@ def twins(commits: list[Commit]) -> Iterator[tuple[str, list[Commit]]]:
 
 
 def _in_place(old: State, new: State, origins: dict[Place, Place]) -> dict[Place, Place]:
-    """Take a handle for one row, unless the states show that keys of its table may have changed.
+    """Return `origins`, assuming that a row at the same handle is the same row.
 
-    They do if handles both vanish and appear, or if a row's values turn up under another handle.
+    Tables whose keys may have changed are exempt: those in which handles both vanish and appear, or
+    in which a row's values appear under another handle.
     """
     left = [place for place in old if old[place] != new.get(place)]
     came = [place for place in new if new[place] != old.get(place)]
@@ -264,7 +265,7 @@ def _in_place(old: State, new: State, origins: dict[Place, Place]) -> dict[Place
 
 
 def _paired(old: State, new: State, origins: dict[Place, Place]) -> dict[Place, Place]:
-    """Take a deleted and an inserted row for one if only they share a key, or all other values."""
+    """Add to `origins` each deleted and inserted row that uniquely match by key or by values."""
     pairs = [
         (target, source)
         for source in old.keys() - origins.values()

@@ -45,7 +45,7 @@ class Table:
 
 @dataclass(frozen=True)
 class Shape:
-    """The tables of one history, a parent before its child, and the zone of their writers."""
+    """The tables of one test history, parents first, and the time zone of the writing sessions."""
 
     tables: tuple[Table, ...]
     zone: str = SERVER_ZONE

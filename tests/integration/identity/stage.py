@@ -1,4 +1,4 @@
-"""Play a story on a real TiDB, and record what each transaction committed."""
+"""Run a generated history (`Story`) on a real TiDB, and record each committed state."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.integration.sql import Session
 
 @dataclass
 class History:
-    """A played story. Each bad transaction has its ID and a timestamp after its commit."""
+    """A story's results on TiDB. `bad` has each bad transaction's ID and a later timestamp."""
 
     story: Story
     commits: list[Commit] = field(default_factory=list)
@@ -21,7 +21,7 @@ class History:
 
 
 class Stage:
-    """A database of its own, whose tables the stories reuse."""
+    """A private TiDB database in which generated histories (`Story`) run, reusing its tables."""
 
     def __init__(self, sql: Session, database: str) -> None:
         self.sql, self.database = sql, database
@@ -65,7 +65,7 @@ class Stage:
             )
 
     def play(self, story: Story) -> History:
-        """Run the transactions on the first rows, and assert that the model follows TiDB."""
+        """Run a story's transactions on TiDB, and assert that the model predicts each result."""
         self.sql.run(f"SET time_zone = '{story.shape.zone}'")
         history, world, places = History(story), World(story.shape), {}
         for n, each in enumerate((Transaction(False, story.first_rows), *story.transactions)):
@@ -99,7 +99,7 @@ class Stage:
         return state
 
     def check(self, shape: Shape) -> None:
-        """Assert that indexes and stored generated columns are as the writers' zone gives them."""
+        """Assert that indexes and stored generated columns are correct in the shape's time zone."""
         self.sql.run(f"SET time_zone = '{shape.zone}'")
         for table in shape.tables:
             self.sql.run(f"ADMIN CHECK TABLE {table.name}")
@@ -136,7 +136,7 @@ def _select(row: Values) -> str:
 
 
 def _locate(world: World, state: State, old: dict[int, Place]) -> dict[int, Place]:
-    """Return the handle of each identity. Among equal rows, each keeps its handle if it can."""
+    """Map each model row to its handle in TiDB, preferring its old handle among equal rows."""
     rows = {who: (table, row) for table, each in world.rows.items() for who, row in each.items()}
     places = {who: old[who] for who in rows if state.get(old.get(who)) == rows[who][1]}
     for who, (table, row) in rows.items():

@@ -1,4 +1,4 @@
-"""Make up histories from a seed: first rows, bad and good transactions, and a way to undo."""
+"""Generate histories from a seed: initial rows, bad and good transactions, and undo options."""
 
 from __future__ import annotations
 

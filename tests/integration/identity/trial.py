@@ -24,7 +24,7 @@ _LEFT_ALONE = 8
 
 @dataclass(frozen=True)
 class Trial:
-    """Where bkctl reads and writes. `knows_old_rows` if its source has every before image."""
+    """Runs and checks undos from one source; `knows_old_rows` if it has every before image."""
 
     stage: Stage
     tidb: str
@@ -32,7 +32,10 @@ class Trial:
     knows_old_rows: bool = True
 
     def judge(self, history: History, rows: Counter[str]) -> str:
-        """Undo, assert that the result is right, count its `rows`, and return the outcome."""
+        """Undo a history and assert that the result is correct; add statistics to `rows`.
+
+        Return the name of the outcome.
+        """
         story = history.story
         if any(new.is_bad and new.state == old.state for old, new in pairwise(history.commits)):
             return INVISIBLE

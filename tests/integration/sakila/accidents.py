@@ -6,7 +6,7 @@ from tests.integration.sakila.database import RENUMBERED
 
 
 class Accident(NamedTuple):
-    """The tables that it changes, its statements, and DDL that follows it.
+    """A mistaken transaction: the tables that it changes, its statements, and DDL that follows.
 
     `{old}` stands for the first table's first 300 rows, as a job has exported them beforehand.
     """

@@ -26,17 +26,18 @@ Logged = tuple[int, Command | None]
 
 
 def key_of(rng: random.Random, region: Region) -> bytes:
-    """A key that is the region's, mostly."""
+    """Return a random key, which is inside `region` 95% of the time."""
     keys = [bytes([first, second]) for first in range(97, 123) for second in b"05"]
     inside = [key for key in keys if region.holds(key)]
     return rng.choice(inside if inside and rng.random() < 0.95 else keys)
 
 
 class Cluster:
-    """The truth: `store` has applied all that is in `logs`.
+    """The reference state of a random history: `store` has applied every entry in `logs`.
 
-    `pending` are merges that have begun: (first entry to carry, commit), by the source. `needs` are
-    the last entries that a source has to have, `known` those that have to be known as committed.
+    `pending` maps the source Region of each started merge to the first entry to carry and the
+    commit index. `needs` and `known` have the last index that a source must have, and must know to
+    be committed.
     """
 
     def __init__(self, rng: random.Random, is_stale: bool) -> None:

@@ -31,7 +31,7 @@ STATES = {"Normal": 0, "Applying": 1, "Tombstone": 2, "Merging": 3, "Unavailable
 
 @dataclass
 class Part:
-    """Of one region's log what is here: entries from index `first` on, `commit`, in the order."""
+    """The part of one Region's Raft log that a store has, with its first and its commit index."""
 
     log: list[Logged]
     first: int
@@ -43,7 +43,7 @@ class Part:
 
 
 class Local:
-    """What the store has: its kv store as the model `kv`, and a part of each log."""
+    """A lagging store: the model `kv` of its KV store, and a prefix of each Region's Raft log."""
 
     def __init__(self, cluster: Cluster, mode: str) -> None:
         self.rng = rng = cluster.rng
@@ -75,7 +75,7 @@ class Local:
             self.parts[region.id].first = rng.randint(6, region.truncated[0] + 1)
 
     def _add_stale(self, cluster: Cluster, region_id: int, part: Part) -> None:
-        """Entries that another leader logged here, and that never were committed."""
+        """Append uncommitted entries of another leader to the store's Raft log of a Region."""
         region = cluster.store.regions[region_id]
         # The truth has even terms.
         term = 1 + (part.log[-1][0] if part.log else 6)
@@ -85,7 +85,7 @@ class Local:
             part.log.append((term, command))
 
     def expected(self, mode: str) -> Store:
-        """What must be found once the log is applied."""
+        """Return the expected state of the store after its Raft log is applied in `mode`."""
         store, parts = copy.deepcopy(self.kv), copy.deepcopy(self.parts)
         if mode == "ignore":
             return store
@@ -112,7 +112,7 @@ class Local:
                     _append(parts[merge["source"].id], merge)
 
     def write(self, folder: Path) -> None:
-        """Make the data directory."""
+        """Write the store's data directory, with its KV store, Raft log and import files."""
         self._write_kv(folder / "db")
         if self.rng.random() < 0.2:
             self._write_rocksdb(folder / "raft")
@@ -194,7 +194,7 @@ class Local:
 
 
 def _append(part: Part, merge: dict[str, Any]) -> None:
-    """What a merge's source does with what the merge carries."""
+    """Append the entries that a CommitMerge carries to the source Region's log `part`."""
     entries = [e for e in merge["entries"] if e.index > part.commit]
     first, commit = merge["first"], merge["commit"]
     if entries:
@@ -209,7 +209,7 @@ def _append(part: Part, merge: dict[str, Any]) -> None:
 
 
 def open_kv(path: Path) -> tuple[Rdict, dict[str, Rdict]]:
-    """A store's kv RocksDB, and its families by name; made if it is not there."""
+    """Open or create a store's KV RocksDB, and return it with its column families by name."""
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     options.create_missing_column_families(True)

@@ -95,19 +95,19 @@ def peer_message(peer: Peer) -> metapb_pb2.Peer:
 
 
 class Skipped(Exception):
-    """The command has no effect."""
+    """Raised if a Raft command is rejected, and so has no effect."""
 
 
 @dataclass
 class Store:
-    """`kv` by family, `regions` by id; `files` are what import/ has: (family, pairs) by name."""
+    """A model store: records by CF, Regions by ID, and import files as (CF, pairs) by name."""
 
     kv: dict[str, dict[bytes, bytes]] = field(default_factory=lambda: {f: {} for f in FAMILIES})
     regions: dict[int, Region] = field(default_factory=dict)
     files: dict[str, tuple[str, dict[bytes, bytes]]] = field(default_factory=dict)
 
     def apply(self, region_id: int, index: int, command: Command | None) -> bool:
-        """Apply an entry; False if it merges a region that is not as far yet."""
+        """Apply a Raft entry; return False if it is a merge whose source Region is not ready."""
         region = self.regions[region_id]
         assert index == region.applied + 1
         assert region.is_running
@@ -302,7 +302,7 @@ class Store:
 
 
 def encode(index: int, term: int, command: Command | None) -> eraftpb_pb2.Entry:
-    """The entry of a command; of none, a new leader's."""
+    """Encode a command as a Raft entry; None gives the empty entry of a new leader."""
     entry = eraftpb_pb2.Entry(index=index, term=term)
     if command is None:
         return entry

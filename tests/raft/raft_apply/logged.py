@@ -51,7 +51,7 @@ class DictKv:
 
 @dataclass
 class DictLog:
-    """What an Applier asks of a RaftLog, in memory: (commit, entries by index) of each region."""
+    """An in-memory RaftLog for an Applier, with each Region's commit index and entries."""
 
     regions: dict[int, tuple[int, dict[int, eraftpb_pb2.Entry]]] = field(default_factory=dict)
     path = Path("log")
@@ -83,7 +83,7 @@ class DictLog:
 
 @dataclass
 class Logged:
-    """A store of one's own making, and what comes of its log."""
+    """An in-memory KV store and Raft log that a test fills, and the result of applying the log."""
 
     kv: DictKv = field(default_factory=DictKv)
     log: DictLog = field(default_factory=DictLog)
@@ -147,6 +147,6 @@ def admin(kind: str, what: Any, epoch: tuple[int, int] = (1, 1)) -> Command:
 
 
 def merging(source: Region, commit: int, *entries: eraftpb_pb2.Entry, version: int = 1) -> Command:
-    """The command that merges a source of epoch (1, 1) which began to merge."""
+    """Return the CommitMerge command for a `source` Region that prepared it at epoch (1, 1)."""
     told = Region(source.id, source.start, source.end, 2, 2, source.peers)
     return admin("merge", {"source": told, "commit": commit, "entries": entries}, (1, version))

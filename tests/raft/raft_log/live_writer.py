@@ -38,7 +38,7 @@ class LiveWriter:
         self.begin(1)
 
     def begin(self, number: int) -> None:
-        """Begin a file: a recycled one, or a new one with space set aside."""
+        """Start the log file `number`, by recycling an old file or preallocating a new one."""
         self.number = number
         path = self.folder / f"{number:016}.raftlog"
         if len(self.recyclable) >= _SPARE_FILES:
@@ -62,7 +62,7 @@ class LiveWriter:
         self.put(batch.encode(self.number, compress=self.index % 2 == 0))
 
     def step(self) -> None:
-        """Write one more batch, and at times compact and give up old files."""
+        """Write one more batch, and sometimes compact the log and purge old files."""
         batch = Batch()
         for region_id in REGIONS:
             add(batch, region_id, self.index + 1, 3)

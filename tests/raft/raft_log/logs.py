@@ -28,7 +28,7 @@ def add(
 
 
 def make_log(folder: Path) -> list[FileWriter]:
-    """Regions 1 to 3, entries 10 to 49 each, in four files, of which one batch has five of each."""
+    """Write entries 10 to 49 of Regions 1 to 3 to four files, five per Region in each batch."""
     files = []
     for number in range(1, 5):
         file = FileWriter(folder, number)
@@ -44,7 +44,7 @@ def make_log(folder: Path) -> list[FileWriter]:
 
 
 def indexes(log: RaftLog, region_id: int, low: int, high: int) -> list[int]:
-    """The indexes of entries that are read, their contents checked."""
+    """Read a Region's entries in `[low, high)`, check their contents, and return their indexes."""
     found = [*log.entries(region_id, low, high)]
     assert all(e.data == data(region_id, e.index) and e.term == 5 for e in found)
     return [e.index for e in found]

@@ -19,7 +19,7 @@ INTERNAL = b"__\x01"
 
 @dataclass
 class Region:
-    """What a log holds of a region: entries by index, values by key."""
+    """A Region's data in a Raft log: entries by index, and values by key."""
 
     entries: dict[int, bytes] = field(default_factory=dict)
     values: dict[bytes, bytes] = field(default_factory=dict)
@@ -41,7 +41,7 @@ Item = tuple[int, str, tuple[object, ...]]
 
 
 class Bytes:
-    """Reads numbers and strings off the front."""
+    """A cursor that reads numbers and strings from bytes."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -97,7 +97,7 @@ def read_log(folder: Path) -> State:
 
 
 def files(folder: Path, suffix: str) -> list[Path]:
-    """A queue's files from the last hole in their numbers on."""
+    """Return a queue's files that follow the last gap in their sequence numbers."""
     numbers = sorted(
         int(match[1])
         for path in folder.iterdir()
@@ -112,7 +112,7 @@ def files(folder: Path, suffix: str) -> list[Path]:
 
 
 def batches(path: Path) -> Iterator[list[Item]]:
-    """The items of each sound batch, up to the first that is not."""
+    """Read the items of each log batch in a file, stopping at the first invalid batch."""
     data = path.read_bytes()
     if not data.startswith(HEADER):
         return
@@ -133,7 +133,7 @@ def batches(path: Path) -> Iterator[list[Item]]:
 
 
 def batch(data: bytes, pos: int, signature: int) -> list[Item] | None:
-    """The items of the batch at `pos`; None if there is no sound one."""
+    """Parse the items of the log batch at `pos`, or return None if the batch is invalid."""
     size = int.from_bytes(data[pos : pos + 7], "big")
     kind = int.from_bytes(data[pos + 7 : pos + 8], "big")
     items_at = int.from_bytes(data[pos + 8 : pos + 16], "big")

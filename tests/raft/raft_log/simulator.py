@@ -19,7 +19,7 @@ KEYS = (b"R", b"\x03" + bytes(8), b"k" * 200)
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """An entry's or a value's bytes, and which file has it."""
+    """The bytes of a Raft entry or value, and the queue and number of the file that holds them."""
 
     data: bytes
     suffix: str
@@ -28,14 +28,14 @@ class Kept:
 
 @dataclass(slots=True)
 class Region:
-    """What the engine has of a region, in memory."""
+    """The simulated engine's in-memory entries and values of one Region."""
 
     entries: dict[int, Kept] = field(default_factory=dict)
     values: dict[bytes, Kept] = field(default_factory=dict)
 
 
 class Simulator:
-    """An engine in `folder`; `save` writes its files as a process that died there leaves them."""
+    """A simulated Raft Engine; `save` writes its files to `folder` as a crash would leave them."""
 
     def __init__(self, folder: Path, seed: int) -> None:
         self.rng = rng = random.Random(seed)
@@ -66,7 +66,7 @@ class Simulator:
                 self.squeeze()
 
     def write(self) -> None:
-        """One log batch of a few changes."""
+        """Append one log batch with a few random changes."""
         batch = Batch()
         done: list[tuple[object, ...]] = []
         for _ in range(self.rng.randint(1, 6)):
@@ -77,7 +77,7 @@ class Simulator:
             self._apply(region_id, str(what), arguments, number)
 
     def purge(self) -> None:
-        """Rewrite what the older append files hold, then give those up."""
+        """Move the live data of older append files to the rewrite queue, and purge those files."""
         watermark = self.rng.choice(self.append).number
         if watermark == self.append[-1].number:
             return
@@ -92,7 +92,7 @@ class Simulator:
         self._give_up(self.append, "raftlog")
 
     def squeeze(self) -> None:
-        """Rewrite the whole rewrite queue; die in the middle of a group at times."""
+        """Rewrite the entire rewrite queue, sometimes crashing within an atomic group."""
         self.rewrite.append(self._file("rewrite", self.rewrite[-1].number + 1))
         for region_id in list(self.regions):
             self._rewrite(region_id, "rewrite", self.rewrite[-1].number, atomic=True)
@@ -101,7 +101,7 @@ class Simulator:
         self._give_up(self.rewrite, "rewrite")
 
     def save(self) -> None:
-        """Write all files, the newest with something behind their last batches."""
+        """Write all files, with random leftover bytes after the last batch of the newest files."""
         for file in self.stale:
             file.write()
         for queue in (self.append, self.rewrite):
@@ -110,7 +110,7 @@ class Simulator:
             queue[-1].write(self._left(queue[-1]))
 
     def _left(self, file: FileWriter) -> bytes:
-        """What may lie behind the last batch of a file."""
+        """Return random bytes to follow a file's last batch, such as a torn write or zeros."""
         left = b""
         if self.rng.random() < 0.4:
             torn = Batch().entries(1, 999, [entry(999, 9, b"torn" * 50)]).put(1, b"R", b"torn")
@@ -137,7 +137,7 @@ class Simulator:
         return queue[-1].number
 
     def _change(self, batch: Batch, region_id: int, done: list[tuple[object, ...]]) -> None:
-        """Put one change into the batch; later ones of the same batch do not see it."""
+        """Add a random change of a Region to `batch`, unless the batch already changes it."""
         if any(change[0] == region_id for change in done):
             return
         region = self.regions.get(region_id, Region())
@@ -205,7 +205,7 @@ class Simulator:
             region.values[key] = Kept(value, "raftlog", number)
 
     def _rewrite(self, region_id: int, suffix: str, watermark: int, *, atomic: bool) -> None:
-        """Rewrite what files of a queue up to the watermark hold of a region."""
+        """Rewrite a Region's data that is in files of the queue `suffix` up to `watermark`."""
         region = self.regions[region_id]
 
         def due(kept: Kept) -> bool:

@@ -16,7 +16,7 @@ BEGIN, MIDDLE, END = b"\x00", b"\x01", b"\x02"
 
 
 def varint(number: int) -> bytes:
-    """Seven bits a byte, lowest first."""
+    """Encode a number as a varint: seven bits per byte, lowest first."""
     out = b""
     while True:
         number, low = number >> 7, number & 0x7F
@@ -26,7 +26,7 @@ def varint(number: int) -> bytes:
 
 
 def entry(index: int, term: int, data: bytes = b"") -> bytes:
-    """An eraftpb.Entry."""
+    """Serialize a Raft entry (eraftpb.Entry)."""
     return eraftpb_pb2.Entry(index=index, term=term, data=data).SerializeToString()
 
 
@@ -112,6 +112,6 @@ class FileWriter:
         return self
 
     def write(self, left: bytes = b"") -> Path:
-        """Write the file, with `left` behind its last batch."""
+        """Write the file, with the bytes `left` after its last batch."""
         self.path.write_bytes(bytes(self.content) + left)
         return self.path

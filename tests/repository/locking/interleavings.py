@@ -24,11 +24,11 @@ Step = tuple[object, ...]
 
 
 class Broken(BaseException):
-    """The run is not followed any further."""
+    """Raised in an operation's thread to abort it when its interleaving is abandoned."""
 
 
 class Actor:
-    """One run: what it has seen so far, and whether it waits for its next call."""
+    """One concurrent operation: its storage calls so far, and the semaphores that schedule it."""
 
     def __init__(self, number: int, own: str) -> None:
         self.number, self.own = number, own
@@ -37,7 +37,7 @@ class Actor:
         self.is_over = self.is_broken = False
 
     def pause(self) -> None:
-        """Wait to be let go on."""
+        """Block until the explorer schedules this operation; raise Broken if it is aborted."""
         if not self.is_broken:
             self.waits.release()
             self.go.acquire()
@@ -46,7 +46,7 @@ class Actor:
 
 
 class SharedMemory(NoopStorage):
-    """Objects in memory, each known by who wrote it with which of his calls."""
+    """An in-memory storage that records which call of which operation wrote each object."""
 
     def __init__(self, objects: dict[str, bytes]) -> None:
         super().__init__()
@@ -103,9 +103,9 @@ class SharedMemory(NoopStorage):
 
 
 class Explorer:
-    """Tries out every order of the runs' calls; `orders` counts those that came to an end.
+    """Runs concurrent operations in every order of their storage calls.
 
-    A run is given with the name of its own object.
+    Each operation comes with the name of its own object. `orders` counts the completed orders.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class Explorer:
         self.failures: list[BaseException] = []
 
     def explore(self) -> None:
-        """Go through all orders; raises the first thing that a run raises."""
+        """Try all interleavings, and raise the first exception of any operation."""
         left: list[list[int]] = [[]]
         while left:
             left += self._follow(left.pop())
@@ -125,7 +125,7 @@ class Explorer:
                 raise self.failures[0]
 
     def _follow(self, order: list[int]) -> list[list[int]]:
-        """Run in that order, and then on; give the other ways there were to go on."""
+        """Run one interleaving that starts with `order`; return the alternatives to explore."""
         memory = SharedMemory(self._objects)
         actors = [Actor(number, own) for number, (own, _) in enumerate(self._runs)]
         threads = [

@@ -91,7 +91,7 @@ class BlobFileWriter:
         return self.add_stored(key, codec, stored)
 
     def add_stored(self, key: bytes, codec: int, stored: bytes) -> bytes:
-        """Append a record whose payload is `stored` whatever that is."""
+        """Append a record with the payload `stored`, without compressing or checking it."""
         body = struct.pack("<IB", len(stored), codec) + stored
         offset = len(self.content)
         self.content += struct.pack("<I", crc(body)) + body
@@ -101,7 +101,7 @@ class BlobFileWriter:
         return index(self.number, offset, size)
 
     def finish(self) -> bytes:
-        """The whole file."""
+        """Finish the blob file, and return its bytes."""
         handle = varint(0) + varint(0)
         if self.dictionary is not None:
             of_dictionary = self._block(self.dictionary)
@@ -113,7 +113,7 @@ class BlobFileWriter:
         return bytes(self.content)
 
     def added(self) -> bytes:
-        """What the MANIFEST says of the finished file."""
+        """Return the Titan MANIFEST field that adds the finished blob file."""
         numbers = (self.number, len(self.content), len(self.keys), 0, self.block_size)
         keys = string(min(self.keys, default=b"")) + string(max(self.keys, default=b""))
         return varint(14) + b"".join(map(varint, numbers)) + keys
@@ -129,7 +129,7 @@ class BlobFileWriter:
 
 
 def log(records: Iterable[bytes]) -> bytes:
-    """Records as a log of RocksDB's has them."""
+    """Encode records in RocksDB's log file format."""
     out = bytearray()
     for record in records:
         rest, is_first = record, True
@@ -147,7 +147,7 @@ def log(records: Iterable[bytes]) -> bytes:
 
 
 def next_file(number: int, *, family: int = 0) -> bytes:
-    """A version edit that says the next file's number, and whose files follow."""
+    """Return the start of a Titan version edit: the next file number and the column family ID."""
     return varint(1) + varint(number) + varint(10) + varint(family)
 
 

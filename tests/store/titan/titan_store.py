@@ -87,17 +87,17 @@ class TitanStore(TikvStore):
             self._write(tikv_store._Change("default", key, value))
 
     def mark(self, family: str, raw_key: bytes, ts: int) -> None:
-        """Make a blob index, in the end, of a record as it is, and of all that have its value."""
+        """Make `close` turn a record, and all records with the same value, into blob indexes."""
         value = self._get(family, tikv_store._versioned_key(raw_key, ts))
         assert value is not None
         self._indexes.add(value)
 
     def delete_range(self, family: str, start: bytes, end: bytes) -> None:
-        """Delete a range by one record of RocksDB's."""
+        """Delete a key range with a RocksDB range tombstone."""
         self._families[family].delete_range(start, end)
 
     def close(self, *, flush: bool = True) -> None:
-        """Close the store, and make blob indexes of what stands for them.
+        """Close the store, and change the type of the placeholder records to blob index.
 
         Without `flush`, the newest records stay in the log alone.
         """
@@ -121,7 +121,7 @@ class TitanStore(TikvStore):
 
 
 def write_titandb(db_dir: Path, blobs: list[BlobFileWriter], dropped: list[BlobFileWriter]) -> None:
-    """Write blob files, finished by this, and what names them, and the dropped ones no more."""
+    """Write `titandb/`: the files `blobs`, and a MANIFEST that also adds and deletes `dropped`."""
     folder = db_dir / "titandb"
     folder.mkdir(exist_ok=True)
     edits = [next_file(2)]
@@ -147,7 +147,7 @@ def _read_varint(data: bytes | bytearray, pos: int) -> tuple[int, int]:
 
 
 def _entries(data: bytearray, start: int, size: int) -> Iterator[tuple[int, int, int]]:
-    """(position of the key's tail, of the value, end) of each entry of a plain block."""
+    """Yield the offsets of the key suffix, value and end of each entry in an uncompressed block."""
     (restarts,) = struct.unpack_from("<I", data, start + size - 4)
     pos, stop = start, start + size - 4 - 4 * restarts
     while pos < stop:

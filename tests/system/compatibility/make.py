@@ -54,7 +54,7 @@ Pairs = dict[bytes, bytes]
 
 
 def make_tidb_store(path: Path) -> dict[str, Any]:
-    """A store with some more changes up to each of ENDS; before the last, a lock is left behind."""
+    """Write a store with changes before each of ENDS, and a leftover lock before the last."""
     ends = {}
     with TikvStore(path) as store:
         tidb = MadeTidb(store, _BEGIN)
@@ -78,7 +78,7 @@ def make_tidb_store(path: Path) -> dict[str, Any]:
 
 
 def _leave_lock(tidb: MadeTidb, table: int) -> None:
-    """A transaction that is committed, though only its primary's record says so."""
+    """Commit a transaction's primary key, and leave its secondary key locked."""
     tidb.ts += 10
     primary, other = (row_key(table, number(row)) for row in (1, _ROWS - 1))
     for key in (primary, other):
@@ -88,7 +88,7 @@ def _leave_lock(tidb: MadeTidb, table: int) -> None:
 
 
 def change_raw_store(path: Path, step: int, pairs: Pairs) -> None:
-    """Put pairs into a raw store, and delete some; `pairs` are those that it has."""
+    """Put and delete some RawKV pairs, and update the expected contents `pairs` to match."""
     with TikvStore(path) as store:
         letters = [b"%c" % letter for letter in b"bcdefgh"]
         regions = enumerate(pairwise([b"", *letters, b""]))
@@ -111,7 +111,7 @@ def _told(end_ts: int, pairs: Pairs) -> dict[str, Any]:
 
 
 def write_other_maps(region_map: Path) -> None:
-    """Write the map without GAP, and with another store that leads it."""
+    """Write two variants of a Region map: without the Region GAP, and with it led by store 2."""
     document = json.loads(region_map.read_text())
     gap = document["regions"].pop(GAP)
     region_map.with_name("gaps.regions.json").write_text(json.dumps(document))
@@ -122,23 +122,23 @@ def write_other_maps(region_map: Path) -> None:
 
 
 class Release:
-    """The program of a release, at work on the stores of a folder."""
+    """Runs the bkctl program of one release on the stores in `folder`."""
 
     def __init__(self, program: Path, folder: Path, ends: dict[str, int]) -> None:
         self._program, self._folder, self._ends = program.absolute(), folder, ends
 
     def start(self, *args: str) -> subprocess.Popen[bytes]:
-        """Begin a run in the folder, in a session of its own."""
+        """Start a bkctl command in its own session, and return the process."""
         command = [str(self._program), *args, "--jobs", "1", "--progress", "none"]
         print(*command[1:])
         return subprocess.Popen(command, cwd=self._folder, start_new_session=True)
 
     def run(self, *args: str) -> int:
-        """Give the exit code of a run."""
+        """Run a bkctl command, and return its exit code."""
         return self.start(*args).wait()
 
     def known(self, option: str) -> tuple[str, ...]:
-        """An option of `backup`, if the release has it."""
+        """Return `(option,)` if this release's `backup` has the option, or else ()."""
         runs = (
             subprocess.run([self._program, "backup", flag], capture_output=True, check=False)
             for flag in ("--help", "--help-all")
@@ -146,22 +146,22 @@ class Release:
         return (option,) if any(option.encode() in run.stdout for run in runs) else ()
 
     def backup(self, repository: str, name: str, end: str, *more: str) -> list[str]:
-        """How a backup is asked for."""
+        """Return the arguments for a backup as of the timestamp named `end`."""
         store = "raw" if "--raw" in more else "store"
         given = [] if "--region-map" in more else ["--region-map", f"{store}.regions.json"]
         place = ["--db", store, "--storage", repository, "--name", name]
         return ["backup", *place, "--end-ts", str(self._ends[end]), *given, *more]
 
     def unfinished(self, name: str, end: str, *more: str) -> list[str]:
-        """How one is asked for that is not to be finished: its ranges come one by one."""
+        """Return the arguments for a backup to interrupt, which saves one range at a time."""
         return self.backup("unfinished", name, end, "--batch-size", "1", *more)
 
     def take(self, repository: str, name: str, *more: str) -> None:
-        """Take a backup as of the end that it is named after."""
+        """Take the backup `name`, as of the timestamp with the same name."""
         assert self.run(*self.backup(repository, name, name, *more)) == 0
 
     def cut(self, sign: signal.Signals, name: str, *command: str) -> None:
-        """End a run that writes `name` with a signal, once two ranges are finished."""
+        """Start the backup `name`, and send it the signal `sign` once two ranges are finished."""
         process = self.start(*command, "--rate-limit", "4KiB")
         backup = self._folder / "unfinished" / name
         while len(list(backup.glob("checkpoint/*.json"))) < 2:
@@ -176,7 +176,7 @@ class Release:
 
 
 def make_repositories(release: Release, folder: Path) -> None:
-    """All but those of raw pairs."""
+    """Create all test repositories except those with RawKV data."""
     for repository in ("chain", "encrypted", "unfinished"):
         more = CIPHER if repository == "encrypted" else ()
         release.take(repository, "first", *more)
@@ -199,7 +199,7 @@ def make_repositories(release: Release, folder: Path) -> None:
 
 
 def pack(folder: Path, target: Path) -> None:
-    """Put the folder into an archive, without what only tells where it was made."""
+    """Archive `folder` as `target`, without host names, paths and other traces of this machine."""
     for note in (*folder.rglob("backup.lock"), *folder.rglob("report.json")):
         text = note.read_text().replace(str(folder), "").replace(socket.gethostname(), "host")
         note.write_text(text)
@@ -223,7 +223,7 @@ def pack(folder: Path, target: Path) -> None:
 
 
 def main(program: str, name: str) -> None:
-    """Make the archive of a release."""
+    """Create the archive of test data for the release `name`, using its `program`."""
     with tempfile.TemporaryDirectory() as made:
         folder, pairs = Path(made), Pairs()
         truth: dict[str, Any] = {"store": make_tidb_store(folder / "store"), "raw": {}}

@@ -30,7 +30,7 @@ Promises = dict[str, Any]
 
 @cache
 def options() -> Promises:
-    """What each command takes: by its names, how it is given, and what it is if it is not."""
+    """Return each command's options, with their names, kinds and defaults."""
     group = typer.main.get_command(cli.app)
     context = group.make_context("bkctl", ["tso"], resilient_parsing=True)
     found = {"": _parameters(group)}
@@ -67,7 +67,7 @@ def _plain(value: object) -> str:
 
 
 def documents(release: str, folder: Path, *stay_locked: str) -> Promises:
-    """The fields of what commands print with --json, by the path to them, with their kinds.
+    """Run commands with --json, and return the path and type of each field in their output.
 
     `stay_locked` are the options by which locks fail a backup, where that is not the default.
     """
@@ -128,7 +128,7 @@ def _fields(value: object, path: str) -> Iterator[tuple[str, str]]:
 
 
 def main() -> None:
-    """Write down what the program that is here promises."""
+    """Save the options and JSON fields of the imported bkctl as NAME.promises.json."""
     release = sys.argv[1]
     with tempfile.TemporaryDirectory() as folder:
         found = {

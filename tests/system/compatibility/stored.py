@@ -19,7 +19,7 @@ SAME_FORMATS = {"d588f2a": "e39df27", "58a6eb0": "e39df27"}
 
 
 class Stored:
-    """The folder of a release; see `tests.system.compatibility.make` for what is in it."""
+    """The unpacked test data of a release, as `tests.system.compatibility.make` created it."""
 
     def __init__(self, release: str, folder: Path) -> None:
         self.folder = folder
@@ -33,16 +33,16 @@ class Stored:
         self._truth: Any = json.loads((folder / "truth.json").read_text())
 
     def pairs(self, end: str, store: str = "store") -> Pairs:
-        """What a store held at an end, in hexadecimal."""
+        """Return a store's expected key-value pairs at the time named `end`, in hexadecimal."""
         told: Pairs = self._truth[store][end]["pairs"]
         return {key.upper(): value.upper() for key, value in told.items()}
 
     def end_ts(self, end: str) -> int:
-        """The timestamp of an end."""
+        """Return the timestamp that has the name `end`, such as "first"."""
         return int(self._truth["store"][end]["ts"])
 
     def backup(self, repository: Path, name: str, end: str, *more: object) -> Outcome:
-        """Back the store up as of an end, with today's program."""
+        """Back up the store with the current bkctl, as of the timestamp named `end`."""
         store = "raw" if "--raw" in more else "store"
         path = self.folder / store
         return bkctl(

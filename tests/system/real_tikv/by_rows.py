@@ -19,7 +19,7 @@ from tests.support.inline_execution import inline
 
 
 class NotAsColumns:
-    """What columns are read with, where they are not to be."""
+    """A stand-in for the vectorized readers that always fails, to force the fallback readers."""
 
     def __init__(self, *_: object) -> None:
         raise UnreadableError("not as columns")
@@ -27,7 +27,7 @@ class NotAsColumns:
 
 @contextmanager
 def reading_rows() -> Iterator[set[str]]:
-    """For the block; gives how families are begun to be read in it, as `family: way`."""
+    """Disable vectorized reads in the block; yield the set of scans opened, as `family: method`."""
     told: set[str] = set()
 
     def noted(way: str, whole: Callable[..., None]) -> Callable[..., None]:

@@ -47,14 +47,14 @@ _MEMORY = Path("/dev/shm")
 
 
 class Campaign:
-    """Plays rounds in `work`, on the sets and their truth in `cache`."""
+    """Runs damage-and-rescue rounds in `work`; `cache` has the intact stores and their rows."""
 
     def __init__(self, work: Path, cache: Path, settings: Settings, keep: Path | None) -> None:
         self._work, self._cache, self._settings, self._keep = work, cache, settings, keep
         self._truths: dict[str, truth.Truth] = {}
 
     def prepare(self, name: str) -> None:
-        """Load the truth of a set, and compute it first if it is not cached."""
+        """Load the expected rows of the data set `name`, computing them if they are not cached."""
         folder = self._cache / name
         if not (folder / "truth").exists():
             folder.mkdir(parents=True)

@@ -61,7 +61,7 @@ class Comparison:
                 self._never_committed.append(key)
 
     def verdict(self, report: Mapping[str, Any], exit_code: int) -> Verdict:
-        """Judge the rows that were added by what the backup's report and exit code admit."""
+        """Check that the backup's report and exit code disclose every missing or wrong row."""
         truth, uncertain = self._truth, _ranges(report, "uncertain")
         accounted, certain = self._is_saved.copy(), self._is_saved.copy()
         for keys in _ranges(report, "lost", "uncertain", "uncovered"):

@@ -58,7 +58,7 @@ class Round(Struct):
 
 
 class Settings(Struct, frozen=True):
-    """`options` replaces the doctor's advice with `bkctl backup` and these options."""
+    """A campaign's settings. With `options`, run `bkctl backup` instead of the doctor's advice."""
 
     options: list[str] | None = None
     with_ldb: bool = False

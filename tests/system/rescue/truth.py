@@ -101,7 +101,7 @@ def load(folder: Path) -> Truth:
 
 
 def prepare(name: str, folder: Path) -> None:
-    """Unpack a set into `folder`/stores, and save its truth for `load`.
+    """Unpack the data set `name` into `folder`/stores, and save its expected rows for `load`.
 
     This starts RocksDB's threads, so it needs a process of its own.
     """

@@ -1,4 +1,4 @@
-"""Measure the CPU time of a night without changes on the production-shaped store.
+"""Measure the CPU time of an incremental backup of an unchanged production-shaped store.
 
     python -m tests.system.scale.night DIRECTORY ROWS EARLIER
 
@@ -56,7 +56,7 @@ def run_with_proof(path):
 
 
 def night(program, store, storage, number):
-    """Take a night's backup, and return the CPU seconds of all its processes."""
+    """Take the incremental backup `number`, and return the CPU seconds of all its processes."""
     from bkctl.bench.run import END_TS
 
     command = [*program, "backup", "--db", store, "--region-map", "store", "--storage", storage]

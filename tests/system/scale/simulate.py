@@ -65,7 +65,7 @@ _SIGN_BIT = 1 << 63
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """What a process took: seconds in all and of a core, the peak of its memory in bytes."""
+    """A process's elapsed seconds, CPU seconds and peak memory in bytes."""
 
     seconds: float
     cpu_seconds: float
@@ -76,13 +76,13 @@ class Cost:
 
 
 def raw_key(number: int) -> bytes:
-    """Where the region of this number begins: a row of a table of a thousand regions."""
+    """Return the start key of the Region `number`. Each table has a thousand Regions."""
     table, part = divmod(number, _TABLE_REGIONS)
     return row_key(table, part * 960_000)
 
 
 def row_key(table: int, row: int) -> bytes:
-    """A row of one of the tables, of which the first is number 100."""
+    """Return the key of a row in the table with the ID 100 + `table`."""
     table_id, row_id = (100 + table + _SIGN_BIT, row + _SIGN_BIT)
     return b"t%b_r%b" % (table_id.to_bytes(8, "big"), row_id.to_bytes(8, "big"))
 
@@ -124,7 +124,7 @@ def write_map(path: Path, regions: int, stores: int) -> None:
 
 
 def run(module: str, *args: str | Path) -> tuple[Cost, str]:
-    """Run a module of Python; what it took, and the first line it printed."""
+    """Run a Python module in a subprocess; return its resource usage and first line of output."""
     begun = time.monotonic()
     with tempfile.TemporaryFile() as out:
         process = subprocess.Popen([sys.executable, "-m", module, *map(str, args)], stdout=out)
@@ -139,7 +139,7 @@ def run(module: str, *args: str | Path) -> tuple[Cost, str]:
 
 
 def describe_backup(map_file: Path, store_id: int, repository: Path) -> None:
-    """Write what describes a backup of a store (0: of all): a file a range, without the files."""
+    """Write only the metadata of a backup of one store (0 for all), listing one file per range."""
     region_map = RegionMap.build(pd.load(map_file))
     plan = make_plan(store_id or None, b"", b"", region_map, is_raw=False)
     name = default_backup_name(END_TS, "full")
@@ -199,7 +199,7 @@ def describe_backup(map_file: Path, store_id: int, repository: Path) -> None:
 
 @dataclass(slots=True)
 class Wire:
-    """What goes between a run and its workers: messages and their bytes, each way."""
+    """The numbers of messages and bytes that a backup sends to and receives from its workers."""
 
     sent: int = 0
     sent_bytes: int = 0
@@ -259,7 +259,7 @@ def count_messages(folder: Path, regions: int, jobs: int) -> tuple[Wire, Report]
 
 
 def print_plans(folder: Path, regions: int, stores: Sequence[int]) -> None:
-    """Print what planning costs, and what describes a backup of one store."""
+    """Print the cost of planning and the size of the backup metadata, for each number of stores."""
     for count in stores:
         map_file = folder / f"map-{count}.json"
         write_map(map_file, regions, count)
@@ -295,7 +295,7 @@ def print_description(folder: Path, map_file: Path, store_id: int) -> None:
 
 
 def print_messages(folder: Path, jobs: int = 2) -> None:
-    """Print what a run exchanges with its workers."""
+    """Print the number and size of the messages between a backup and its workers."""
     for regions in (16, 400, 4000):
         wire, report = count_messages(folder, regions, jobs)
         print(

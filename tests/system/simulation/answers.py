@@ -14,7 +14,7 @@ _ALL = ("--start-key", "00", "--end-key", "FF")
 
 
 def check_backup(site: Site, own: Published, dice: random.Random) -> None:
-    """All of the newest backup, and at times an older one, single keys, `latest`, a restore."""
+    """Check the new backup `own`, and at random an older one, `get`, `latest` and a restore."""
     if site.asks_late:
         return
     check_scan(site, own)
@@ -31,7 +31,7 @@ def check_backup(site: Site, own: Published, dice: random.Random) -> None:
 
 
 def check_all(site: Site) -> None:
-    """Every backup there is."""
+    """Check every backup in the current repository against the model."""
     for own in site.here.values():
         check_scan(site, own)
         if site.asks_late:
@@ -40,13 +40,13 @@ def check_all(site: Site) -> None:
 
 
 def newest_complete(site: Site) -> Published | None:
-    """The backup that knows most: of those with all keys the one that is of the latest moment."""
+    """Return the most recent backup that has all keys, or None."""
     complete = [own for own in site.here.values() if own.is_complete]
     return max(complete, key=lambda own: (own.as_of, own.end_ts), default=None)
 
 
 def check_latest(site: Site) -> None:
-    """`latest` is a backup that knows no less than the newest one with all keys."""
+    """Check that `latest` selects a backup at least as recent as the newest complete backup."""
     newest = newest_complete(site)
     if newest is None or any(own.crypter != newest.crypter for own in site.here.values()):
         return
@@ -61,12 +61,12 @@ def check_latest(site: Site) -> None:
 
 
 def check_scan(site: Site, own: Published) -> None:
-    """All of one backup."""
+    """Check that `bkctl scan` returns the expected contents of the backup `own`."""
     _compare(own, f"backup {own.name}", *_read(site, own, own.name))
 
 
 def _read(site: Site, own: Published, name: str) -> tuple[dict[bytes, bytes], list[bytes]]:
-    """What `scan` has, and the keys that it says it does not know of."""
+    """Run `bkctl scan` on a backup; return its pairs, and the keys that it reports as unknown."""
     outcome = site.bkctl(
         "scan",
         name,
@@ -102,7 +102,7 @@ def _compare(
 def _wrong(
     own: Published, where: str, pairs: Mapping[bytes, bytes], unknown: Iterable[bytes]
 ) -> WrongError | None:
-    """Where pairs are not what `own` may answer."""
+    """Return an error if `pairs` and `unknown` are not valid contents of the backup `own`."""
     if strange := pairs.keys() - own.answers.keys():
         return WrongError("more", f"{where} has {min(strange)!r}, which never was")
     kind = where.partition(" ")[0]

@@ -20,10 +20,10 @@ _MINORITY = 7
 
 @dataclass
 class StoreFacts:
-    """The store as a night meets it: where it is, and what is true as of a timestamp.
+    """A store to back up, and functions that give the expected result for an end timestamp.
 
-    `reasons` tells why a backup with such an end may be refused; `gaps` are the keys that it may
-    lack. `is_lacking`: it cannot know all, and may say so.
+    `answers` gives the acceptable values, and `reasons` the valid reasons to refuse the backup.
+    `gaps` are the keys that the backup may lack. With `is_lacking`, it may report missing writes.
     """
 
     store: Path
@@ -44,9 +44,9 @@ def take(
     begun: Unfinished | None = None,
     is_cut: bool = False,
 ) -> Published | None:
-    """Take a backup, or take up the one that was `begun`; None if it was rightly refused.
+    """Take a backup or resume `begun`, and check it. Return None if it was rightly refused.
 
-    One that `is_cut` gets a signal in its midst.
+    With `is_cut`, a signal interrupts the backup. `wrong_by` is the clock's error in milliseconds.
     """
     site.nights += 1
     crypter = begun.crypter if begun else site.crypter
@@ -98,12 +98,12 @@ def take(
 
 
 def _is_begun(repository: Path) -> bool:
-    """Whether there is anything to be taken up again."""
+    """Return whether the repository has an unfinished backup."""
     return any(not (folder / "backupmeta").exists() for folder in repository.glob("[!.]*/"))
 
 
 def _end_of(site: Site, report: object, options: tuple[object, ...], wrong_by: int) -> int:
-    """The end that the backup has, or would have had."""
+    """Return a backup's end timestamp from its report or, if it has none, from its options."""
     if isinstance(report, dict) and report.get("end_ts"):
         return int(report["end_ts"])
     end = options[options.index("--end-ts") + 1]

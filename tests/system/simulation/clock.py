@@ -15,7 +15,7 @@ BEGIN = 1_893_456_000_000 + 6 * DAY  # a Monday, long after the files that tests
 
 
 class Clock:
-    """Milliseconds since 1970, and timestamps of which no two are alike."""
+    """A simulated clock in Unix milliseconds, which also issues unique timestamps."""
 
     def __init__(self) -> None:
         self.ms = BEGIN
@@ -25,21 +25,21 @@ class Clock:
         self.ms += ms
 
     def until_night(self) -> None:
-        """Let it be two o'clock."""
+        """Advance the clock to the next 02:00."""
         self.ms += (2 * HOUR - self.ms) % DAY or DAY
 
     def ts(self) -> int:
-        """The next timestamp; that takes a millisecond."""
+        """Advance the clock by a millisecond, and return the time as a TSO."""
         self.ms += 1
         return self.ms << 18
 
     def ago(self, ms: int) -> int:
-        """The timestamp of a moment that is over."""
+        """Return the TSO of `ms` milliseconds ago."""
         return (self.ms - ms) << 18
 
     @contextmanager
     def shown(self, wrong_by: int = 0) -> Iterator[None]:
-        """Within the block it is what this process is told of the time."""
+        """Make `time.time` return the simulated time plus `wrong_by` milliseconds in the block."""
         now = self.ms + wrong_by
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(time, "time", lambda: now / 1000)
@@ -47,7 +47,7 @@ class Clock:
             yield
 
     def date_files(self, folder: Path) -> None:
-        """Let files that were written meanwhile be of now."""
+        """Set the modification time of newly written files in `folder` to the simulated time."""
         now = self.ms / 1000
         for inner, _, names in os.walk(folder):
             for name in names:

@@ -23,13 +23,13 @@ def later(life: Life, dice: random.Random) -> None:
 
 
 def transaction(life: Life, dice: random.Random) -> None:
-    """Some keys are put or deleted, and at times a transaction on them is rolled back."""
+    """Advance the clock, and then put or delete some random keys."""
     later(life, dice)
     write_now(life, dice)
 
 
 def write_now(life: Life, dice: random.Random) -> None:
-    """The same, just before what comes next: behind the end of a backup, if it is night."""
+    """Put or delete some random keys at the current time; a few writes are rolled back."""
     tikv = life.store.tikv
     keys = [key for key in dice.sample(KEYS, dice.choice((1, 1, 2, 5))) if key not in life.locks]
     start_ts, commit_ts = life.clock.ts(), life.clock.ts()
@@ -56,7 +56,7 @@ def _prewrite(life: Life, key: bytes, primary: bytes, start_ts: int, value: byte
 
 
 def lock(life: Life, dice: random.Random) -> None:
-    """A client dies with a lock on a key."""
+    """Leave a transaction lock on a random key, as a crashed client does."""
     key = dice.choice(KEYS)
     if key in life.locks or not life.has(key):
         return
@@ -68,7 +68,7 @@ def lock(life: Life, dice: random.Random) -> None:
 
 
 def end_locks(life: Life, dice: random.Random) -> None:
-    """Whoever meets the locks ends their transactions."""
+    """Commit or roll back, at random, each transaction that has left a lock."""
     for key, held in life.locks.items():
         commit_ts = life.clock.ts()
         if dice.random() < 0.5:
@@ -82,7 +82,7 @@ def end_locks(life: Life, dice: random.Random) -> None:
 
 
 def collect(life: Life, dice: random.Random) -> None:
-    """Garbage collection: up to ten minutes ago, or held back to before the last backup."""
+    """Run GC up to ten minutes ago or, if GC is held back, up to just before the last backup."""
     safe_point = life.clock.ago(10 * MINUTE)
     if life.holds_gc or dice.random() < 0.15:
         newest = max((each.as_of for each in life.here.values()), default=0)
@@ -102,13 +102,13 @@ def collect(life: Life, dice: random.Random) -> None:
 
 
 def hold_gc(life: Life, dice: random.Random) -> None:
-    """From now on, nights tell how far collection has come, and it does not pass them."""
+    """From now on, keep GC from passing the last backup, and let backups know the safe point."""
     life.holds_gc = True
     life.say("collection is held back")
 
 
 def import_rows(life: Life, dice: random.Random) -> None:
-    """Rows come into a table without any, with timestamps from before."""
+    """Import rows with old timestamps into an empty table."""
     prefix = dice.choice(PREFIXES)
     keys = [key for key in KEYS if key.startswith(prefix)]
     if any(life.truth.versions(key) or key in life.locks for key in keys):
@@ -130,7 +130,7 @@ def import_rows(life: Life, dice: random.Random) -> None:
 
 
 def _take_in(life: Life, rows: list[tuple[bytes, Version]], dice: random.Random) -> None:
-    """Rows come as files, or one by one: those of small regions, and of logs that are replayed."""
+    """Add versions to the store without a transaction, by SST ingestion or by direct writes."""
     if rows and dice.random() < 0.7:
         life.store.ingest(rows)
     else:
@@ -139,7 +139,7 @@ def _take_in(life: Life, rows: list[tuple[bytes, Version]], dice: random.Random)
 
 
 def drop_table(life: Life, dice: random.Random) -> None:
-    """All of a table goes without a record of it."""
+    """Remove all records of a random table, without writing MVCC deletes."""
     prefix = dice.choice(PREFIXES)
     if any(key.startswith(prefix) for key in life.locks):
         return
@@ -155,7 +155,7 @@ def drop_table(life: Life, dice: random.Random) -> None:
 
 
 def create_tables(life: Life, dice: random.Random) -> None:
-    """TiDB writes down what its tables are called; nothing of that changes any more."""
+    """Write TiDB's table definitions to the store, once per simulation."""
     if life.has_tables or life.gaps:
         return
     life.has_tables = True
@@ -210,7 +210,7 @@ def merge_regions(life: Life, dice: random.Random) -> None:
 
 
 def move(life: Life, dice: random.Random) -> None:
-    """A region goes to another store, or comes back with all that happened there."""
+    """Move a random Region to another store, or move it back with its current data."""
     place = life.place_of(dice.choice(KEYS))
     keys = [key for key in life.truth.keys if place.has(key)]
     if any(key in life.locks for key in keys) or len(life.regions) == 1:

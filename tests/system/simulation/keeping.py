@@ -11,7 +11,7 @@ from tests.system.simulation.site import Published, Site, WrongError
 
 
 def merge_chain(site: Site, dice: random.Random) -> None:
-    """The newest chain, or another one, becomes a full backup with the same answers."""
+    """Merge a random backup chain into a full backup, which must have the same contents."""
     if not site.here:
         return
     tip = dice.choice(list(site.here.values()))
@@ -42,7 +42,7 @@ def merge_chain(site: Site, dice: random.Random) -> None:
 
 
 def copy_and_go_on(site: Site, dice: random.Random) -> None:
-    """All backups are copied to another repository, and nights go there from now on."""
+    """Copy all backups to another repository, and use that repository from now on."""
     if not site.here:
         return
     target = site.folder / f"repo{dice.randint(2, 3)}"
@@ -57,7 +57,7 @@ def copy_and_go_on(site: Site, dice: random.Random) -> None:
 
 
 def prune(site: Site, dice: random.Random) -> None:
-    """The newest backup with all keys stays, whatever came after it."""
+    """Prune the repository, and check that the newest complete backup is kept."""
     if not site.here:
         return
     newest, through = newest_complete(site), {name: _through(site, name) for name in site.here}
@@ -84,13 +84,13 @@ def _is_as_good(site: Site, own: Published, newest: Published) -> bool:
 
 
 def _through(site: Site, name: str) -> int:
-    """Up to when a backup says that it has all that was acknowledged."""
+    """Return the recovery point in a backup's report, or 0 if it has none."""
     report = json.loads((site.repository / name / "report.json").read_text())
     return int(report["complete_through"] or 0)
 
 
 def delete(site: Site, dice: random.Random) -> None:
-    """A backup goes by its name; one that others build on stays, or they go, too."""
+    """Run `bkctl delete` on a random backup, sometimes with `--with-dependents`."""
     if not site.here:
         return
     name = dice.choice(list(site.here))

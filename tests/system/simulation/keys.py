@@ -17,7 +17,7 @@ KEYS = tuple(
 
 
 def shown(key: bytes) -> str:
-    """A key for people."""
+    """Format a key for messages."""
     for table, prefix in zip((0, 0, *TABLES), PREFIXES, strict=True):
         if table and key.startswith(prefix):
             return f"t{table}_r{key[-1]}"
@@ -25,10 +25,10 @@ def shown(key: bytes) -> str:
 
 
 def end_of(prefix: bytes) -> bytes:
-    """The first key behind all that begin so."""
+    """Return the smallest key after all keys that start with `prefix`."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 def value_of(dice: random.Random) -> bytes:
-    """A value that fits into a write record, or does not."""
+    """Return a random value, which may be too long to be inlined in a write record."""
     return dice.randbytes(dice.choice((0, 1, 8, 255, 256, 700)))

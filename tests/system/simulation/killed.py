@@ -16,9 +16,9 @@ from tests.system.simulation.site import Published, Unfinished
 
 
 def _at(ms: int) -> dict[str, str]:
-    """What has a process take this moment for now, where libfaketime is installed.
+    """Return the environment that starts a process's clock at `ms`, if libfaketime is installed.
 
-    The command `faketime` would stand between the process and the signal.
+    The `faketime` command is not used, because it would receive the signal instead of bkctl.
     """
     library = next(Path("/usr/lib").glob("*/faketime/libfaketime.so.1"), None)
     now = datetime.fromtimestamp(ms / 1000, timezone.utc)
@@ -31,7 +31,7 @@ def _at(ms: int) -> dict[str, str]:
 
 
 def killed(life: Life, dice: random.Random) -> None:
-    """The night's process is killed once it has written some files; `--resume` may follow."""
+    """Start a backup, and kill it once it has written some files; a later step may resume it."""
     name, end_ts = f"killed-{life.nights}", life.clock.ago(5 * MINUTE)
     if life.gaps or life.locks or life.unfinished or name in life.here:
         return

@@ -16,7 +16,7 @@ from tests.system.simulation.truth import Truth, Version
 
 @dataclass
 class Lock:
-    """A lock that nobody has ended yet; `value` None is a delete."""
+    """An unresolved transaction lock; a `value` of None is a delete."""
 
     start_ts: int
     value: bytes | None
@@ -24,7 +24,7 @@ class Lock:
 
 @dataclass
 class Place:
-    """A region; `is_away` while another store has it."""
+    """A simulated Region; `is_away` is set while it is on another store."""
 
     id: int
     start: bytes
@@ -38,7 +38,7 @@ class Place:
 
 @dataclass
 class Life(Site):
-    """Everything that a step may look at or change."""
+    """The state of one simulation: the store, its Regions and locks, and the reference model."""
 
     truth: Truth = field(default_factory=lambda: Truth(KEYS))
     regions: list[Place] = field(default_factory=lambda: [Place(2, b"", b"")])
@@ -73,7 +73,7 @@ class Life(Site):
         return frozenset(key for key in self.truth.keys if not self.has(key))
 
     def tell_regions(self) -> None:
-        """Have the store write down which regions it has."""
+        """Write the metadata of the store's current Regions to the store."""
         own: list[Region] = [
             (each.id, each.start, each.end, each.version)
             for each in self.regions

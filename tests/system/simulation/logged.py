@@ -29,7 +29,7 @@ _FIRST, _SECOND = 10, 20
 
 @dataclass(frozen=True, slots=True)
 class Op:
-    """What the entry `index` of a region's log does to a key: a version comes, or goes."""
+    """The effect of one Raft entry: it adds a version of `key`, or removes it if `is_gone`."""
 
     region: int
     index: int
@@ -40,7 +40,7 @@ class Op:
 
 @dataclass
 class LoggedLife(Site):
-    """The store leads both of its regions; `ops` are in the order of the logs."""
+    """The state of a simulated store that leads two Regions; `ops` are in Raft log order."""
 
     ops: list[Op] = field(default_factory=list)
     locks: dict[bytes, int] = field(default_factory=dict)
@@ -59,11 +59,11 @@ class LoggedLife(Site):
         self.unlocked: dict[int, int] = {}
 
     def versions_of(self, key: bytes) -> list[Version]:
-        """Those that are there, newest first."""
+        """Return the existing versions of a key, newest first."""
         return sorted(_left(self._ops_of(key)), key=lambda one: one.commit_ts, reverse=True)
 
     def write(self, key: bytes, version: Version, *, is_gone: bool = False) -> None:
-        """Append what puts a version, or takes it away, to its region's log."""
+        """Append the Raft entries that write a version, or that remove it if `is_gone`."""
         replica = self.replica_of(key)
         for family, record_key, value in reversed(records_of(key, version)):
             self.append(replica, family, record_key, None if is_gone else value)
@@ -79,7 +79,7 @@ class LoggedLife(Site):
         replica.add(Entry(replica.term, replica.last + 1, command, replica.region))
 
     def decide(self) -> None:
-        """All that is in the logs is committed, acknowledged and applied."""
+        """Commit, acknowledge and apply all entries in the Raft logs."""
         for number, replica in self.store.replicas.items():
             replica.commit = replica.last
             while replica.applied < replica.commit:
@@ -87,7 +87,7 @@ class LoggedLife(Site):
             self.acknowledged[number] = replica.last
 
     def forget(self, number: int) -> None:
-        """After an election, a log goes on behind what was acknowledged."""
+        """Discard the unacknowledged entries of the Region `number`, as a new leader may."""
         replica, last = self.store.replicas[number], self.acknowledged[number]
         if last < replica.last:
             replica.keep_below(last + 1)
@@ -95,7 +95,7 @@ class LoggedLife(Site):
         replica.term += 1
 
     def leave(self, dice: random.Random) -> Path:
-        """The data directory after a loss of power."""
+        """Write the data directory that a power failure would leave, and return its path."""
         folder = self.folder / "logged"
         shutil.rmtree(folder, ignore_errors=True)
         left = stores.lose_power(self.store, folder, dice)
@@ -105,7 +105,7 @@ class LoggedLife(Site):
         return folder
 
     def tell_pd(self) -> Path:
-        """PD's map: both regions are led here."""
+        """Write a PD Region map in which this store leads both Regions, and return its path."""
         path = self.folder / "pd.json"
         regions = [_told(replica.region) for replica in self.store.replicas.values()]
         path.write_text(json.dumps({"count": len(regions), "regions": regions}))
@@ -115,7 +115,7 @@ class LoggedLife(Site):
         return {op.version.commit_ts for op in self.ops}
 
     def answers(self, ts: int, *, ignores_log: bool = False) -> Answers:
-        """What is right as of a moment, whatever became of the entries that are in doubt."""
+        """Return each key's acceptable values at `ts`, for any outcome of the uncertain entries."""
         return {key: frozenset(self._answers(key, ts, ignores_log)) for key in KEYS}
 
     def _answers(self, key: bytes, ts: int, ignores_log: bool) -> Iterator[Answer]:
@@ -132,7 +132,7 @@ class LoggedLife(Site):
 
 
 def _left(ops: list[Op], index: int | None = None) -> list[Version]:
-    """The versions that are there once a log was applied up to an entry."""
+    """Return the versions that exist after `ops` are applied up to the Raft index `index`."""
     found: dict[int, Version] = {}
     for op in ops:
         if index is not None and op.index > index:

@@ -22,7 +22,7 @@ def night_falls_logged(life: LoggedLife, dice: random.Random) -> None:
 
 
 def write(life: LoggedLife, dice: random.Random) -> None:
-    """Some keys are put or deleted, and acknowledged."""
+    """Put or delete some random keys, and commit and apply their Raft entries."""
     life.clock.pass_by(dice.randint(1, 90) * MINUTE)
     _write(life, dice)
     life.decide()
@@ -39,7 +39,7 @@ def _write(life: LoggedLife, dice: random.Random) -> None:
 
 
 def collect_logged(life: LoggedLife, dice: random.Random) -> None:
-    """Garbage collection up to ten minutes ago, by way of the logs."""
+    """Run GC up to ten minutes ago, with deletes that go through the Raft logs."""
     safe_point, gone = life.clock.ago(10 * MINUTE), []
     for key in KEYS:
         old = [each for each in life.versions_of(key) if each.commit_ts <= safe_point]
@@ -51,7 +51,7 @@ def collect_logged(life: LoggedLife, dice: random.Random) -> None:
 
 
 def lock_logged(life: LoggedLife, dice: random.Random) -> None:
-    """A client dies with a lock on a key."""
+    """Leave a transaction lock on a random key, as a crashed client does."""
     key = dice.choice(KEYS)
     if key not in life.locks:
         life.locks[key] = life.clock.ts()
@@ -72,13 +72,13 @@ def end_locks_logged(life: LoggedLife, dice: random.Random) -> None:
 
 
 def running(life: LoggedLife, dice: random.Random) -> None:
-    """A night on which all is applied."""
+    """Back up the store with all of its Raft entries applied and synced."""
     life.store.synced = len(life.store.batches)
     _take(life, dice, _NIGHTLY)
 
 
 def dead(life: LoggedLife, dice: random.Random) -> None:
-    """Power is lost just behind the last writes, of which some were acknowledged."""
+    """Back up the store after a power failure that follows some partly acknowledged writes."""
     for _ in range(dice.randint(1, 3)):
         _write(life, dice)
         if dice.random() < 0.6:
@@ -92,7 +92,7 @@ def dead(life: LoggedLife, dice: random.Random) -> None:
 
 
 def start_again(life: LoggedLife, dice: random.Random) -> None:
-    """The cluster decides on what was in doubt: that is committed, or was never there."""
+    """Restart the cluster, which commits or discards each Region's unacknowledged entries."""
     for number in life.store.replicas:
         if dice.random() < 0.5:
             life.forget(number)

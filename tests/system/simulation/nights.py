@@ -17,12 +17,12 @@ NIGHTLY = ("--incremental", "--full-every", "7d")
 
 
 def nightly(life: Life, dice: random.Random) -> None:
-    """As the README has it."""
+    """Take the standard scheduled backup, which ends five minutes ago."""
     take(life, dice, (*NIGHTLY, "--end-ts", "-5m"))
 
 
 def nightly_by_name(life: Life, dice: random.Random) -> None:
-    """The same with a name, and an end that is a number."""
+    """Take an incremental backup with an explicit name and a numeric end timestamp."""
     end = life.clock.ago(5 * MINUTE)
     take(life, dice, ("--incremental", "--end-ts", end, "--name", f"night-{life.nights}"))
 
@@ -37,7 +37,7 @@ def full(life: Life, dice: random.Random) -> None:
 
 
 def of_a_table(life: Life, dice: random.Random) -> None:
-    """A full backup of one table, where TiDB says what they are called."""
+    """Take a full backup of one table with `--filter`, if the store has table definitions."""
     if not life.has_tables or life.gaps:
         return
     number = dice.randrange(len(TABLES))
@@ -47,14 +47,14 @@ def of_a_table(life: Life, dice: random.Random) -> None:
 
 
 def by_hand(life: Life, dice: random.Random) -> None:
-    """An increment whose start somebody types: where a backup ends, or a day ago."""
+    """Take a backup with an explicit `--start-ts`: the end of the last backup, or a day ago."""
     ends = [each.end_ts for each in life.here.values()]
     start = max(ends) if ends and dice.random() < 0.7 else life.clock.ago(DAY)
     take(life, dice, ("--start-ts", start, "--end-ts", "-5m"))
 
 
 def up_to_now(life: Life, dice: random.Random) -> None:
-    """While a transaction commits: its timestamp is from before, its record comes after."""
+    """Back up with `--end-ts now` while a commit with an earlier timestamp is still in flight."""
     key = dice.choice([key for key in KEYS if key not in life.locks])
     commit_ts = life.clock.ts()
     version = Version(commit_ts, commit_ts - 1, value_of(dice))
@@ -67,7 +67,7 @@ def up_to_now(life: Life, dice: random.Random) -> None:
 
 
 def ahead(life: Life, dice: random.Random) -> None:
-    """Somebody types an end that is still to come."""
+    """Take a backup whose `--end-ts` is in the future."""
     end = life.clock.ago(-dice.choice((20 * MINUTE, 5 * HOUR, 30 * HOUR, 3 * DAY)))
     kind = dice.choice((("--incremental",), NIGHTLY, ()))
     take(life, dice, (*kind, "--end-ts", end))
@@ -79,7 +79,7 @@ def by_a_wrong_clock(life: Life, dice: random.Random) -> None:
 
 
 def after_power_loss(life: Life, dice: random.Random) -> None:
-    """The store is as a loss of power left it; TiKV has the last write again once it is started."""
+    """Back up a store that lost its last write in a power failure; TiKV then recovers the write."""
     there = [key for key in KEYS if key not in life.locks and life.has(key)]
     if not there:
         return
@@ -95,12 +95,12 @@ def after_power_loss(life: Life, dice: random.Random) -> None:
 
 
 def cut_off(life: Life, dice: random.Random) -> None:
-    """A signal ends the backup in its midst."""
+    """Start a backup, and interrupt it with a signal."""
     take(life, dice, (*NIGHTLY, "--end-ts", "-5m", "--batch-size", 1), is_cut=True)
 
 
 def resume(life: Life, dice: random.Random) -> None:
-    """Take up what was not finished; what it has is of then, or of now."""
+    """Resume the unfinished backup, if there is one."""
     begun, life.unfinished = life.unfinished, None
     if begun is not None:
         take(life, dice, (*begun.options, "--resume"), begun=begun)
@@ -116,9 +116,9 @@ def take(
     is_cut: bool = False,
     lacks: frozenset[bytes] = frozenset(),
 ) -> None:
-    """Take a backup of what the store has of the cluster; `lacks` are keys that nobody asks for.
+    """Back up the simulated store, and check the result. `lacks` are the keys filtered out.
 
-    A lock that may still commit before the end is no reason to publish without it.
+    The backup must not be published while a lock can still commit before its end.
     """
     if life.gaps and dice.random() < 0.8 and "--allow-gaps" not in options:
         options = (*options, "--allow-gaps")
@@ -137,7 +137,7 @@ def take(
 
 
 def _left(life: Life, dice: random.Random) -> Path:
-    """How the store is met: closed, in use, or as a kill leaves it."""
+    """Return the store's directory in a random state: closed, in use, or copied as if killed."""
     how = dice.random()
     if how < 0.2:
         life.store.close()
@@ -149,7 +149,7 @@ def _blocking(life: Life, end_ts: int) -> frozenset[bytes]:
 
 
 def _reasons(life: Life, options: tuple[object, ...], end_ts: int, wrong_by: int) -> list[str]:
-    """All that is a reason to refuse a backup."""
+    """Return all valid reasons for bkctl to refuse a backup with these options."""
     ends = [each.end_ts for each in life.here.values()]
     start = options[options.index("--start-ts") + 1] if "--start-ts" in options else None
     assert start is None or isinstance(start, int)
@@ -167,7 +167,7 @@ def _reasons(life: Life, options: tuple[object, ...], end_ts: int, wrong_by: int
 
 
 def change_key(life: Life, dice: random.Random) -> None:
-    """From now on, backups are encrypted with another key, or no more."""
+    """Choose a random encryption key, or no encryption, for the following backups."""
     key = dice.choice(("", "11" * 32, "22" * 32))
     life.crypter = ("--crypter.method", "aes256-ctr", "--crypter.key", key) if key else ()
     life.say(f"the key of backups is {key[:2] or 'none'}")

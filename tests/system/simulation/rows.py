@@ -37,7 +37,7 @@ def rows_of(path: Path, ts: int) -> dict[bytes, bytes]:
 
 
 def _raw(stored: bytes) -> bytes:
-    """The key without its `z`, and without the marks behind each eight bytes."""
+    """Decode a data key: remove its `z` prefix and its memcomparable encoding."""
     out = b""
     for at in range(1, len(stored), 9):
         out += stored[at : at + 8 - (255 - stored[at + 8])]

@@ -16,7 +16,7 @@ CRYPTER = ("--crypter.method", "aes256-ctr", "--crypter.key")
 
 
 class WrongError(Exception):
-    """bkctl answered with something else than the cluster, or would not answer without a reason."""
+    """bkctl returned data that differs from the model, or refused without a valid reason."""
 
     def __init__(self, kind: str, what: str) -> None:
         super().__init__(f"{kind}: {what}")
@@ -25,7 +25,7 @@ class WrongError(Exception):
 
 @dataclass
 class Published:
-    """A backup: what it may answer, and which keys it may say it does not know."""
+    """A published backup, with each key's acceptable values and the keys that it may lack."""
 
     name: str
     end_ts: int
@@ -38,7 +38,7 @@ class Published:
 
     @property
     def as_of(self) -> int:
-        """Up to when it can know anything."""
+        """The latest timestamp that the backup can reflect: its end, or when it was taken."""
         return min(self.end_ts, self.taken_ts)
 
     @property
@@ -48,9 +48,9 @@ class Published:
 
 @dataclass
 class Unfinished:
-    """A backup that can be taken up again, and what was true while it ran.
+    """A backup that can be resumed, and its expected contents when it was interrupted.
 
-    `others` are the backups that there were.
+    `others` are the names of the backups that existed then.
     """
 
     options: tuple[object, ...]
@@ -62,7 +62,7 @@ class Unfinished:
 
 @dataclass
 class Site(ABC):
-    """What nights and what is between them go by; `told` is what happened, for people."""
+    """The operator's side of a simulation: repositories and clock. `told` is a readable log."""
 
     folder: Path
     told: list[str] = field(default_factory=list)
@@ -81,7 +81,7 @@ class Site(ABC):
         self.repository = self.folder / "repo"
 
     def close(self) -> None:  # noqa: B027 - only some kinds of life hold a store open
-        """Let go of what is open."""
+        """Release open resources; subclasses override this."""
 
     @abstractmethod
     def commit_times(self) -> set[int]:
@@ -95,7 +95,7 @@ class Site(ABC):
         return max((ts for ts in self.commit_times() if ts <= own.as_of), default=0), own.taken_ts
 
     def is_as_new(self, own: Published, other: Published) -> bool:
-        """Return whether `own` may take the place of `other`."""
+        """Return whether the backup `own` is at least as recent as the backup `other`."""
         return own.as_of >= other.as_of or self.recency(own) >= self.recency(other)
 
     def say(self, what: str) -> None:
@@ -105,11 +105,11 @@ class Site(ABC):
 
     @property
     def here(self) -> dict[str, Published]:
-        """The backups in the repository that nights go to."""
+        """The published backups in the current repository, by name."""
         return self.published.setdefault(self.repository, {})
 
     def bkctl(self, *args: object, wrong_by: int = 0) -> Outcome:
-        """Run a command now, or when its machine's clock says it is."""
+        """Run and log a bkctl command at the simulated time, offset by `wrong_by` milliseconds."""
         shown = " ".join(str(arg).replace(str(self.folder), ".") for arg in args)
         with self.clock.shown(wrong_by):
             outcome = bkctl(*args)

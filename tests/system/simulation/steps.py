@@ -24,9 +24,10 @@ _Act = Callable[[Any, random.Random], None]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of life: how it begins, and what may happen in it by day, by night, and in between.
+    """A type of simulation: its initial state, and its possible steps with their weights.
 
-    `evening` and `morning` are steps around each night, each with its chance.
+    `by_day` steps change the store, `by_night` steps back it up, and `between` steps maintain the
+    repository. `evening` and `morning` steps surround each backup, each with its probability.
     """
 
     begin: Callable[[Path], Any]
@@ -102,7 +103,7 @@ LOGGED = Kind(
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What happens, and the seed of all that is chosen in it."""
+    """One simulation step: the name of its function, and the seed for its random choices."""
 
     act: str
     seed: int
@@ -110,7 +111,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A life that is to be lived."""
+    """A type of simulation, and the sequence of steps to run."""
 
     kind: Kind
     steps: tuple[Step, ...]
@@ -123,7 +124,7 @@ KINDS = {"whole": WHOLE, "logged": LOGGED, "killed": KILLED}
 
 
 def draw(seed: int, count: int, kind: Kind | None = None) -> Plan:
-    """A life of so many nights; of no kind in particular, each fifth is of a store with logs."""
+    """Generate the steps for `count` nights. Without `kind`, every fifth seed uses Raft logs."""
     dice = random.Random(seed)
     kind = kind or (LOGGED if seed % 5 == 0 else WHOLE)
     steps: list[Step] = []
@@ -152,7 +153,7 @@ def draw(seed: int, count: int, kind: Kind | None = None) -> Plan:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """How a life ended: what was wrong, if anything, what happened in it, and how many nights."""
+    """A simulation's result: its first error if any, its log, and the number of backups tried."""
 
     wrong: WrongError | None
     told: tuple[str, ...]
@@ -160,7 +161,7 @@ class End:
 
 
 def live(plan: Plan, known: Collection[str] = (), *, asks_late: bool = False) -> End:
-    """Go through the steps, up to the first wrong answer of a kind that is not `known`.
+    """Run a simulation's steps until the first error whose kind is not in `known`.
 
     See Site for `asks_late`.
     """
@@ -185,15 +186,15 @@ def live(plan: Plan, known: Collection[str] = (), *, asks_late: bool = False) ->
 
 
 def _fast_folder() -> Path | None:
-    """Memory, where there is such a folder: thousands of nights would wait for a disk."""
+    """Return /dev/shm if it exists, because thousands of backups are slow on a disk."""
     path = Path("/dev/shm")
     return path if path.is_dir() else None
 
 
 def shrink(plan: Plan, wrong: str, known: Collection[str] = ()) -> End:
-    """Leave out steps while the life still ends with the same kind of wrong answer.
+    """Minimize a failing simulation by removing steps while it still fails with the kind `wrong`.
 
-    Where that shows, too, if backups are asked late, they are.
+    Backups are checked only at the end if that also reproduces the failure.
     """
 
     def still_fails(fewer: Plan, *, asks_late: bool) -> bool:

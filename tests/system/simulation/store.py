@@ -29,7 +29,7 @@ Region = tuple[int, bytes, bytes, int]
 
 
 class Store:
-    """One store, open or closed, whose files are of the time that `clock` tells."""
+    """A simulated store, open or closed, whose file times follow the simulated `clock`."""
 
     def __init__(self, path: Path, clock: Clock) -> None:
         self.path, self._clock = path, clock
@@ -57,7 +57,7 @@ class Store:
             self.date_files()
 
     def date_files(self) -> None:
-        """Whatever was written since they were dated last was written now."""
+        """Set the modification time of the store's new files to the simulated time."""
         self._clock.date_files(self.path)
 
     def set_regions(self, regions: list[Region]) -> None:
@@ -66,18 +66,18 @@ class Store:
             self._regions = regions
 
     def put_at_once(self, key: bytes, version: Version) -> None:
-        """A version that comes without a lock, as of a transaction in one phase."""
+        """Write a version without a lock, as a one-phase commit does."""
         for family, record_key, value in records_of(key, version):
             self._family(family)[record_key] = value
 
     def remove(self, key: bytes, versions: Iterable[Version]) -> None:
-        """What collection does to versions."""
+        """Delete the records of some versions of a key, as GC does."""
         for version in versions:
             for family, record_key, _ in records_of(key, version):
                 self._family(family).delete(record_key)
 
     def vanish(self, start: bytes, end: bytes, *, one_by_one: bool) -> None:
-        """All records of a range go, as TiKV does it with small or with large ones.
+        """Delete all records in a key range, one by one or with a range tombstone.
 
         An empty end is infinity.
         """
@@ -92,7 +92,7 @@ class Store:
                 family.delete(key)
 
     def ingest(self, versions: Iterable[tuple[bytes, Version]]) -> None:
-        """Take in versions as files that were made elsewhere."""
+        """Write versions to SST files, and ingest those into the store."""
         records = sorted(each for key, version in versions for each in records_of(key, version))
         for family in _DATA:
             own = [(key, value) for name, key, value in records if name == family]
@@ -108,14 +108,14 @@ class Store:
                 path.unlink()
 
     def flush(self, families: Iterable[str], *, compacts: bool) -> None:
-        """Write memtables out, and compact what there is."""
+        """Flush the memtables of `families`, and compact them if `compacts` is set."""
         for name in families:
             self._family(name).flush()
             if compacts:
                 self._family(name).compact_range(None, None)
 
     def lose_power(self, dice: random.Random) -> None:
-        """Leave the store as it is on disk now, without the end of its last write."""
+        """Simulate a power failure that truncates the last write in the WAL."""
         cut = self.path.with_name("cut")
         self.copy_to(cut)
         self.close()
@@ -127,7 +127,7 @@ class Store:
         TikvStore(self.path).close()
 
     def copy_to(self, target: Path) -> Path:
-        """The directory as a killed store leaves it."""
+        """Copy the store's directory to `target`, in the state that a kill would leave."""
         self.date_files()
         while True:
             shutil.rmtree(target, ignore_errors=True)

@@ -18,7 +18,7 @@ Answers = dict[bytes, frozenset[Answer]]
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A put, or with None a delete, as a transaction left it."""
+    """A committed put, or a delete if `value` is None."""
 
     commit_ts: int
     start_ts: int
@@ -29,7 +29,7 @@ _NOTHING: frozenset[Answer] = frozenset((None,))
 
 
 class Truth:
-    """The versions of `keys`, and of others that come to it."""
+    """The reference model, with every version of the initial `keys` and of keys added later."""
 
     def __init__(self, keys: Iterable[bytes]) -> None:
         self._kept: dict[bytes, dict[int, Version]] = {key: {} for key in sorted(keys)}
@@ -38,11 +38,11 @@ class Truth:
 
     @property
     def keys(self) -> tuple[bytes, ...]:
-        """All keys that are or were, or might have been."""
+        """All keys that the model tracks, whether or not they have a version."""
         return tuple(self._kept)
 
     def versions(self, key: bytes) -> list[Version]:
-        """Those that are still there, newest first."""
+        """Return the versions of a key that GC has not removed, newest first."""
         kept = self._kept[key]
         return [kept[ts] for ts in sorted(kept, reverse=True)]
 
@@ -51,14 +51,14 @@ class Truth:
         return {ts for versions in self._ever.values() for ts in versions}
 
     def commit(self, key: bytes, version: Version) -> None:
-        """A version comes to be, whenever it says that was."""
+        """Add a version of a key; its timestamp may be in the past."""
         for versions in (self._kept, self._ever):
             versions.setdefault(key, {})[version.commit_ts] = version
 
     def collect(self, key: bytes, safe_point: int) -> list[Version]:
-        """Garbage collection up to a safe point; gives what goes.
+        """Run GC on a key, and return the removed versions.
 
-        Of the versions up to it the newest stays, unless that is a delete.
+        The newest version at or before `safe_point` is kept, unless it is a delete.
         """
         self._collected[key] = max(self._collected.get(key, 0), safe_point)
         old = [each for each in self.versions(key) if each.commit_ts <= safe_point]
@@ -68,18 +68,18 @@ class Truth:
         return gone
 
     def vanish(self, keys: Iterable[bytes]) -> None:
-        """All versions go, as if they had never been."""
+        """Remove all versions of `keys`, also from the record of past versions."""
         for key in keys:
             self._kept[key].clear()
             self._ever[key].clear()
 
     @property
     def safe_point(self) -> int:
-        """Up to where collection has come anywhere."""
+        """The highest GC safe point that was applied to any key."""
         return max(self._collected.values(), default=0)
 
     def answers(self, ts: int) -> Answers:
-        """What each key is as of a moment."""
+        """Return the acceptable values of each key as of `ts`."""
         return {key: self._answers(key, ts) for key in self.keys}
 
     def _answers(self, key: bytes, ts: int) -> frozenset[Answer]:
@@ -95,7 +95,7 @@ def _newest(versions: dict[int, Version], ts: int) -> Answer:
 
 
 def either(one: Answers, other: Answers) -> Answers:
-    """What is right where either may be."""
+    """Return for each key the union of its acceptable values in `one` and `other`."""
     return {
         key: one.get(key, _NOTHING) | other.get(key, _NOTHING) for key in one.keys() | other.keys()
     }

@@ -1,4 +1,4 @@
-"""Ends of key ranges, as damage leaves them."""
+"""Generates key ranges with the inexact bounds that corrupt SST files produce."""
 
 import random
 

@@ -19,7 +19,7 @@ from tests.support.take_backup import Quiet, backup, whole
 
 
 class Chain(KeptOpen):
-    """A store that is written to and collected, and backups of it that build on each other."""
+    """A store that receives writes and runs GC, and a chain of backups of it."""
 
     def __init__(self, folder: Path, api_version: int = 0, **options: Any) -> None:
         self.folder, self.repository = folder / "store", folder / "repo"
