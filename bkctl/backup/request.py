@@ -41,6 +41,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
     - `resume_newest`: resume with that backup's original end timestamp. Without a name, resume
       the most recently started backup of the same data, if any.
     - `compared`: further options, by name, that must match those of the interrupted backup.
+    - `arguments`: with `--part`, the command-line arguments to record for a repeated run.
 
     Incremental backups:
 
@@ -64,6 +65,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
     resume: bool = False
     resume_newest: bool = False
     compared: Mapping[str, object] = {}
+    arguments: tuple[str, ...] = ()
     incremental: bool = False
     full_every: int | None = None
     read_all: bool = False

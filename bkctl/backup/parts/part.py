@@ -26,7 +26,6 @@ from bkctl.backup.parts.lock_wait import LockWait
 from bkctl.backup.parts.parts_dir import records_of
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.register import Joined, Joining, noting_gc, was_taken_in_time
-from bkctl.backup.parts.remedies import host_options
 from bkctl.backup.parts.replica_selection import Waiting
 from bkctl.backup.parts.state import AsOf, PartState
 from bkctl.backup.parts.table_keys import META_KEYS, record_table_keys
@@ -208,8 +207,7 @@ def _take(
         open_shared(request, listener) as storage,
         contextlib.ExitStack() as held,
     ):
-        options = host_options(request, attempt.timeout)
-        joining = Joining(request, storage, started_at, waiting, notify, held, options)
+        joining = Joining(request, storage, started_at, waiting, notify, held)
         context = RunContext(workers.electing(joining), listener, is_cancelled, notify)
         with contextlib.closing(StoreSource(request, context, is_renewed=False)) as source:
             stores = source.stores

@@ -71,7 +71,6 @@ class Joining:
 
     - `start_time`: a time before the snapshot was taken, in Unix seconds.
     - `held`: an ExitStack that releases the store's lock in the backup when it closes.
-    - `options`: the options to record for a repeated run (`PartState.options`).
     """
 
     def __init__(
@@ -82,9 +81,7 @@ class Joining:
         waiting: Waiting,
         notify: Callable[[str], None],
         held: contextlib.ExitStack,
-        options: tuple[str, ...] = (),
     ) -> None:
-        self._options = options
         self._request, self._storage = request, storage
         self._started_at, self._waiting, self._notify, self._held = (
             start_time,
@@ -117,7 +114,7 @@ class Joining:
                 records.settings,
                 socket.gethostname(),
                 str(self._request.source.path.absolute()),
-                self._options,
+                self._request.arguments,
             )
 
         self._quorum = run_replica_selection(

@@ -30,7 +30,6 @@ from bkctl.backup.parts.incremental_notes import describe_incremental
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum, earlier_quorums
 from bkctl.backup.parts.register import was_taken_in_time
-from bkctl.backup.parts.remedies import run_again, run_first
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
 from bkctl.backup.parts.table_keys import META_KEYS
@@ -75,6 +74,19 @@ class StoreJoinedError(StorageError):
     """A store joined a backup while it was being sealed, so sealing must be repeated."""
 
 
+class NeededRun(Struct, frozen=True):
+    """A run of `bkctl backup --part` that a backup needs before it can be sealed.
+
+    - `state`: what the store recorded in its last run, or None if there is no readable record.
+    - `arguments`: the recorded arguments of that run, or else those of another store.
+    """
+
+    store_id: int
+    state: PartState | None
+    settings: PartSettings
+    arguments: tuple[str, ...]
+
+
 class SealOutcome(Struct, frozen=True):
     """The result of `bkctl seal`, which combines per-store backups into one published backup.
 
@@ -84,17 +96,15 @@ class SealOutcome(Struct, frozen=True):
     """
 
     report: Report
-    remedies: tuple[str, ...]
+    remedies: tuple[NeededRun, ...]
     can_take_over: bool = False
 
 
 class _Problems(Struct):
-    """The errors that prevent publishing a `--part` backup, and the command to
-    run for each store.
-    """
+    """The errors that prevent publishing a `--part` backup, and the stores that must run."""
 
     errors: list[RangeError] = field(default_factory=list)
-    remedies: dict[int, str] = field(default_factory=dict)
+    stores: set[int] = field(default_factory=set)
 
     def add(self, message: str, kind: str = "other") -> None:
         self.errors.append(RangeError(0, b"", b"", kind, message))
@@ -173,7 +183,7 @@ class _Sealing:
             return self._refused(report)
         end_ts = self._settings.end_ts
         has_gc = self._settings.mode == "txn" and not quorum.is_dead
-        if has_gc and problems.remedies and may_be_collected(end_ts, self._started_at):
+        if has_gc and problems.stores and may_be_collected(end_ts, self._started_at):
             report = structs.replace(report, notes=(*report.notes, describe_missing_ranges(end_ts)))
         return self._refused(report, can_take_over=bool(gathered.left or quorum.behind))
 
@@ -198,7 +208,7 @@ class _Sealing:
                 "TiDB's schemas first; run bkctl backup --part again for each store"
             )
             for state in quorum.states:
-                self._problems.remedies[state.store_id] = self._rerun_command(state)
+                self._problems.stores.add(state.store_id)
         return report, gathered
 
     def _states(self) -> list[PartState]:
@@ -221,13 +231,13 @@ class _Sealing:
                 self._problems.add(
                     f"{e}; run bkctl backup --part for that store again", "corruption"
                 )
-                self._problems.remedies[store_id] = self._first_run_command(store_id)
+                self._problems.stores.add(store_id)
                 continue
             if state is None:
                 continue
             if problem := self._problem(state, found):
                 self._problems.add(f"store {store_id}: {problem}")
-                self._problems.remedies[store_id] = self._rerun_command(state)
+                self._problems.stores.add(store_id)
             found.append(state)
         return found
 
@@ -250,12 +260,11 @@ class _Sealing:
 
     def _check_applied(self, quorum: Quorum) -> None:
         for store_id in quorum.behind:
-            state = quorum.states[quorum.number_of(store_id)]
             self._problems.add(
                 f"store {store_id}: states recorded later by other stores show that it has "
                 "committed Raft log entries that its --part run did not apply"
             )
-            self._problems.remedies[store_id] = self._rerun_command(state)
+            self._problems.stores.add(store_id)
 
     def _base(self, states: list[PartState]) -> BaseBackup | None:
         """Return the earlier backup (the base) that this `--part` backup builds on.
@@ -303,7 +312,7 @@ class _Sealing:
     def _check_done(self, quorum: Quorum, gathered: Gathered) -> None:
         """Record an error for each key range that is not backed up.
 
-        For each store that must run again or has not run yet, also record the command to run.
+        Also record each store that must run again or has not run yet.
         """
         missing = quorum.missing()
         for brange, why in gathered.refused:
@@ -318,7 +327,7 @@ class _Sealing:
                 brange.region.id, (brange.raw_start_key, brange.raw_end_key), why.kind, message
             )
             for store_id in missing:
-                self._problems.remedies[store_id] = self._first_run_command(store_id)
+                self._problems.stores.add(store_id)
         names = [file.name for file in gathered.result.files]
         if len(set(names)) < len(names):
             self._problems.add(
@@ -339,17 +348,16 @@ class _Sealing:
             if kind == KeyIsLockedError.kind:
                 message += _LOCK_ADVICE
             self._add(brange.region.id, keys, kind, f"{text}{message and f': {message}'}")
-            self._problems.remedies[state.store_id] = self._rerun_command(state)
+            self._problems.stores.add(state.store_id)
 
     def _add(self, region_id: int, keys: tuple[bytes, bytes], kind: str, message: str) -> None:
         self._problems.errors.append(RangeError(region_id, *keys, kind, message))
 
-    def _rerun_command(self, state: PartState) -> str:
-        return run_again(state, self._settings.all, self._folder.storage.url, self._folder.name)
-
-    def _first_run_command(self, store_id: int) -> str:
-        folder, options = self._folder, self._all[0].options if self._all else ()
-        return run_first(store_id, self._settings.all, folder.storage.url, folder.name, options)
+    def _needed_run(self, store_id: int) -> NeededRun:
+        state = next((each for each in self._all if each.store_id == store_id), None)
+        digest = self._settings.digest
+        usable = (each.options for each in (state, *self._all) if each and each.settings == digest)
+        return NeededRun(store_id, state, self._settings, next(usable, ()))
 
     def _report(
         self,
@@ -466,9 +474,8 @@ class _Sealing:
             errors=tuple(self._problems.errors),
             seconds=round(time.time() - self._started_at, 3),
         )
-        remedies = self._problems.remedies
-        commands = tuple(remedies[store_id] for store_id in sorted(remedies))
-        return SealOutcome(report, commands, can_take_over)
+        runs = tuple(map(self._needed_run, sorted(self._problems.stores)))
+        return SealOutcome(report, runs, can_take_over)
 
     def _describe_store_problems(self, quorum: Quorum) -> Iterator[str]:
         """Yield a warning for each store that is missing or stopped, or whose run has died."""

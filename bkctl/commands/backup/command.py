@@ -95,10 +95,7 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
                     "--part backs up a store on this machine and cannot be used with --executor; "
                     "remove --executor"
                 )
-            in_round = options.window.ends_by_clock
-            request = options.with_final_end(request, remote)
-            with holding_gc(request, in_round=in_round):
-                run_part(request, parts.wait, reporting, in_round=in_round)
+            run_part(ctx, options, request, reporting)
             return
         if remote is None:
             workers = stack.enter_context(local_workers(request, jobs))

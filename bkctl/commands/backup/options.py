@@ -8,6 +8,7 @@ from msgspec.structs import asdict, replace
 
 from bkctl.codec.tso import IN_FLIGHT, parse_timestamp
 from bkctl.commands.backup.executors import DaskChoice, Executors
+from bkctl.commands.framework.command_line import Printed, mask_logins
 from bkctl.commands.framework.declare import (
     AllowGaps,
     FromClock,
@@ -185,6 +186,7 @@ Pd = Annotated[
             "addresses are tried in order."
         ),
     ),
+    Printed(mask_logins),
 ]
 Schemas = Annotated[
     bool | None,

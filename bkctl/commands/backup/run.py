@@ -8,13 +8,16 @@ from collections.abc import Iterator
 
 import typer
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.backup.destination import check_destination, remember_destination
 from bkctl.backup.finalize.report import failed_report
+from bkctl.backup.incremental.early_hold import holding_gc
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
 from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
+from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.backup.seal import exit_code_of_seal, report_outcome
 from bkctl.commands.framework.declare import ProgressMode, notify
 from bkctl.commands.parsing.sizes_durations import duration
@@ -74,26 +77,39 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 
 
 def run_part(
-    request: BackupRequest, wait: str | None, reporting: Reporting, *, in_round: bool
+    ctx: typer.Context, options: BackupOptions, request: BackupRequest, reporting: Reporting
 ) -> None:
     """Run `bkctl backup --part`: back up this machine's TiKV store, and print the result.
 
     The cluster's other stores are backed up by their own bkctl processes, usually on other
-    machines. This function logs what the cluster backup still needs from them. `wait` is the value
-    of --wait, the longest time to wait for those processes. With `in_round`, the processes agree on
-    the end timestamp and seal the backup themselves.
+    machines. This function logs what the cluster backup still needs from them. Without an absolute
+    --end-ts, the processes agree on the end timestamp and seal the backup themselves, in a round.
     """
-    from bkctl.backup.parts.part import take_store_backup
+    from bkctl.commands.backup.part_advice import recorded_arguments
 
     if request.read_window is not None:
         raise UsageError(
             "--part does not support table names in keys; use table IDs in --start-key and "
             "--end-key, such as t100_r500"
         )
-    if in_round:
-        _run_round(request, Timeout(duration("--wait", wait or _ROUND_WAIT)), reporting)
-        return
+    in_round = options.window.ends_by_clock
+    if in_round and not options.parts.wait:
+        options = replace(options, parts=replace(options.parts, wait=_ROUND_WAIT))
+    wait = options.parts.wait
     timeout = None if wait is None else Timeout(duration("--wait", wait))
+    request = replace(request, arguments=recorded_arguments(ctx, options, request))
+    request = options.with_final_end(request, None)
+    with holding_gc(request, in_round=in_round):
+        if in_round and timeout is not None:
+            _run_round(request, timeout, reporting)
+        else:
+            _run_share(request, timeout, reporting)
+
+
+def _run_share(request: BackupRequest, timeout: Timeout | None, reporting: Reporting) -> None:
+    """Back up the store's share without sealing the backup, and print the result."""
+    from bkctl.backup.parts.part import take_store_backup
+
     with _running("part of a backup", request, reporting) as (listener, stop):
         outcome = take_store_backup(request, listener, stop.is_asked, notify, timeout)
         report = reporting.watch.report = outcome.report
@@ -105,7 +121,7 @@ def run_part(
         log.info("left", line)
     log_ending(report, is_part=True)
     _end_if_unfinished(report, stop)
-    if wait is not None and not outcome.is_elected:
+    if timeout is not None and not outcome.is_elected:
         log.warning(
             "wait",
             (

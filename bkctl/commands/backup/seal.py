@@ -114,13 +114,16 @@ def exit_code_of_seal(report: Report) -> int:
 
 def report_outcome(outcome: SealOutcome, *, as_json: bool) -> None:
     """Print and log the result of an attempt to seal a backup."""
+    from bkctl.commands.backup.part_advice import describe_run
+
     report = outcome.report
+    remedies = [describe_run(run, report.storage, report.name) for run in outcome.remedies]
     if as_json:
-        print_json({**report.to_json_dict(), "remedies": list(outcome.remedies)})
+        print_json({**report.to_json_dict(), "remedies": remedies})
     else:
         _print(report)
     log_ending(report)
-    for line in outcome.remedies:
+    for line in remedies:
         log.info("remedy", f"run {line}", run=line)
 
 

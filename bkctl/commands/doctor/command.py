@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 import typer
 from msgspec import Struct
@@ -26,16 +26,14 @@ from bkctl.commands.framework.declare import (
     Progress,
     ProgressMode,
     notify,
-    option,
     required,
 )
+from bkctl.commands.options.doctor import DoctorOptions
 from bkctl.commands.options.output import Output
-from bkctl.commands.options.region_map import StoreId
-from bkctl.commands.options.store import Dbs, More, SourceAccess
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, remote_workers
-from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.parsing.storage_url import parse_storage_option, without_secrets
 from bkctl.commands.runtime.command_reporting import record_result
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
@@ -81,18 +79,6 @@ damaged or cannot be opened, replicas differ, rows and indexes disagree, or the
 stores lack data or a Raft quorum; 129/130/143 interrupted.
 """
 _FOUND_DAMAGE = 5
-
-Destination = Annotated[
-    str | None,
-    option(
-        "--storage",
-        metavar="URL",
-        help=(
-            "Backup repository to name in the printed command. Nothing is written to it. Default: "
-            "a new directory, ./rescued."
-        ),
-    ),
-]
 
 
 class Hosts(Struct, frozen=True):
@@ -148,13 +134,7 @@ class Hosts(Struct, frozen=True):
 def doctor(
     ctx: typer.Context,
     *,
-    db: Dbs = None,
-    more: More = None,
-    storage: Destination = None,
-    store_id: StoreId = None,
-    access: SourceAccess,
-    hosts: TopologyOptions,
-    tls: TlsOptions,
+    options: DoctorOptions,
     jobs: Jobs = None,
     progress: Progress = ProgressMode.AUTO,
     output: Output,
@@ -168,10 +148,9 @@ def doctor(
         print_diagnosis,
     )
 
-    ignored = overridden_options(ctx)
-    access, hosts = with_defaults(access, ignored), with_defaults(hosts, ignored)
-    given = [*(() if "db" in ignored else db or ()), *(() if "more" in ignored else more or ())]
-    store_id = None if "store_id" in ignored else store_id
+    options = with_defaults(options, overridden_options(ctx))
+    access, hosts, tls, store_id = options.access, options.hosts, options.tls, options.store_id
+    given = [*(options.db or ()), *(options.more or ())]
     if hosts.topology is not None:
         tls = _usable_tls(ctx, tls)
     cluster = hosts.cluster(
@@ -191,19 +170,19 @@ def doctor(
         store_id=store_id,
     )
     paths = [store.path for store in stores]
-    destination = _destination(ctx, storage, paths)
+    destination = _destination(ctx, options.storage, paths)
 
     def options_of(rescue: Rescue) -> BackupOptions:
-        options = backup_options(rescue, access, store_id)
-        return options if remote is None else remote.backup_options(rescue, options)
+        local = backup_options(rescue, access, store_id)
+        return local if remote is None else remote.backup_options(rescue, local)
 
     diagnosis, restart = _examine(stores, options_of, bounded_jobs(jobs), progress, remote)
     commands = Commands()
     if diagnosis.rescue is not None:
-        options = options_of(diagnosis.rescue)
-        commands = Commands(with_settings(ctx, backup_arguments(options, destination)))
+        backup = options_of(diagnosis.rescue)
+        commands = Commands(with_settings(ctx, backup_arguments(backup, destination)))
         if diagnosis.trial.names is not None:
-            export = export_arguments(options, new_directory("rescued-tables", paths))
+            export = export_arguments(backup, new_directory("rescued-tables", paths))
             commands = replace(commands, export=with_settings(ctx, export))
     naming.use(diagnosis.trial.names)
     document = diagnosis_document(diagnosis, commands, restart)
@@ -241,9 +220,12 @@ def _destination(ctx: typer.Context, storage: str | None, stores: list[Path]) ->
     """
     if storage is None:
         return new_directory("rescued", stores)
-    spec = parse_storage_option(storage)
-    has_secret = any(f"{name}={value}" not in spec.display for name, value in spec.options)
-    return None if has_secret and value_origin(ctx, "storage") else storage
+    parse_storage_option(storage)
+    if (shown := without_secrets(storage)) != storage and value_origin(ctx, "storage"):
+        return None
+    if "***" in shown:
+        notify("the printed command has *** for the credentials in --storage; fill them in")
+    return storage
 
 
 def _examine(

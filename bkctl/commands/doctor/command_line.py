@@ -7,17 +7,18 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Iterator, Sequence
-from enum import Enum
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from bkctl.commands.backup.options import BackupOptions, LockOptions
+from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Repository
 from bkctl.commands.options.store import Recovery, SourceAccess
+from bkctl.commands.restore.export_options import ExportOptions
 from bkctl.process.surroundings import working_directory
 
 if TYPE_CHECKING:
@@ -64,22 +65,16 @@ def _log_dirs(by_store: Sequence[tuple[Path, Path | None]]) -> list[Path] | None
 
 def backup_arguments(options: BackupOptions, storage: str | None) -> list[str]:
     """Return the arguments of `bkctl backup` for `options`."""
-    return [
-        "backup",
-        *_store_arguments(options),
-        *_option("storage", storage),
-        *_option("region_map", options.region_map),
-        *_option("raw", options.raw.raw),
-        *_rescue_arguments(options),
-        *_option("resolve_locks", options.locks.resolve_locks),
-        *_option("wait_locks", options.locks.wait_locks),
-    ]
+    return ["backup", *arguments_for(BackupOptions, options.values() | {"storage": storage})]
 
 
 def export_arguments(options: BackupOptions, to: str) -> list[str]:
     """Return the arguments of a `bkctl export` that reads the stores as that backup does."""
-    stores, rescue = _store_arguments(options), _rescue_arguments(options)
-    return ["export", *stores, "--to", to, "--format", "sql", *rescue]
+    # Some options of the two commands have the same name, but different defaults.
+    defaults = BackupOptions().values()
+    values = {name: value for name, value in options.values().items() if value != defaults[name]}
+    values |= {"storage": None, "to": to, "format": "sql"}
+    return ["export", *arguments_for(ExportOptions, values)]
 
 
 def new_directory(name: str, stores: Sequence[Path]) -> str:
@@ -98,33 +93,3 @@ def new_directory(name: str, stores: Sequence[Path]) -> str:
     names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
     paths = (os.path.join(folder, each) for each in names)
     return next(path for path in paths if not os.path.lexists(path))
-
-
-def _store_arguments(options: BackupOptions) -> Iterator[str]:
-    yield from _option("db", options.db)
-    yield from _option("store_id", options.store_id)
-    for group in (options.executors.hosts, options.tls):
-        for name in group.__struct_fields__:
-            yield from _option(name, getattr(group, name))
-
-
-def _rescue_arguments(options: BackupOptions) -> Iterator[str]:
-    yield from _option("skip_damaged", options.skip_damaged)
-    yield from _option("compare_replicas", options.compare_replicas)
-    defaults = SourceAccess()
-    for name in defaults.__struct_fields__:
-        if (value := getattr(options.access, name)) != getattr(defaults, name):
-            yield from _option(name, value)
-    yield from _option("allow_gaps", options.allow_gaps)
-
-
-def _option(field: str, value: object) -> Iterator[str]:
-    """Yield the arguments that set an option to `value`; none for None or False."""
-    name = f"--{field.replace('_', '-')}"
-    if value is True:
-        yield name
-    elif isinstance(value, list | tuple):
-        for each in value:
-            yield from _option(field, each)
-    elif value is not None and value is not False:
-        yield from (name, str(value.value if isinstance(value, Enum) else value))

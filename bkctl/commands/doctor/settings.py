@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import typer
 
-from bkctl.commands.framework.config_file import UNUSABLE, settings_for
+from bkctl.commands.framework.config_file import UNUSABLE, settings_for, typed_config
 
 _KEPT_BY_ALL = frozenset(
     {
@@ -42,15 +42,6 @@ def with_settings(ctx: typer.Context, arguments: Sequence[str]) -> list[str]:
     ]
     return [
         *arguments,
-        *(["--config", str(ctx.meta["bkctl.config"])] if _is_config_typed(ctx) else []),
+        *(["--config", str(config)] if (config := typed_config(ctx)) else []),
         *(["--ignore-setting", ",".join(ignored)] if ignored else []),
     ]
-
-
-def _is_config_typed(ctx: typer.Context) -> bool:
-    """Return whether the command line names the configuration file.
-
-    The printed command must not name a file that was merely found, which is trusted less.
-    """
-    sources = (each.get_parameter_source("config") for each in (ctx, ctx.parent) if each)
-    return any(source is not None and source.name == "COMMANDLINE" for source in sources)

@@ -144,6 +144,21 @@ def setting_in_file(command: str, name: str, config: Path | None) -> str | None:
     return found if isinstance(found, str) else None
 
 
+def is_typed(ctx: Any, name: str) -> bool:
+    """Return whether the option `name` is on the command line."""
+    source = ctx.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
+
+
+def typed_config(ctx: typer.Context) -> Path | None:
+    """Return the configuration file if the command line names it.
+
+    A printed command must not name a file that was merely found, which is trusted less.
+    """
+    is_named = any(is_typed(each, "config") for each in (ctx, ctx.parent) if each)
+    return Path(ctx.meta["bkctl.config"]) if is_named else None
+
+
 def value_origin(ctx: Any, name: str) -> str:
     """Describe where the value of option `name` came from, for use in an error message.
 

@@ -6,8 +6,9 @@
     def verify(*, tls: Tls) -> None        accepts --ca, available as tls.ca
 
 To add an option, add a field to a group with its help, parser and environment variable. Mark it
-`COMPARED` if it must not change while a backup is unfinished. Groups can be nested. The first line
-of a group's docstring is the heading of its options in the help.
+`COMPARED` if it must not change while a backup is unfinished, and see `command_line` if it can hold
+a secret. Groups can be nested. The first line of a group's docstring is the heading of its options
+in the help.
 """
 
 from __future__ import annotations
@@ -31,6 +32,19 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
     Each field is an option or a nested group, and has a default.
     """
 
+    @classmethod
+    def declarations(cls) -> Iterator[inspect.Parameter]:
+        """Yield the name, annotation and default of each option, also of nested groups."""
+        return _options_among(_fields(cls))
+
+    def values(self) -> dict[str, object]:
+        """Return the value of each option by its field name, also of nested groups."""
+        found: dict[str, object] = {}
+        for name in self.__struct_fields__:
+            value = getattr(self, name)
+            found |= value.values() if isinstance(value, OptionGroup) else {name: value}
+        return found
+
     def compared(self) -> dict[str, object]:
         """Return the option values that must stay the same when another bkctl process joins or
         resumes a backup.
@@ -39,14 +53,12 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
         without the leading dashes, to its value in JSON form. Options that have their default value
         are left out.
         """
-        found: dict[str, object] = {}
-        for field in _fields(type(self)):
-            value = getattr(self, field.name)
-            if isinstance(value, OptionGroup):
-                found |= value.compared()
-            elif COMPARED in get_args(field.annotation) and value != field.default:
-                found[field.name.replace("_", "-")] = to_builtins(value)
-        return found
+        values = self.values()
+        return {
+            field.name.replace("_", "-"): to_builtins(values[field.name])
+            for field in self.declarations()
+            if COMPARED in get_args(field.annotation) and values[field.name] != field.default
+        }
 
 
 def flattened(function: Callable[..., None]) -> Callable[..., None]:

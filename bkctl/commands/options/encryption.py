@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+from bkctl.commands.framework.command_line import KEY_FILE, SECRET
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError
@@ -41,6 +42,7 @@ class Encryption(OptionGroup, frozen=True):
                 "keeps the key out of the process list."
             ),
         ),
+        SECRET,
     ] = None
     crypter_key_file: Annotated[
         Path | None,
@@ -49,6 +51,7 @@ class Encryption(OptionGroup, frozen=True):
             metavar="FILE",
             help="File that contains the backup encryption key in hexadecimal.",
         ),
+        KEY_FILE,
     ] = None
 
     def cipher(self) -> Cipher | None:

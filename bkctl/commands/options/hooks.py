@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+from bkctl.commands.framework.command_line import SECRET
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
 
@@ -34,6 +35,7 @@ class Hooks(OptionGroup, frozen=True):
                 "JSON report on stdin."
             ),
         ),
+        SECRET,
     ] = None
     on_failure: Annotated[
         str | None,
@@ -42,4 +44,5 @@ class Hooks(OptionGroup, frozen=True):
             metavar="CMD",
             help="Run this shell command if bkctl ends with a nonzero exit code.",
         ),
+        SECRET,
     ] = None

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.commands.framework.command_line import KEY_FILE, SECRET
 from bkctl.commands.framework.declare import only_if_given, option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.storage_url import parse_storage_option
@@ -61,6 +62,7 @@ class LogOptions(OptionGroup, frozen=True):
                 "which keeps the key out of the process list."
             ),
         ),
+        SECRET,
     ] = None
     log_crypter_key_file: Annotated[
         Path | None,
@@ -69,6 +71,7 @@ class LogOptions(OptionGroup, frozen=True):
             metavar="FILE",
             help="File that contains the encryption key of the log backup in hexadecimal.",
         ),
+        KEY_FILE,
     ] = None
     log_master_key: Annotated[
         str | None,
@@ -77,6 +80,7 @@ class LogOptions(OptionGroup, frozen=True):
             metavar="FILE",
             help="Master key file of a log backup that was started with br's --master-key.",
         ),
+        KEY_FILE,
     ] = None
 
     def spec(self) -> StorageSpec:

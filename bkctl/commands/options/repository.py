@@ -8,15 +8,19 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.codec.duration import parse_duration
+from bkctl.commands.framework.command_line import Printed
 from bkctl.commands.framework.declare import option, required
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.parsing.storage_url import parse_storage_option, without_secrets
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.storage.base import Storage
     from bkctl.storage.url import StorageSpec
+
+STORAGE_URL = Printed(without_secrets)
+"""Marks a storage URL, whose credentials are masked in a printed command."""
 
 
 class Repository(OptionGroup, frozen=True):
@@ -32,6 +36,7 @@ class Repository(OptionGroup, frozen=True):
             metavar="URL",
             help=("URL of the backup repository, such as local:///backups or s3://bucket/prefix."),
         ),
+        STORAGE_URL,
     ] = None
 
     def spec(self, cipher: Cipher | None = None) -> StorageSpec:
@@ -88,4 +93,5 @@ WaitLock = Annotated[
         parser=_parse_span,
         help="How long to wait if another bkctl run holds the repository lock, such as 30m.",
     ),
+    Printed("{}s".format),
 ]

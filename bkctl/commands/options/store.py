@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
+from bkctl.commands.framework.command_line import KEY_FILE
 from bkctl.commands.framework.declare import WorkDir, is_dry_run, notify, option
 from bkctl.commands.framework.option_groups import COMPARED, OptionGroup
 from bkctl.commands.parsing.sizes_durations import rate
@@ -111,6 +112,7 @@ class SourceAccess(OptionGroup, frozen=True):
                 "the store's last_tikv.toml."
             ),
         ),
+        KEY_FILE,
     ] = None
     data_key: Annotated[
         list[Path] | None,
@@ -123,6 +125,7 @@ class SourceAccess(OptionGroup, frozen=True):
                 "unwraps the key. With several stores, repeat the option in any order."
             ),
         ),
+        KEY_FILE,
     ] = None
     read_limit: Annotated[
         str | None,

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import glob
+import os
 import re
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 from msgspec.structs import replace
 
@@ -37,6 +39,22 @@ def parse_storage_option(url: str, meta_cipher: Cipher | None = None) -> Storage
         message = f"{spec.display}: ignoring the unsupported URL parameter {name}; remove it"
         log.warning("storage_option", message)
     return replace(spec, meta_cipher=meta_cipher)
+
+
+def without_secrets(url: str) -> str:
+    """Return a valid storage URL for a printed command, with `***` in place of each secret."""
+    from bkctl.storage.spec import MASK
+    from bkctl.storage.url import parse_storage
+
+    if "://" not in url:
+        return url
+    spec = parse_storage(url)
+    shown = spec.display
+    for name, value in spec.options:
+        # Messages mask these too, but they only refer to a secret.
+        if name == "sse-kms-key-id" or (name == "credentials-file" and os.path.exists(value)):
+            shown = shown.replace(f"{name}={MASK}", f"{name}={quote(value, safe='/:*')}")
+    return shown if MASK in shown or spec.passed_over else url
 
 
 def _is_misleading(path: str) -> bool:

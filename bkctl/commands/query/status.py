@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands.framework import declare as options
+from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.log_backup import LogUrl
 from bkctl.commands.options.output import Output
@@ -71,7 +72,11 @@ def status(
         catalog, now = read_catalog(storage), time.time()
         chains = assess_chains(storage, catalog, now, limit, backups.store_id)
         log_health = None if log_url is None else _assess_log(storage, log_url)
-    found = statuses.RepositoryStatus(catalog.url, chains, log_health, now)
+    arguments = (
+        *arguments_for(Backups, backups.values() | {"storage": None}),
+        *arguments_for(Encryption, encryption.values()),
+    )
+    found = statuses.RepositoryStatus(catalog.url, chains, log_health, now, arguments)
     document = statuses.status_document(found)
     if output.json:
         print_json(document)

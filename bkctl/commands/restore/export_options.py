@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.commands.framework.command_line import Printed, mask_logins
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import (
     AllowGaps,
@@ -173,6 +174,7 @@ Pd = Annotated[
             "With --log, the cluster shows which rows the log does not have."
         ),
     ),
+    Printed(mask_logins),
 ]
 Resume = Annotated[bool, option("--resume", help="Resume an interrupted export in --to.")]
 SkipDamaged = Annotated[

@@ -19,12 +19,16 @@ _WORST_FIRST = (Condition.DAMAGED, Condition.INCONSISTENT, Condition.STALE)
 
 
 class RepositoryStatus(Struct, frozen=True):
-    """The health of the repository at `url`, at the Unix time `now`."""
+    """The health of the repository at `url`, at the Unix time `now`.
+
+    `arguments` are for the advised commands that read backups, such as the key file.
+    """
 
     url: str
     chains: list[ChainHealth]
     log: LogHealth | None
     now: float
+    arguments: tuple[str, ...] = ()
 
     @property
     def condition(self) -> Condition:
@@ -179,7 +183,8 @@ def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
     """Return the advice for a chain, and its command or ""."""
 
     def command(verb: str, name: str, *options: str) -> str:
-        return shell_command([verb, name, "--storage", status.url, *options])
+        reading = () if verb == "pin" else status.arguments
+        return shell_command([verb, name, "--storage", status.url, *options, *reading])
 
     name = chain.newest.name
     current = {each.finding.kind: each.backup for each in chain.problems if each.is_current}
@@ -197,7 +202,7 @@ def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
             return "run the scheduled backup now, and find out why it has stopped", ""
         return "run the scheduled backup now; or, if that job has ended", command("pin", name)
     if chain.verified is None:
-        verify = ["verify", "--storage", status.url, "--level", "deep"]
+        verify = ["verify", "--storage", status.url, "--level", "deep", *status.arguments]
         return "verify the files", shell_command(verify)
     return "nothing; to test a restore", command("restore", name, "--to", "restored")
 

@@ -106,7 +106,8 @@ def test_remedy_keeps_the_options_of_the_host(dead3: list[Path], tmp_path: Path)
     done = fleet.part(0, "--wait", "0s", "--log-format", "json", *limits)
     assert '"published"' not in done.stderr
     for remedy in fleet.seal().document["remedies"]:
-        assert "--resolve-locks --wait-locks 60s --wait 0s" in remedy
+        assert "--resolve-locks --wait-locks 1m" in remedy
+        assert "--wait 0s" in remedy
         assert shlex.join(limits) in remedy
 
 

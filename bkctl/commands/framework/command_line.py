@@ -1,0 +1,85 @@
+"""Turn option values back into arguments, for the commands that bkctl advises.
+
+The names, order and defaults come from the declarations, so advice includes a new option without
+further code. An option whose value can hold a secret is declared with a `Printed` mark.
+`bkctl.ui.terminal.shell` quotes the arguments.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping
+from enum import Enum
+from pathlib import Path
+from typing import get_args
+
+from msgspec import Struct
+from typer.models import OptionInfo
+
+from bkctl.commands.framework.option_groups import OptionGroup
+
+_BASE64_KEY = re.compile(r"[A-Za-z0-9+/]{43}|[A-Za-z0-9+/]+=+")
+
+
+class Printed(Struct, frozen=True):
+    """Marks an option whose value is printed as `text(value)`, or omitted if that is None."""
+
+    text: Callable[[str], str | None]
+
+
+def _unless_key(value: str) -> str | None:
+    # The file may be on another host, so it need not exist.
+    is_path = ("/" in value or "." in value) and not _BASE64_KEY.fullmatch(value)
+    return value if is_path or os.path.lexists(value) else None
+
+
+def mask_logins(urls: str) -> str:
+    """Return comma-separated URLs with their user names and passwords masked."""
+    from bkctl.storage.spec import mask_userinfo
+
+    return ",".join(map(mask_userinfo, urls.split(",")))
+
+
+SECRET = Printed(lambda value: None)
+"""Marks an option that is never printed."""
+KEY_FILE = Printed(_unless_key)
+"""Marks the path of a key file, in whose place a user may have typed the key itself."""
+
+
+def arguments_for(
+    group: type[OptionGroup],
+    values: Mapping[str, object],
+    *,
+    explicit: Collection[str] = (),
+    absolute_paths: bool = False,
+) -> list[str]:
+    """Return the arguments that set the options of `group` to `values`, which are by field name.
+
+    Values for which `group` has no option are ignored. So are defaults, except those of the
+    `explicit` options, which may have to override a configuration file.
+    """
+    arguments: list[str] = []
+    for field in group.declarations():
+        marks = {type(each): each for each in get_args(field.annotation)[1:]}
+        value = values.get(field.name)
+        if OptionInfo not in marks or (value == field.default and field.name not in explicit):
+            continue
+        # Inside `Annotated`, Typer keeps the first name of an option in `default`.
+        name, _, negation = marks[OptionInfo].default.partition("/")
+        if isinstance(value, bool):
+            arguments += filter(None, [name if value else negation])
+            continue
+        for text in _texts(value, marks.get(Printed), absolute_paths):
+            arguments += name, text
+    return arguments
+
+
+def _texts(value: object, printed: Printed | None, absolute_paths: bool) -> Iterator[str]:
+    """Yield the text of each of an option's values that may be printed."""
+    for each in value if isinstance(value, list | tuple) else [value]:
+        if each is None:
+            continue
+        plain = str(each.value if isinstance(each, Enum) else each)
+        if (text := plain if printed is None else printed.text(plain)) is not None:
+            yield str(Path(text).absolute()) if absolute_paths and isinstance(each, Path) else text
