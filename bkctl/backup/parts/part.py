@@ -22,8 +22,7 @@ from bkctl.backup.job import Claimed, Job
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint, as_final, read_finished
 from bkctl.backup.parts.gc_age import describe_unknown_safe_point, may_be_collected
 from bkctl.backup.parts.incremental_notes import describe_incremental
-from bkctl.backup.parts.lock_wait import LockWait
-from bkctl.backup.parts.parts_dir import records_of
+from bkctl.backup.parts.parts_dir import PartsFolder, records_of
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.register import Joined, Joining, noting_gc, was_taken_in_time
 from bkctl.backup.parts.replica_selection import Waiting
@@ -32,8 +31,9 @@ from bkctl.backup.parts.table_keys import META_KEYS, record_table_keys
 from bkctl.backup.pipeline import run_plan, summarize_run
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
-from bkctl.errors import LowSpaceError, ShortageError, UsageError
+from bkctl.errors import CancelledError, LowSpaceError, ShortageError, UsageError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
 from bkctl.process.events import Listener
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.regions.plan import BackupRange, Plan
@@ -41,8 +41,12 @@ from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import backup_workers
-from bkctl.source.dispatch.lock_retry import Timeout
+from bkctl.source.dispatch.lock_retry import LOCKED, Timeout
+from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.dispatch.resolve_locks import AskCluster, end_locks
+from bkctl.source.dispatch.retry_gate import RetryGate
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.key_coverage import Cover, limited_to
 from bkctl.source.model.range_progress import (
@@ -55,10 +59,12 @@ from bkctl.source.plan.recovery_point import with_recovery_points
 from bkctl.source.plan.replica_checks import chosen_notes
 from bkctl.source.plan.settled_regions import running_quorums, settled_regions
 from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
+from bkctl.source.scan.remedies import cluster_asker, open_gate, retry_locked
 from bkctl.source.scan.renewal import STALLED, Renewals, UnprotectedError, require_gc_held
 from bkctl.source.stores import StoreSource
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
+from bkctl.storage.url import open_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 
 
@@ -120,38 +126,8 @@ def take_share(
 
     Each attempt starts from the beginning, because other replicas may be selected by then.
     """
-    waiting, most_done = Waiting(attempt.timeout, is_cancelled), (0, 0)
-    renewals = Renewals(notify, has_plain_keys=False)
-    with contextlib.closing(LockWait(request, notify, is_cancelled)) as locks:
-        while True:
-            try:
-                outcome = _take(request, listener, is_cancelled, notify, waiting, attempt, locks)
-            except LowSpaceError as e:  # before the scan, such as while waiting for other stores
-                attempt = _renewed(attempt, renewals, str(e), has_progressed=False)
-                continue
-            report = outcome.report
-            if attempt.in_round:
-                failed = (KeyRange(each.start_key, each.end_key) for each in report.errors)
-                attempt = structs.replace(attempt, only=KeySet.of(failed), takes_over=True)
-                waiting = Waiting(None)
-            if is_cancelled():
-                return outcome
-            released = next((e for e in report.errors if e.kind == LowSpaceError.kind), None)
-            if released is not None:
-                done = report.total_bytes, report.ranges.done
-                attempt = _renewed(
-                    attempt, renewals, released.message, has_progressed=done > most_done
-                )
-                most_done = max(most_done, done)
-            elif not locks.wait():
-                return outcome
-
-
-def _renewed(attempt: Attempt, renewals: Renewals, reason: str, *, has_progressed: bool) -> Attempt:
-    """Return the attempt for a new snapshot; raise ShortageError if it would be of no use."""
-    if not renewals.begin(reason, has_progressed=has_progressed):
-        raise ShortageError(f"{reason}; {STALLED}")
-    return structs.replace(attempt, split_factor=renewals.split_factor)
+    with contextlib.closing(_ShareRun(request, listener, is_cancelled, notify, attempt)) as share:
+        return share.run()
 
 
 def check_request(request: BackupRequest, *, in_round: bool = False) -> None:
@@ -190,72 +166,181 @@ def check_past(end_ts: int, now_ms: float) -> None:
         )
 
 
-def _take(
-    request: BackupRequest,
-    listener: Listener,
-    is_cancelled: Callable[[], bool],
-    notify: Callable[[str], None],
-    waiting: Waiting,
-    attempt: Attempt,
-    locks: LockWait,
-) -> PartOutcome:
-    started_at = time.time()
-    if request.cipher is not None:
-        refuse_work_dir_in(request.storage.path, request.source.work_dir)
-    with (
-        backup_workers(request.jobs) as workers,
-        open_shared(request, listener) as storage,
-        contextlib.ExitStack() as held,
-    ):
-        joining = Joining(request, storage, started_at, waiting, notify, held)
-        context = RunContext(workers.electing(joining), listener, is_cancelled, notify)
-        with contextlib.closing(StoreSource(request, context, is_renewed=False)) as source:
-            stores = source.stores
-            part = joining.joined(stores.ident.api_version)
-            store_id, parts_folder = part.state.store_id, part.folder
-            others = parts_folder.signature(store_id)
-            if attempt.takes_over:
-                part = structs.replace(
-                    part, quorum=structs.replace(part.quorum, preferred=store_id)
-                )
-            quorum = part.quorum
-            job = Job(
-                request=request,
-                scope=part.scope,
-                stores=stores,
-                store_id=store_id,
-                storage=storage,
-                name=parts_folder.name,
-                base=structs.replace(part.base, eligible_keys=part.base.unchecked),
-                start_time=started_at,
-                is_part=True,
-                has_schemas=_has_schemas(request, part.scope),
-                records=records_of(store_id),
-                split_factor=attempt.split_factor,
-                lock_lookup_regions=quorum.local_lookup_regions(store_id)
-                if quorum.is_dead
-                else None,
-                running_quorums=running_quorums(
-                    quorum.choices, {state.store_id for state in quorum.states if state.is_live}
-                ),
+class _ShareRun:
+    """The attempts of one store to back up its share, and the locks that blocked the latest one."""
+
+    def __init__(
+        self,
+        request: BackupRequest,
+        listener: Listener,
+        is_cancelled: Callable[[], bool],
+        notify: Callable[[str], None],
+        attempt: Attempt,
+    ) -> None:
+        self._request, self._listener, self._attempt = request, listener, attempt
+        self._is_cancelled, self._notify = is_cancelled, notify
+        self._waiting = Waiting(attempt.timeout, is_cancelled)
+        self._renewals, self._most_done = Renewals(notify, has_plain_keys=False), (0, 0)
+        self._locked: list[RangeFailure] = []
+        self._ask: AskCluster | None = None
+        self._gate: RetryGate | None = None
+        self._others: _OtherStores | None = None
+
+    def run(self) -> PartOutcome:
+        """Return the last attempt's outcome; raise CancelledError if a wait is interrupted."""
+        outcome = self._take_with_renewals()
+
+        def again(ranges: list[BackupRange]) -> RunResult:
+            nonlocal outcome
+            outcome = self._take_with_renewals()
+            return RunResult(failures=list(self._locked), cancelled=is_over())
+
+        def is_over() -> bool:
+            # An attempt can also finish the ranges that were not due for a retry.
+            return self._is_cancelled() or not self._locked
+
+        if self._gate is None or is_over():
+            return outcome
+        retry_locked(self._locked, again, self._gate, self._ask, self._request.wait_locks, is_over)
+        if self._locked and self._is_cancelled() and outcome.report.status != "cancelled":
+            raise CancelledError(0)
+        return outcome
+
+    def close(self) -> None:
+        """Stop watching the locks."""
+        if self._gate is not None:
+            self._gate.close()
+
+    def _take_with_renewals(self) -> PartOutcome:
+        """Back up the share, from a new snapshot whenever one has to release its files."""
+        while True:
+            try:
+                outcome = self._take()
+            except LowSpaceError as e:  # before the scan, such as while waiting for other stores
+                self._renew(str(e), has_progressed=False)
+                continue
+            report = outcome.report
+            if self._attempt.in_round:
+                failed = KeySet.of(KeyRange(each.start_key, each.end_key) for each in report.errors)
+                self._attempt = structs.replace(self._attempt, only=failed, takes_over=True)
+                self._waiting = Waiting(None)
+            released = next((e for e in report.errors if e.kind == LowSpaceError.kind), None)
+            if released is None or self._is_cancelled():
+                return outcome
+            done = report.total_bytes, report.ranges.done
+            self._renew(released.message, has_progressed=done > self._most_done)
+            self._most_done = max(self._most_done, done)
+
+    def _renew(self, reason: str, *, has_progressed: bool) -> None:
+        """Prepare for a new snapshot; raise ShortageError if it would be of no use."""
+        if not self._renewals.begin(reason, has_progressed=has_progressed):
+            raise ShortageError(f"{reason}; {STALLED}")
+        self._attempt = structs.replace(self._attempt, split_factor=self._renewals.split_factor)
+
+    def _take(self) -> PartOutcome:
+        request, attempt, waiting = self._request, self._attempt, self._waiting
+        started_at = time.time()
+        if request.cipher is not None:
+            refuse_work_dir_in(request.storage.path, request.source.work_dir)
+        with (
+            backup_workers(request.jobs) as workers,
+            open_shared(request, self._listener) as storage,
+            contextlib.ExitStack() as held,
+        ):
+            joining = Joining(request, storage, started_at, waiting, self._notify, held)
+            context = RunContext(
+                workers.electing(joining), self._listener, self._is_cancelled, self._notify
             )
-            keys = None if request.tables is None else parts_folder.read_table_keys() or META_KEYS
-            read, claimed, result = _run(source, job, part, keys, attempt)
-            is_elected = quorum.is_elected_for(store_id)
-            may_go_on = is_elected or attempt.takes_over
-            if keys is META_KEYS and may_go_on and not (result.failures or result.cancelled):
-                keys = _wait_for_table_keys(job, part, waiting)
-                if keys is not None:
-                    whole = structs.replace(attempt, only=None)
-                    read, claimed, result = _run(source, job, part, keys, whole)
-            locks.end(result, job, context.executor, others)
-            report = summarize_run(job, read, claimed, result)
-        parts_folder.write_report(store_id, report)
-    left = tuple(_describe_remaining_work(part.quorum, part.state))
-    if request.tables is not None and (keys is None or keys is META_KEYS):
-        left += ("the tables that --filter selects are unknown until TiDB's schemas are backed up",)
-        is_elected = False
-    return PartOutcome(report, left, is_elected)
+            with contextlib.closing(StoreSource(request, context, is_renewed=False)) as source:
+                stores = source.stores
+                part = joining.joined(stores.ident.api_version)
+                store_id, parts_folder = part.state.store_id, part.folder
+                others = parts_folder.signature(store_id)
+                if attempt.takes_over:
+                    part = structs.replace(
+                        part, quorum=structs.replace(part.quorum, preferred=store_id)
+                    )
+                quorum = part.quorum
+                job = Job(
+                    request=request,
+                    scope=part.scope,
+                    stores=stores,
+                    store_id=store_id,
+                    storage=storage,
+                    name=parts_folder.name,
+                    base=structs.replace(part.base, eligible_keys=part.base.unchecked),
+                    start_time=started_at,
+                    is_part=True,
+                    has_schemas=_has_schemas(request, part.scope),
+                    records=records_of(store_id),
+                    split_factor=attempt.split_factor,
+                    lock_lookup_regions=quorum.local_lookup_regions(store_id)
+                    if quorum.is_dead
+                    else None,
+                    running_quorums=running_quorums(
+                        quorum.choices, {state.store_id for state in quorum.states if state.is_live}
+                    ),
+                )
+                keys = (
+                    None if request.tables is None else parts_folder.read_table_keys() or META_KEYS
+                )
+                read, claimed, result = _run(source, job, part, keys, attempt)
+                is_elected = quorum.is_elected_for(store_id)
+                may_go_on = is_elected or attempt.takes_over
+                if keys is META_KEYS and may_go_on and not (result.failures or result.cancelled):
+                    keys = _wait_for_table_keys(job, part, waiting)
+                    if keys is not None:
+                        whole = structs.replace(attempt, only=None)
+                        read, claimed, result = _run(source, job, part, keys, whole)
+                self._note_locks(result, job, context.executor, others)
+                report = summarize_run(job, read, claimed, result)
+            parts_folder.write_report(store_id, report)
+        left = tuple(_describe_remaining_work(part.quorum, part.state))
+        if request.tables is not None and (keys is None or keys is META_KEYS):
+            left += (
+                "the tables that --filter selects are unknown until TiDB's schemas are backed up",
+            )
+            is_elected = False
+        return PartOutcome(report, left, is_elected)
+
+    def _note_locks(self, result: RunResult, job: Job, executor: Executor, others: object) -> None:
+        """Watch the locks of `result`, and add the cluster's answers to it for the store's report.
+
+        `others` is the signature that the other stores' states had when replicas were selected.
+        """
+        self._locked = [each for each in result.failures if each.kind == LOCKED]
+        if not self._locked:
+            return
+        if self._others is None:
+            request, ident, end_ts = job.request, job.stores.ident, job.scope.end_ts
+            self._ask = cluster_asker(request, ident, end_ts, self._notify, self._is_cancelled)
+            self._others = _OtherStores(job)
+            watches = executor.watch_locks(job.stores.first), self._others
+            self._gate = open_gate(watches, request, end_ts, self._ask, lambda brange: {0, 1})
+        self._others.signature = others
+        if self._ask is not None:
+            held, freed = end_locks(self._locked, self._ask)
+            result.failures = [f for f in result.failures if f.kind != LOCKED] + held + freed
+
+
+class _OtherStores:
+    """A watch on the states of the other stores, which can select other replicas when they change.
+
+    With a quorum of stopped stores, they also let the outcome of a transaction be inferred.
+    """
+
+    def __init__(self, job: Job) -> None:
+        self._folder = PartsFolder(open_storage(job.request.storage), job.name)
+        self._store_id = job.store_id
+        self.signature: object = None
+
+    def look(self, query: LockQuery) -> LockNews:
+        before, self.signature = self.signature, self._folder.signature(self._store_id)
+        is_same = before == self.signature
+        return LockNews(not is_same, is_complete=is_same, is_running=False)
+
+    def close(self) -> None:
+        self._folder.storage.close()
 
 
 def _run(

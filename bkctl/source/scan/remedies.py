@@ -13,7 +13,7 @@ from bkctl.errors import CorruptionError
 from bkctl.mvcc.scan.lock_watch import LockQuery, StoreLockWatch
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import LOCKED, Timeout, wait_for_locks
+from bkctl.source.dispatch.lock_retry import LOCKED, Again, Timeout, wait_for_locks
 from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.dispatch.resolve_locks import AskCluster, resolve_locks
 from bkctl.source.dispatch.retry_gate import RetryGate
@@ -107,25 +107,40 @@ class _LockWait:
         def retried(ranges: list[BackupRange]) -> RunResult:
             return self._rescan(ranges, gate.stores)
 
-        def resolved(result: RunResult) -> RunResult:
-            if ask is None:
-                return result
-            return resolve_locks(result, ask, retried, context.is_cancelled, is_due=gate.is_applied)
-
         with contextlib.closing(gate):
-            result = resolved(RunResult(failures=failed))
-            if (timeout := self._timeout) is not None:
-                deadline = timeout.clock() + timeout.seconds
-                result = wait_for_locks(
-                    result,
-                    timeout,
-                    lambda ranges: resolved(retried(ranges)),
-                    context.is_cancelled,
-                    is_due=gate.is_due,
-                )
-                self._timeout = replace(timeout, seconds=max(0.0, deadline - timeout.clock()))
+            result, self._timeout = retry_locked(
+                failed, retried, gate, ask, self._timeout, context.is_cancelled
+            )
         self._given_up.update(span_of(e.backup_range) for e in result.failures if e.kind == LOCKED)
         return result
+
+
+def retry_locked(
+    locked: Sequence[RangeFailure],
+    again: Again,
+    gate: RetryGate,
+    ask: AskCluster | None,
+    timeout: Timeout | None,
+    is_cancelled: Callable[[], bool],
+) -> tuple[RunResult, Timeout | None]:
+    """Have locks resolved or wait for them, and call `again` whenever `gate` finds it worthwhile.
+
+    Return the result of the retries, and what remains of `timeout`.
+    """
+
+    def resolved(result: RunResult) -> RunResult:
+        if ask is None:
+            return result
+        return resolve_locks(result, ask, again, is_cancelled, is_due=gate.is_applied)
+
+    result = resolved(RunResult(failures=list(locked)))
+    if timeout is None:
+        return result, None
+    deadline = timeout.clock() + timeout.seconds
+    result = wait_for_locks(
+        result, timeout, lambda ranges: resolved(again(ranges)), is_cancelled, is_due=gate.is_due
+    )
+    return result, replace(timeout, seconds=max(0.0, deadline - timeout.clock()))
 
 
 def cluster_asker(

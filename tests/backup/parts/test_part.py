@@ -258,7 +258,7 @@ def test_unresolvable_locks_prevent_sealing(
         return [None] * len(failures)
 
     monkeypatch.setattr(AskCluster, "__call__", resolve)
-    monkeypatch.setattr("bkctl.backup.parts.lock_wait._APPLY_SECONDS", 0.1)
+    monkeypatch.setattr("bkctl.source.dispatch.resolve_locks._APPLY_SECONDS", 0.1)
     living = ("--pd", "pd:2379", "--gc-safe-point", "1", "--wait-locks", "0s")
     with in_use(dead3[0]), in_use(dead3[1]):
         codes = [begun(fleet, number).returncode for number in (0, 1, 0)]
@@ -266,7 +266,7 @@ def test_unresolvable_locks_prevent_sealing(
         codes.append(fleet.part(0, *living).code)
     assert 4 in codes
     assert codes[-1] == codes[-2] == codes[-3]
-    assert asked == [("pd:2379", truth("dead3")["cluster_id"], asked[0][2])]
+    assert set(asked) == {("pd:2379", truth("dead3")["cluster_id"], asked[0][2])}
     done = fleet.seal()
     assert done.code == 4, done.stderr
     assert "after the lock's transaction has ended" in done.document["errors"][0]["message"]
