@@ -1,13 +1,13 @@
 """Read a key range from the SST files of a backup or a backup chain, by key or in batches.
 
 A backup has one version of each key: a put or, in an incremental backup, possibly a delete. Its
-files of one column family do not overlap.
+files of one column family do not overlap. `merge_chain` combines the backups of a chain for every
+reader of decoded key-value pairs.
 """
 
 from __future__ import annotations
 
 import contextlib
-import heapq
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Protocol
@@ -16,6 +16,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.codec.batch_join import aligned
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
@@ -27,7 +28,7 @@ from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.file_batches import Records, decode_pairs
-from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, newest_pairs
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
 from bkctl.storage.base import NotFoundError
@@ -93,7 +94,7 @@ def open_versions(
     return RawSnapshot(backup_dir, named, cipher, encoding.api_version, encoding.end_ts)
 
 
-class _Files:
+class _SortedFiles:
     """Reads a backup's SST files of one column family, in key order."""
 
     def __init__(
@@ -131,7 +132,7 @@ class _Files:
 
 
 class BackupSnapshot:
-    """Reads the key-value pairs of a transactional backup, which need not be finalized yet."""
+    """Reads the key-value pairs of a transactional backup, which need not be published yet."""
 
     def __init__(
         self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None = None
@@ -139,7 +140,7 @@ class BackupSnapshot:
         """Prepare to read a backup, given all its SST `files`; `cipher` decrypts encrypted ones."""
         files = list(files)
         writes = (file for file in files if file.cf == "write")
-        self._writes = _Files(backup_dir, writes, cipher)
+        self._writes = _SortedFiles(backup_dir, writes, cipher)
         self._defaults = {file.start_key: file for file in files if file.cf == "default"}
 
     def pairs(self, start: bytes, end: bytes) -> _Pairs:
@@ -237,7 +238,7 @@ class RawSnapshot:
         end_ts: int,
     ) -> None:
         """Prepare to read `files`, which must be all of the backup's files of one column family."""
-        self._files = _Files(backup_dir, files, cipher)
+        self._files = _SortedFiles(backup_dir, files, cipher)
         self._api_version = api_version
         self._expired_by = expired_by(end_ts, api_version)
         self._is_plain = has_plain_keys(True, api_version)
@@ -283,7 +284,7 @@ def pairs_of_chain(
 
     `layers` are the backups, oldest first, each with the set of keys to read from it.
     """
-    for batch in batches_of_chain(layers, start, end) if layers else ():
+    for batch in batches_of_chain(layers, start, end):
         yield from zip(batch.keys.tolist(), batch.values.tolist(), strict=True)
 
 
@@ -291,7 +292,19 @@ def batches_of_chain(
     layers: Sequence[tuple[VersionReader, KeySet]], start: bytes, end: bytes
 ) -> Iterator[PairBatch]:
     """Yield the pairs of `pairs_of_chain` in non-empty batches."""
-    plain_bytes = min(_BATCH_BYTES, _CHAIN_BYTES // len(layers))
+    for batch in merge_chain(layers, start, end):
+        if len(existing := batch.without(batch.is_deleted)):
+            yield existing
+
+
+def merge_chain(
+    layers: Sequence[tuple[VersionReader, KeySet]], start: bytes, end: bytes
+) -> Iterator[PairBatch]:
+    """Yield the newest version of each key in [start, end), deletes too, in non-empty batches.
+
+    `layers` are the backups, oldest first, each with the set of keys to read from it.
+    """
+    plain_bytes = min(_BATCH_BYTES, _CHAIN_BYTES // max(1, len(layers)))
 
     def read(number: int, backup: VersionReader, usable: KeySet) -> Iterator[PairBatch]:
         last_key = None
@@ -303,39 +316,12 @@ def batches_of_chain(
                 if len(newest):
                     yield replace(newest, backups=np.full(len(newest), number))
 
-    return newest_pairs([read(number, *layer) for number, layer in enumerate(layers)])
-
-
-def versions_of_chain(
-    layers: Iterable[tuple[VersionReader, KeySet]], start: bytes, end: bytes
-) -> Iterator[tuple[int, BackedUpVersion]]:
-    """Yield (backup index, version) for the newest version of each key in a backup chain.
-
-    `layers` are the backups, oldest first, each with the set of keys to read from it.
-    """
-    keys = KeyRange(start, end)
-    numbered = [
-        _numbered(each, usable.within(keys), -number)
-        for number, (each, usable) in enumerate(layers)
-    ]
-    last: bytes | None = None
-    for key, number, version in heapq.merge(*numbered, key=lambda found: found[:2]):
-        if key != last:
-            yield -number, version
-        last = key
-
-
-def _numbered(
-    backup: VersionReader, usable: KeySet, number: int
-) -> Iterator[tuple[bytes, int, BackedUpVersion]]:
-    """Yield (key, `number`, version) for each of the backup's keys that is in the set `usable`.
-
-    The caller merges these tuples from several backups. For equal keys, the backup with the lower
-    `number` sorts first.
-    """
-    for keys in usable.ranges:
-        for version in backup.versions(keys.start_key, keys.end_key):
-            yield version.key, number, version
+    for step in aligned([read(number, *layer) for number, layer in enumerate(layers)]):
+        # The oldest backup is usually by far the largest, so it is merged last.
+        merged, *older = reversed(step.values())
+        for batch in older:
+            merged = batch.overlaid(merged)
+        yield merged
 
 
 def version_in_chain(
@@ -344,6 +330,8 @@ def version_in_chain(
     """Look up the newest version of a key in a backup chain.
 
     Return the index of the backup that has it and the version, or None if no backup has the key.
+    This stops at the newest backup with the key, so damage in older ones does not matter. It also
+    takes little more than half the CPU time of `merge_chain` for one key.
     """
     keys = KeyRange(raw_key, raw_key + b"\0")
     for number in range(len(layers) - 1, -1, -1):

@@ -71,8 +71,7 @@ class ChainExcerpt(Struct, frozen=True):
         """Yield the pairs as of the end of the chain; raise DamagedBackupError if it is corrupt."""
         layers = [(layer.open(storage, self.cipher), layer.usable) for layer in self.layers]
         try:
-            if layers:
-                yield from batches_of_chain(layers, self.keys.start_key, self.keys.end_key)
+            yield from batches_of_chain(layers, self.keys.start_key, self.keys.end_key)
         except NotFoundError as e:
             raise DamagedBackupError(f"a file of the backup is missing: {e}") from e
         except CorruptionError as e:

@@ -17,7 +17,7 @@ import hashlib
 from collections.abc import Iterator
 from enum import Enum
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from msgspec import Struct
 
@@ -32,9 +32,7 @@ from bkctl.repository.backup_dir.misplaced_files import (
 )
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
-from bkctl.repository.catalog.chain_coverage import (
-    ChainCoverage,
-)
+from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.listing import (
     RootBackupDir,
     backup_folders,
@@ -47,10 +45,10 @@ from bkctl.repository.read.backup_reader import (
     Encoding,
     VersionReader,
     batches_of_chain,
+    merge_chain,
     open_versions,
     pairs_of_chain,
     version_in_chain,
-    versions_of_chain,
 )
 from bkctl.repository.read.lost_keys import Loss, losses_within
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
@@ -66,7 +64,6 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.tidb.schema.meta_reader import TableInfo
     from bkctl.tidb.schema.named_keys import NamedKeys
-    from bkctl.tidb.table_filter import TableFilter
 
 
 class KeyState(str, Enum):
@@ -137,15 +134,15 @@ class ChainReader:
     def keys_after(self, number: int, keys: KeyRange) -> Iterator[bytes]:
         """Yield in order the keys that backups after the one at index `number` put or delete."""
         layers = self._usable_layers()[number + 1 :]
-        for _, version in versions_of_chain(layers, keys.start_key, keys.end_key):
-            yield version.key
+        for batch in merge_chain(layers, keys.start_key, keys.end_key):
+            yield from batch.keys.tolist()
 
     def versions_after(self, number: int, keys: KeyRange) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield the keys of `keys_after` with their final values; None stands for a delete."""
         with self._reporting_corruption():
             layers = self._usable_layers()[number + 1 :]
-            for _, version in versions_of_chain(layers, keys.start_key, keys.end_key):
-                yield version.key, version.value
+            for batch in merge_chain(layers, keys.start_key, keys.end_key):
+                yield from ((each.key, each.value) for each in batch.versions())
 
     @property
     def all_warnings(self) -> list[str]:
@@ -187,10 +184,8 @@ class ChainReader:
         An empty `end` is unbounded. Raise DamagedBackupError for a corrupt backup, UsageError for a
         missing or wrong encryption key, or StorageError.
         """
-        with self._reporting_corruption():
-            for number, version in versions_of_chain(self._usable_layers(), start, end):
-                if version.value is not None:
-                    yield self._answer(number, version)
+        for batch in self.batches(start, end):
+            yield from map(self._answer, batch.backups.tolist(), batch.versions())
 
     def pairs(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the key-value pairs of `[start, end)` as of the end of the chain."""
@@ -328,25 +323,28 @@ class ChainReader:
 
     @contextlib.contextmanager
     def _reporting_corruption(self) -> Iterator[None]:
-        """Convert errors from reading the backup's files to DamagedBackupError.
+        try:
+            yield
+        except (NotFoundError, CorruptionError) as e:
+            self.raise_damaged(e)
+
+    def raise_damaged(self, error: NotFoundError | CorruptionError) -> NoReturn:
+        """Raise DamagedBackupError for an error from reading the chain's files.
 
         If the cause is a wrong encryption key, raise UsageError instead.
         """
-        try:
-            yield
-        except NotFoundError as e:
+        if isinstance(error, NotFoundError):
             self.require_in_place()
-            raise DamagedBackupError(f"a file of the backup is missing: {e}") from e
-        except CorruptionError as e:
-            if self.cipher is not None:
-                for layer in self._layers:
-                    check_key(
-                        layer.backup_dir.where,
-                        layer.backup_dir.open_file,
-                        layer.meta.files,
-                        self.cipher,
-                    )
-            raise DamagedBackupError(str(e)) from e
+            raise DamagedBackupError(f"a file of the backup is missing: {error}") from error
+        if self.cipher is not None:
+            self.check_key()
+        raise DamagedBackupError(str(error)) from error
+
+    def check_key(self) -> None:
+        """Raise UsageError if the encryption key is missing or wrong for a backup of the chain."""
+        for layer in self._layers:
+            directory = layer.backup_dir
+            check_key(directory.where, directory.open_file, layer.meta.files, self.cipher)
 
 
 def open_chain(

@@ -21,7 +21,6 @@ from pathlib import Path
 from bkctl.errors import CancelledError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.read.chain_damage import keys_to_take
@@ -50,9 +49,7 @@ class ChainSalvage:
         """
         self._reader, self._chain, self._is_cancelled = reader, reader.chain, is_cancelled
         backups = self._chain.backups
-        for each in backups:
-            directory = each.backup_dir
-            check_key(directory.where, directory.open_file, each.meta.files, reader.cipher)
+        reader.check_key()
         self._usable = keys_to_take(self._chain)
         self._unchecked = [list(self._file_groups(each, folder)) for each in backups]
         self._repaired: list[list[FileRepair]] = [[] for _ in backups]

@@ -1,4 +1,4 @@
-"""Batches of a backup's key-value pairs, and the merge of those of a backup chain."""
+"""A backup's key-value pairs, one by one and in batches."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.batch_join import aligned
 from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, U64, ByteStrings, Mask
 from bkctl.errors import BkctlError
@@ -162,14 +161,3 @@ def unexpired(batches: Iterable[PairBatch], now: float) -> Iterator[PairBatch]:
     for batch in batches:
         if len(rest := batch.without((batch.expiry > 0) & (batch.expiry <= now))):
             yield rest
-
-
-def newest_pairs(layers: Sequence[Iterator[PairBatch]]) -> Iterator[PairBatch]:
-    """Merge the batches of a chain's backups, oldest first, into the pairs at its end."""
-    for step in aligned(layers):
-        # The oldest backup is usually by far the largest, so it is merged last.
-        merged, *older = reversed(step.values())
-        for batch in older:
-            merged = batch.overlaid(merged)
-        if len(existing := merged.without(merged.is_deleted)):
-            yield existing

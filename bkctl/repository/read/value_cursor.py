@@ -2,6 +2,9 @@
 
 The cursor reads on while the next key is near, and seeks if it is far. The cost is therefore close
 to that of a scan for dense keys, and to that of point lookups for sparse keys.
+
+It uses `ChainRecords`, which keeps files open across seeks, and decodes only the wanted records.
+For 50 to 100,000 of 300,000 keys, a cursor on `ChainReader.batches` takes 1.5 to 10 times as long.
 """
 
 from __future__ import annotations
@@ -9,11 +12,10 @@ from __future__ import annotations
 from bisect import bisect_left
 
 from bkctl.codec.memcomparable import encode
-from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.errors import CorruptionError
 from bkctl.keys import ALL_KEYS
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, encode_ts
 from bkctl.mvcc.format.write import PUT, parse_write
-from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
 from bkctl.repository.read.chain_excerpt import Excerpts
@@ -71,14 +73,8 @@ class ValueCursor:
             if stored.startswith(self._head) and 0 <= len(stored) - at == stored[at - 1]:
                 return stored[at:]
             return self._value(data_key, stored)
-        except NotFoundError as e:
-            self._chain.require_in_place()
-            raise DamagedBackupError(f"a file of the backup is missing: {e}") from e
-        except CorruptionError as e:
-            for each in self._chain.chain.backups:
-                folder = each.backup_dir
-                check_key(folder.where, folder.open_file, each.meta.files, self._chain.cipher)
-            raise DamagedBackupError(str(e)) from e
+        except (NotFoundError, CorruptionError) as e:
+            self._chain.raise_damaged(e)
 
     def _value(self, data_key: bytes, stored: bytes) -> bytes | None:
         record = parse_write(stored)

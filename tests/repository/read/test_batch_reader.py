@@ -1,4 +1,4 @@
-"""Reading a backup chain in batches returns the same data as reading it key by key."""
+"""The stored records of a backup chain agree with its decoded key-value pairs."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def compare(storage: Storage, rng: random.Random, cipher: Cipher | None) -> None
 
 
 @pytest.mark.parametrize("seed", some(0, 3, soak=(1, 2, *range(4, 300))))
-def test_batched_and_key_by_key_reads_of_a_chain_agree(tmp_path: Path, seed: int) -> None:
+def test_stored_records_and_decoded_pairs_of_a_chain_agree(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     cipher = Cipher("aes128-ctr", b"1" * 16) if seed % 4 == 3 else None
     nights = build(tmp_path, rng, cipher)

@@ -12,7 +12,7 @@ from bkctl.errors import CorruptionError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.read import backup_reader
-from bkctl.repository.read.backup_reader import BackupSnapshot, batches_of_chain
+from bkctl.repository.read.backup_reader import BackupSnapshot, batches_of_chain, merge_chain
 from bkctl.sst.write import table_builder
 from bkctl.storage.base import NotFoundError
 from tests.support.handmade_backups import MadeBackup, put, write_record
@@ -73,12 +73,14 @@ def test_batches_have_the_newest_value_of_each_key(
             layers.append((BackupSnapshot(made.backup_dir, made.files), usable))
             model |= {k: (k, v, 10 + number, number) for k, v in pairs.items() if k in usable}
         for start, end in ((b"", b""), sorted(draw.sample(keys, 2))):
-            expected = [
-                model[key]
-                for key in sorted(model)
-                if model[key][1] is not None and start <= key and (key < end or not end)
+            newest = [model[k] for k in sorted(model) if start <= k and (k < end or not end)]
+            assert read(layers, start, end) == [row for row in newest if row[1] is not None], seed
+            with_deletes = [
+                (each.key, each.value, each.commit_ts)
+                for batch in merge_chain(layers, start, end)
+                for each in batch.versions()
             ]
-            assert read(layers, start, end) == expected, seed
+            assert with_deletes == [row[:3] for row in newest], seed
 
 
 @pytest.mark.parametrize("family", ["write", "default"])
@@ -93,7 +95,7 @@ def test_the_pairs_before_a_corrupt_block_are_returned(tmp_path: Path, family: s
     backup = BackupSnapshot(made.backup_dir, made.files)
     by_key, in_batches = [], []
     with pytest.raises(CorruptionError) as expected:
-        by_key.extend(backup.pairs(b"", b""))
+        by_key.extend((each.key, each.value) for each in backup.versions(b"", b""))
     with pytest.raises(CorruptionError) as found:
         read([(backup, ALL_KEYS)], into=in_batches)
     assert str(found.value) == str(expected.value)
