@@ -29,11 +29,10 @@ _CREATE_PARTITIONS = frozenset({19, 23, 64})
 
 
 class FinishedJob(Struct, frozen=True):
-    """A DDL job that entered TiDB's history at `commit_ts`. `stored` is its complete JSON."""
+    """A DDL job that entered TiDB's history at `commit_ts`."""
 
     commit_ts: int
     job: DdlJob
-    stored: bytes
 
 
 def finished_jobs(
@@ -44,7 +43,7 @@ def finished_jobs(
     Cancelled jobs are included; see `DdlJob.has_succeeded`.
     """
     found = [
-        FinishedJob(version.commit_ts, job, version.value)
+        FinishedJob(version.commit_ts, job)
         for version in log.versions(after_ts, through_ts, *hash_range(b"DDLJobHistory"), work_dir)
         if version.value is not None
         for job in decode_jobs(version.value, log.where)

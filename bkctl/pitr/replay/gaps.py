@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import TypeVar
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -25,7 +24,7 @@ from bkctl.codec.tso import compose, format_ts
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.pitr.log.schemas import base_records, finished_jobs
+from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs
 from bkctl.pitr.replay.row_audit import AuditedTable, AuditResult, RowAuditor
 from bkctl.pitr.replay.table_events import TableEvents, Tables, TableShape, decode_json
 from bkctl.pitr.replay.task_scope import TaskScope
@@ -35,7 +34,7 @@ from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
-from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION, DdlJob
+from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION
 from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, TEMPORARY_SUFFIX, IngestRecord
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Records, TableInfo
 from bkctl.tidb.schema.table_info_header import PUBLIC, read_head
@@ -44,8 +43,6 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart, string_key
 _T = TypeVar("_T")
 _NEXT_ID = string_key(b"NextGlobalID")
 _INDEX_BEING_FILLED = re.compile(rb'"backfill_state":[1-9]')
-# TiDB's ReorgType of a backfill that writes all index entries in transactions.
-_TRANSACTIONAL = frozenset({1, 3})
 _BY_BR = "/*from(br)*/"
 # A load often shows only in later writes, such as the accident after the selected time.
 _LOOK_AHEAD = compose(24 * 3_600_000, 0)
@@ -97,65 +94,6 @@ class LogBaseChain(Struct, frozen=True, dict=True):
         return base_records(self.chain)
 
 
-class _Name(Struct, frozen=True):
-    text: str = msgspec.field(name="O")
-
-
-class _Index(Struct, frozen=True):
-    id: int
-    idx_name: _Name
-    state: int = 0
-    backfill_state: int = 0
-    is_primary: bool = False
-    vector_index: object = None
-
-
-class _Partition(Struct, frozen=True):
-    id: int
-
-
-class _Partitions(Struct, frozen=True):
-    adding_definitions: list[_Partition] | None = None
-
-
-class _Progress(Struct, frozen=True):
-    """The fields of a TableInfo that show unfinished DDL."""
-
-    index_info: list[_Index] | None = None
-    max_idx_id: int = 0
-    is_common_handle: bool = False
-    partition: _Partitions | None = None
-
-
-class _Backfill(Struct, frozen=True):
-    reorg_tp: int = 0
-
-
-class _Steps(Struct, frozen=True):
-    sub_jobs: list[_Backfill] | None = None
-
-
-class _JobDetails(Struct, frozen=True):
-    """The fields of a DDL job that show whether it ingested files."""
-
-    query: str = ""
-    seq_num: int = 0
-    reorg_meta: _Backfill | None = None
-    multi_schema_info: _Steps | None = None
-
-    @property
-    def is_transactional(self) -> bool:
-        steps = (self.multi_schema_info or _Steps()).sub_jobs or ()
-        kinds = {each.reorg_tp for each in (self.reorg_meta or _Backfill(), *steps)} - {0}
-        return bool(kinds) and kinds <= _TRANSACTIONAL
-
-
-class _Job(Struct, frozen=True):
-    end_ts: int
-    job: DdlJob
-    details: _JobDetails
-
-
 class GapFinder:
     """Examines what happened between a base backup and the selected time, at which `log` ends.
 
@@ -173,16 +111,13 @@ class GapFinder:
         return [table for table in self._base.tables(ALL_TABLES) if not table.problem]
 
     @cached_property
-    def _jobs(self) -> list[_Job]:
+    def _jobs(self) -> list[FinishedJob]:
         """The DDL jobs that finished after the base backup, oldest first.
 
         Jobs after the selected time count too, because a job takes effect before it finishes.
         """
         log, work_dir = self._log.log, self._log.work_dir
-        return [
-            _Job(each.commit_ts, each.job, decode_json(each.stored, _JobDetails, log.where))
-            for each in finished_jobs(log, self._log.start_ts, log.range.end_ts, work_dir)
-        ]
+        return finished_jobs(log, self._log.start_ts, log.range.end_ts, work_dir)
 
     def new_keys(self, in_base: KeySet) -> KeySet:
         """Return the keys of the tables and partitions that were empty at the base backup."""
@@ -206,11 +141,7 @@ class GapFinder:
             for job in jobs
             if job.backfills_rows and job.start_ts <= self._log.start_ts
             for each in job.resulting_ids
-        } | {
-            partition.id
-            for table in self._br_tables
-            for partition in (_progress(table).partition or _Partitions()).adding_definitions or ()
-        }
+        } | {each for table in self._br_tables for each in _shape(table).adding_ids}
         return keys_of_ids(allocated | ((ids & (created | added)) - begun_before))
 
     def indexes(self) -> Iterator[LogGap]:
@@ -218,10 +149,10 @@ class GapFinder:
         ingested, unsaved = self._ingested_indexes(), self._indexes_unfinished_at_base()
         is_filtered = self._looking_ahead(lambda: self._scope.is_filtered)
         for table in self._tables:
-            progress = _progress(table)
-            for index in progress.index_info or ():
+            shape = _shape(table)
+            for index in shape.index_info or ():
                 is_stored = not (
-                    (index.is_primary and progress.is_common_handle) or index.vector_index
+                    (index.is_primary and shape.is_common_handle) or index.vector_index
                 )
                 parts = [TablePart(each, index.id) for each in table.physical_ids]
                 is_inferred = False
@@ -238,7 +169,7 @@ class GapFinder:
                     continue
                 gap = LogGap(
                     KeySet.of(KeyRange(part.prefix, part.end) for part in parts),
-                    f"index `{index.idx_name.text}` of {_describe(table)} {why}, so the log does "
+                    f"index `{index.name.text}` of {_describe(table)} {why}, so the log does "
                     "not have all of its entries",
                     (table.id, index.id),
                 )
@@ -258,7 +189,7 @@ class GapFinder:
         for version in self._log.versions(SCHEMAS, SCHEMAS_END):
             if version.value is None or not _INDEX_BEING_FILLED.search(version.value):
                 continue
-            indexes = decode_json(version.value, _Progress, self._log.log.where).index_info or ()
+            indexes = decode_json(version.value, TableShape, self._log.log.where).index_info or ()
             filled = [index.id for index in indexes if index.backfill_state]
             head = read_head(version.value, b"TableInfo")
             if not self._was_transactional(head.id, version.commit_ts):
@@ -268,12 +199,12 @@ class GapFinder:
 
     def _was_transactional(self, table_id: int, ts: int) -> bool:
         """Return whether the job that changed a table at `ts` is known not to have ingested."""
-        later = (each for each in self._index_jobs.get(table_id, ()) if each.end_ts >= ts)
-        return next((each.details.is_transactional for each in later), False)
+        later = (each for each in self._index_jobs.get(table_id, ()) if each.commit_ts >= ts)
+        return next((each.job.is_transactional for each in later), False)
 
     @cached_property
-    def _index_jobs(self) -> Mapping[int, list[_Job]]:
-        found: dict[int, list[_Job]] = {}
+    def _index_jobs(self) -> Mapping[int, list[FinishedJob]]:
+        found: dict[int, list[FinishedJob]] = {}
         for each in self._jobs:
             if each.job.backfills_indexes:
                 found.setdefault(each.job.table_id, []).append(each)
@@ -284,7 +215,7 @@ class GapFinder:
         found: set[TablePart] = set()
         for table in self._br_tables:
             skipped = self._index_ids - {index.id for index in table.indexes}
-            last_id = _progress(table).max_idx_id
+            last_id = _shape(table).max_idx_id
             found |= {
                 TablePart(each, index)
                 for index in skipped
@@ -429,7 +360,7 @@ class GapFinder:
         self._logged: dict[int, int] = {}
 
     def _has_ddl(self) -> bool:
-        return any(job.details.seq_num and job.end_ts <= self._ahead.end_ts for job in self._jobs)
+        return any(each.job.seq_num and each.commit_ts <= self._ahead.end_ts for each in self._jobs)
 
     @cached_property
     def _auditor(self) -> RowAuditor:
@@ -473,7 +404,8 @@ class GapFinder:
         allocations = (
             each
             for each in events.allocations(owner)
-            if each.ts <= last_ts and not any(j.job.start_ts <= each.ts <= j.end_ts for j in jobs)
+            if each.ts <= last_ts
+            and not any(j.job.start_ts <= each.ts <= j.commit_ts for j in jobs)
         )
         return AuditedTable(
             ids,
@@ -487,8 +419,8 @@ class GapFinder:
         return {each.job.table_id for each in self._jobs if each.job.type == EXCHANGE_PARTITION}
 
     @cached_property
-    def _jobs_by_table(self) -> Mapping[int, list[_Job]]:
-        found: dict[int, list[_Job]] = {}
+    def _jobs_by_table(self) -> Mapping[int, list[FinishedJob]]:
+        found: dict[int, list[FinishedJob]] = {}
         for each in self._jobs:
             for table_id in {each.job.table_id, *each.job.resulting_ids}:
                 found.setdefault(table_id, []).append(each)
@@ -509,7 +441,7 @@ class GapFinder:
         records = [decode_json(each, IngestRecord, self._log.log.where) for each in stored]
         self._logged = {each: e.ts for e in records if e.is_logged for each in e.ids}
         for each in self._jobs:
-            query, ts = each.details.query, min(each.end_ts, self._log.end_ts)
+            query, ts = each.job.query, min(each.commit_ts, self._log.end_ts)
             if each.job.creates_tables and query.startswith(_BY_BR):
                 yield each.job.resulting_ids, Load.by("br restore", ts)
             elif TEMPORARY_SUFFIX.search(query):
@@ -545,5 +477,5 @@ def _describe(table: TableInfo) -> str:
     return describe_tables([scoped_table(table)])
 
 
-def _progress(table: TableInfo) -> _Progress:
-    return decode_json(table.stored, _Progress, f"table {table.full_name}")
+def _shape(table: TableInfo) -> TableShape:
+    return decode_json(table.stored, TableShape, f"table {table.full_name}")

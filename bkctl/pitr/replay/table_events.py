@@ -15,7 +15,7 @@ from bkctl.errors import CorruptionError
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.tidb.schema.counters import INCREMENT_ID, RANDOM_ID, ROW_ID
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, Records, TableInfo
-from bkctl.tidb.schema.table_info_header import PUBLIC
+from bkctl.tidb.schema.table_info_header import PUBLIC, IndexHead, PartitionsHead
 from bkctl.tidb.tablecodec import RECORD_SIZE, SCHEMAS, SCHEMAS_END, TablePart, split_hash_key
 
 _T = TypeVar("_T")
@@ -28,19 +28,8 @@ Tables = Callable[[Needed], Iterable[TableInfo]]
 """Returns at least the needed tables, as of some time after the base backup."""
 
 
-class _Id(Struct, frozen=True):
-    id: int
-
-
-class _Partitions(Struct, frozen=True):
-    enable: bool = False
-    definitions: list[_Id] | None = None
-    adding_definitions: list[_Id] | None = None
-
-
-class _Index(Struct, frozen=True):
-    id: int
-    state: int = 0
+class _IndexShape(IndexHead, frozen=True):
+    backfill_state: int = 0
     is_unique: bool = False
     is_primary: bool = False
     is_global: bool = False
@@ -60,8 +49,9 @@ class TableShape(Struct, frozen=True):
     auto_inc_id: int = 0
     auto_rand_id: int = 0
     auto_id_cache: int = 0
-    index_info: list[_Index] | None = None
-    partition: _Partitions | None = None
+    index_info: list[_IndexShape] | None = None
+    max_idx_id: int = 0
+    partition: PartitionsHead | None = None
     view: object = None
     sequence: object = None
 
@@ -75,10 +65,14 @@ class TableShape(Struct, frozen=True):
         return tuple(each.id for each in self.partition.definitions or ())
 
     @property
+    def adding_ids(self) -> set[int]:
+        """The IDs of the partitions that DDL is still adding."""
+        return {each.id for each in (self.partition or PartitionsHead()).adding_definitions or ()}
+
+    @property
     def settled_ids(self) -> set[int]:
-        """Those of `row_ids` into which DDL is not copying rows."""
-        adding = (self.partition and self.partition.adding_definitions) or ()
-        return set(self.row_ids) - {each.id for each in adding} if self.state == PUBLIC else set()
+        """The IDs that store the table's rows, except those into which DDL is copying rows."""
+        return set(self.row_ids) - self.adding_ids if self.state == PUBLIC else set()
 
     @property
     def complete_indexes(self) -> list[int]:

@@ -24,6 +24,8 @@ _REPARTITION = frozenset({71, 72})
 _BACKFILL_INDEXES = frozenset({7, 12, 32, 61})
 # The states "done" and "synced"; other jobs were cancelled or rolled back.
 _SUCCEEDED = frozenset({4, 6})
+# TiDB's ReorgType of a backfill that writes all index entries in transactions.
+_TRANSACTIONAL = frozenset({1, 3})
 
 
 class _Outcome(Struct, frozen=True):
@@ -31,10 +33,19 @@ class _Outcome(Struct, frozen=True):
     tables: list[TableHead] | None = field(default=None, name="MultipleTableInfos")
 
 
-class DdlJob(Struct, frozen=True):
-    """A TiDB DDL job, reduced to the fields needed to track table and partition IDs.
+class _Backfill(Struct, frozen=True):
+    reorg_tp: int = 0
 
-    `start_ts` is the time at which the job was submitted.
+
+class _Steps(Struct, frozen=True):
+    sub_jobs: list[_Backfill] | None = None
+
+
+class DdlJob(Struct, frozen=True):
+    """A TiDB DDL job, reduced to the fields that show which IDs it changed, and how.
+
+    `start_ts` is the time at which the job was submitted, and `query` is its SQL statement.
+    `seq_num` is 0 unless the job went through TiDB's job table.
     """
 
     type: int
@@ -43,6 +54,10 @@ class DdlJob(Struct, frozen=True):
     table_id: int = 0
     start_ts: int = 0
     outcome: _Outcome | None = field(default=None, name="binlog")
+    query: str = ""
+    seq_num: int = 0
+    reorg_meta: _Backfill | None = None
+    multi_schema_info: _Steps | None = None
 
     @property
     def has_succeeded(self) -> bool:
@@ -81,6 +96,13 @@ class DdlJob(Struct, frozen=True):
     def backfills_indexes(self) -> bool:
         """Whether the DDL job may write index entries before queries can use the index."""
         return self.type in _BACKFILL_INDEXES
+
+    @property
+    def is_transactional(self) -> bool:
+        """Whether the DDL job is known to backfill by transactions, and to ingest no SST files."""
+        steps = (self.multi_schema_info or _Steps()).sub_jobs or ()
+        kinds = {each.reorg_tp for each in (self.reorg_meta or _Backfill(), *steps)} - {0}
+        return bool(kinds) and kinds <= _TRANSACTIONAL
 
 
 def decode_jobs(data: bytes, source: str) -> list[DdlJob]:

@@ -12,23 +12,11 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError
 from bkctl.tidb.schema.counters import decode_next_value
 from bkctl.tidb.schema.meta_reader import Document, TableInfo
-
-PUBLIC = 5
-"""The schema state of a column, index or constraint that is not being added or dropped."""
+from bkctl.tidb.schema.table_info_header import PUBLIC as PUBLIC
+from bkctl.tidb.schema.table_info_header import Name as Name
 
 NOT_NULL, PRIMARY, UNSIGNED, ZEROFILL = 1, 2, 32, 64
 AUTO_INCREMENT, NO_DEFAULT, ON_UPDATE_NOW = 512, 4096, 8192
-
-
-class Name(Struct, frozen=True):
-    """An identifier in its original spelling; TiDB compares identifiers case-insensitively."""
-
-    text: str = field(name="O")
-
-    @property
-    def folded(self) -> str:
-        """The name in lower case, for comparisons."""
-        return self.text.lower()
 
 
 class Bits(bytes):

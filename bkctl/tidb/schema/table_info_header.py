@@ -13,23 +13,35 @@ PUBLIC = 5
 """The schema state of an object that is not being added or dropped."""
 
 
-class _Name(Struct, frozen=True):
+class Name(Struct, frozen=True):
+    """An identifier in its original spelling; TiDB compares identifiers case-insensitively."""
+
     text: str = field(name="O")
+
+    @property
+    def folded(self) -> str:
+        """The name in lower case, for comparisons."""
+        return self.text.lower()
 
 
 class _Definition(Struct, frozen=True):
     id: int
-    name: _Name
+    name: Name
 
 
-class _Partition(Struct, frozen=True):
+class PartitionsHead(Struct, frozen=True):
+    """The IDs and names of a table's partitions, and of those that DDL is still adding."""
+
     enable: bool = False
     definitions: list[_Definition] | None = None
+    adding_definitions: list[_Definition] | None = None
 
 
-class _Index(Struct, frozen=True):
+class IndexHead(Struct, frozen=True):
+    """The ID, name and schema state of an index."""
+
     id: int
-    name: _Name = field(name="idx_name")
+    name: Name = field(name="idx_name")
     state: int = 0
 
 
@@ -44,9 +56,9 @@ class TableHead(Struct, frozen=True):
     """The IDs and names of a table and of its partitions and indexes."""
 
     id: int
-    name: _Name
-    partition: _Partition | None = None
-    index_info: list[_Index] | None = None
+    name: Name
+    partition: PartitionsHead | None = None
+    index_info: list[IndexHead] | None = None
 
     @property
     def partitions(self) -> tuple[Named, ...]:
@@ -65,7 +77,7 @@ class TableHead(Struct, frozen=True):
 
 
 class _NameOnly(Struct, frozen=True):
-    name: _Name
+    name: Name
 
 
 _DECODER = msgspec.json.Decoder(TableHead)
