@@ -107,6 +107,11 @@ def format_ts(ts: int) -> str:
     return f"{text}, logical {logical(ts)}" if logical(ts) else text
 
 
+def describe_ts(ts: int) -> str:
+    """Format a TSO for a message: its number, and then its time in parentheses."""
+    return f"{ts} ({format_ts(ts)})"
+
+
 def is_relative_timestamp(text: str) -> bool:
     """Return whether a timestamp is relative to the current time, like `now` or `-15m`."""
     text = text.strip()

@@ -15,7 +15,6 @@ from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile, plan_parts
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import ChainHole
 from bkctl.repository.catalog.file_stats import file_column_family
@@ -175,8 +174,7 @@ def make_restore_plan(
             "are missing (bkctl show lists them). Add --partial to restore the remaining keys"
         )
     loaded, findings = load_checked_chain(storage, chain, verify=request.verify)
-    for each in loaded.backups:
-        check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, request.cipher)
+    loaded.check_key(request.cipher)
     coverage = loaded.coverage
     requested = KeySet.of([KeyRange(request.start_key, request.end_key)])
     salvage, lost, file_findings = None, list[Loss](), list[Finding]()

@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import astuple, replace
 
 from bkctl.codec.memcomparable import encode
-from bkctl.codec.tso import compose, format_ts
+from bkctl.codec.tso import compose, describe_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.compactions import Compactions, LostLogRecords
@@ -110,7 +110,7 @@ class LogBackup:
             if not first <= ts <= last:
                 raise UsageError(
                     f"{self.where}: the log backup does not reach "
-                    f"{'back ' if ts < first else ''}to {_time(ts)}; it covers "
+                    f"{'back ' if ts < first else ''}to {describe_ts(ts)}; it covers "
                     f"{self.range.describe()}. Specify a time in that range"
                 )
 
@@ -263,7 +263,3 @@ def read_log_meta(backup_dir: BackupDir) -> BackupMeta:
 
 def _encoded(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
     return encode(start_key), encode(end_key) if end_key else AFTER_ALL_KEYS
-
-
-def _time(ts: int) -> str:
-    return f"{ts} ({format_ts(ts)})"

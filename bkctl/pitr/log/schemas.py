@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
+from typing import TypeVar
 
 from msgspec import Struct
 
@@ -24,6 +25,7 @@ from bkctl.tidb.schema.ddl_jobs import DdlJob, decode_jobs
 from bkctl.tidb.schema.meta_reader import Records, SchemaReader, TableInfo, to_json
 from bkctl.tidb.tablecodec import POLICIES, SCHEMAS, SCHEMAS_END, hash_range
 
+_T = TypeVar("_T")
 # ADD PARTITION, TRUNCATE PARTITION and REORGANIZE PARTITION.
 _CREATE_PARTITIONS = frozenset({19, 23, 64})
 
@@ -133,9 +135,14 @@ def overlaid(base: Records, changes: Mapping[bytes, bytes | None]) -> Records:
 
     def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         newer = ((key, changes[key]) for key in _between(keys, start, end))
-        merged = heapq.merge(newer, base(start, end), key=itemgetter(0))
-        for key, found in groupby(merged, itemgetter(0)):
-            if (value := next(found)[1]) is not None:
+        for key, value in first_of_each(newer, base(start, end)):
+            if value is not None:
                 yield key, value
 
     return records
+
+
+def first_of_each(*sources: Iterable[tuple[bytes, _T]]) -> Iterator[tuple[bytes, _T]]:
+    """Merge sorted key-value pairs. If several sources have a key, the first one's pair is kept."""
+    merged = heapq.merge(*sources, key=itemgetter(0))
+    return (next(same) for _, same in groupby(merged, itemgetter(0)))

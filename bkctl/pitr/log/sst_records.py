@@ -5,12 +5,12 @@ Its keys are those of the log, with a `z` in front. Its values are the same.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
 
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import DATA_PREFIX
 from bkctl.pitr.log.metadata import LogPart
+from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import RandomReader
 
@@ -25,12 +25,8 @@ def sst_records(part: LogPart, file: RandomReader) -> Iterator[list[tuple[bytes,
     """
     if file.size != part.file_size:
         raise CorruptionError(f"it has {file.size} bytes, not {part.file_size}")
-    if part.keys is None:
-        digest = hashlib.sha256()
-        for at in range(0, file.size, _CHUNK):
-            digest.update(file.read_at(at, _CHUNK))
-        if digest.digest() != part.info.sha256:
-            raise CorruptionError("its SHA-256 does not match the metadata")
+    if part.keys is None and HashingReader(file).digest() != part.info.sha256:
+        raise CorruptionError("its SHA-256 does not match the metadata")
     start, end = (DATA_PREFIX + key for key in part.keys or (b"", b"\xff"))
     batch, size = [], 0
     for key, value in SstReader(file, part.path).entries(start if part.keys else None):

@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.tso import format_ts
+from bkctl.codec.tso import describe_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
 from bkctl.pitr.replay.sst_files import BackupFiles
-from bkctl.pitr.replay.temporary_backup import finalize_temporary
+from bkctl.pitr.replay.temporary_backup import finalize_temporary, write_schemas
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.process.folders import PrivateFolder, temp_file_errors
@@ -35,7 +35,7 @@ from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST
-from bkctl.repository.backupmeta.table_meta import SCHEMAS, MetaWriter, TableNotes
+from bkctl.repository.backupmeta.table_meta import TableNotes
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import SCHEMA_KEYS
 from bkctl.repository.read.table_key_ranges import keys_of_tables
@@ -174,10 +174,10 @@ def check_base(base: ChainReader, log: LogBackup, at: int) -> int:
     elif not base.chain.links[-1].is_of_tables and SCHEMA_KEYS - base.coverage.complete_keys:
         problem = "it does not cover TiDB's schemas; specify another backup by name"
     elif base.end_ts > at:
-        problem = f"it ends at {_format_time(base.end_ts)}, which is after {_format_time(at)}"
+        problem = f"it ends at {describe_ts(base.end_ts)}, which is after {describe_ts(at)}"
     elif since < log.range.start_ts:
         problem = (
-            f"it has all writes up to {_format_time(since)}, but the log covers only "
+            f"it has all writes up to {describe_ts(since)}, but the log covers only "
             f"{log.range.describe()}; a backup from within that range is needed"
         )
     if problem:
@@ -336,20 +336,8 @@ class _Replayer:
         collations = base.tables.new_collations if base.tables else ""
         if not self._is_of_br:
             return TableNotes(new_collations=collations) if collations else None
-
-        def write(name: str, data: bytes) -> None:
-            (folder / name).write_bytes(data)
-
-        entries = MetaWriter(write).open(SCHEMAS)
-        for message in schema_messages(self._schemas, self._tables, selected):
-            entries.add(message)
-        entries.close()
-        return TableNotes(
-            schemas=tuple(entries.left),
-            schema_objects=tuple(entries.objects),
-            policies=tuple(self._schemas.policies()),
-            new_collations=collations,
-        )
+        schemas = schema_messages(self._schemas, self._tables, selected)
+        return write_schemas(folder, schemas, self._schemas.policies(), collations)
 
 
 def _keys_of(gaps: Iterable[LogGap]) -> KeySet:
@@ -359,7 +347,3 @@ def _keys_of(gaps: Iterable[LogGap]) -> KeySet:
 def _index_keys(tables: Iterable[TableInfo]) -> KeySet:
     prefixes = (table_prefix(each) for table in tables for each in table.physical_ids)
     return KeySet.of(KeyRange(prefix + b"_i", prefix + b"_j") for prefix in prefixes)
-
-
-def _format_time(ts: int) -> str:
-    return f"{ts} ({format_ts(ts)})"

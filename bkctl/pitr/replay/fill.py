@@ -10,14 +10,12 @@ filled ranges as `older`. Versions that survive in a lost range, from incrementa
 
 from __future__ import annotations
 
-import heapq
 import posixpath
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,15 +24,16 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import PUT
+from bkctl.pitr.log.schemas import first_of_each
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.older_tables import match_tables, superseded_definitions
 from bkctl.pitr.replay.sst_files import BackupFiles
-from bkctl.pitr.replay.temporary_backup import finalize_temporary
+from bkctl.pitr.replay.temporary_backup import finalize_temporary, write_schemas
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.schema_entries import schema_entries
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
-from bkctl.repository.backupmeta.table_meta import SCHEMAS, MetaWriter, TableNotes
+from bkctl.repository.backupmeta.table_meta import TableNotes
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.chain_damage import chain_damage, keys_of
@@ -51,7 +50,6 @@ if TYPE_CHECKING:
 
 _META_KEYS = KeySet((KeyRange(META, META_END),))
 NAME_PREFIX = "filled-"
-_T = TypeVar("_T")
 # TiDB takes the IDs of tables and DDL jobs from this counter, and has taken more since the older
 # backup. If it took one again, a new table would have the rows of another.
 _NEXT_ID, _SKIPPED_IDS = string_key(b"NextGlobalID"), 100_000_000
@@ -271,7 +269,7 @@ class _Filler:
         def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
             ranges = filled.within(KeyRange(start, end)).ranges
             added = ((v.key, v.value or b"") for keys in ranges for v in self._versions(keys))
-            return _first_of_each(self._surviving.pairs(start, end), added)
+            return first_of_each(self._surviving.pairs(start, end), added)
 
         schemas = SchemaReader(records)
         if not schemas.databases:
@@ -289,7 +287,7 @@ class _Filler:
             for batch in self._older.batches(part.start_key, part.end_key)
             for each in batch.versions()
         )
-        for key, (value, ts) in _first_of_each(own, older):
+        for key, (value, ts) in first_of_each(own, older):
             if value is not None:
                 yield LogVersion(key, ts, ts, PUT, value)
 
@@ -298,20 +296,8 @@ class _Filler:
         backup_dir, meta = self._base.newest
         if meta.tables is None:
             return None
-
-        def write(name: str, data: bytes) -> None:
-            (folder / name).write_bytes(data)
-
-        entries = MetaWriter(write).open(SCHEMAS)
-        for entry in schema_entries(backup_dir):
-            entries.add(entry.encoded)
-        entries.close()
-        return TableNotes(
-            schemas=tuple(entries.left),
-            schema_objects=tuple(entries.objects),
-            policies=meta.tables.policies,
-            new_collations=meta.tables.new_collations,
-        )
+        schemas = (entry.encoded for entry in schema_entries(backup_dir))
+        return write_schemas(folder, schemas, meta.tables.policies, meta.tables.new_collations)
 
 
 def _raised(key: bytes, value: bytes | None) -> bytes | None:
@@ -319,9 +305,3 @@ def _raised(key: bytes, value: bytes | None) -> bytes | None:
     if key == _NEXT_ID and value is not None and value.isdigit():
         return b"%d" % (int(value) + _SKIPPED_IDS)
     return value
-
-
-def _first_of_each(*sources: Iterable[tuple[bytes, _T]]) -> Iterator[tuple[bytes, _T]]:
-    """Merge sorted pairs; of those with the same key, keep the one from the first source."""
-    merged = heapq.merge(*sources, key=lambda pair: pair[0])
-    return (next(same) for _, same in groupby(merged, lambda pair: pair[0]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import reduce
 from operator import xor
 from pathlib import Path
@@ -16,8 +16,28 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.br_compat import REPLAYED, REPLAYED_TABLES
 from bkctl.repository.backupmeta.meta import BackupFile, encode_meta
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME
-from bkctl.repository.backupmeta.table_meta import TableNotes
+from bkctl.repository.backupmeta.table_meta import SCHEMAS, MetaWriter, TableNotes
 from bkctl.repository.read.chain_reader import ChainReader
+
+
+def write_schemas(
+    folder: Path, schemas: Iterable[bytes], policies: Iterable[bytes], new_collations: str
+) -> TableNotes:
+    """Return the table metadata for backupmeta; `schemas` that do not fit there go to `folder`."""
+
+    def write(name: str, data: bytes) -> None:
+        (folder / name).write_bytes(data)
+
+    entries = MetaWriter(write).open(SCHEMAS)
+    for schema in schemas:
+        entries.add(schema)
+    entries.close()
+    return TableNotes(
+        schemas=tuple(entries.left),
+        schema_objects=tuple(entries.objects),
+        policies=tuple(policies),
+        new_collations=new_collations,
+    )
 
 
 def finalize_temporary(

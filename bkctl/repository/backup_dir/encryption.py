@@ -11,7 +11,6 @@ even to unencrypted files, so an IV alone does not prove encryption.
 
 from __future__ import annotations
 
-import hashlib
 import heapq
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.br_compat import is_own
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.sst.format.footer import is_magic
@@ -32,7 +32,6 @@ OpenFile = Callable[[str], RandomReader]
 
 _TAIL = 8
 _TRIED_FILES = 3
-_CHUNK = 1 << 20
 
 
 def without_unused_ivs(open_file: OpenFile, meta: BackupMeta) -> BackupMeta:
@@ -57,7 +56,7 @@ def _are_encrypted(open_file: OpenFile, files: Iterable[BackupFile]) -> bool:
             with open_file(file.name) as reader:
                 if ends_as_sst(reader):
                     return False
-                if _sha256(reader) == file.sha256:
+                if HashingReader(reader).digest() == file.sha256:
                     return True
         except (CorruptionError, NotFoundError):
             continue
@@ -103,7 +102,7 @@ def check_key(
             with open_file(file.name) as reader:
                 if ends_as_sst(plain_reader(reader, file, cipher)):
                     return
-                if _sha256(reader) == file.sha256:
+                if HashingReader(reader).digest() == file.sha256:
                     raise UsageError(
                         f"{where}: cannot decrypt {file.name}: the key or the method is wrong "
                         "(the file itself is intact); check --crypter.method and --crypter.key"
@@ -120,13 +119,6 @@ def _smallest(files: Iterable[BackupFile]) -> list[BackupFile]:
 def ends_as_sst(reader: RandomReader) -> bool:
     """Return whether a file ends with the magic number of an unencrypted SST file."""
     return is_magic(reader.read_at(max(0, reader.size - _TAIL), _TAIL))
-
-
-def _sha256(reader: RandomReader) -> bytes:
-    digest = hashlib.sha256()
-    for offset in range(0, reader.size, _CHUNK):
-        digest.update(reader.read_at(offset, _CHUNK))
-    return digest.digest()
 
 
 def _no_key(where: str) -> UsageError:

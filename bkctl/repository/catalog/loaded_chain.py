@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
+from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
@@ -22,6 +24,9 @@ from bkctl.repository.catalog.chain_coverage import (
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupSummary, summarize
 from bkctl.storage.base import Storage, read_many
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 
 class LoadedBackup(Struct, frozen=True):
@@ -61,6 +66,11 @@ class LoadedChain:
     def coverage(self) -> ChainCoverage:
         """Which keys the backup chain can restore, and from which backup each is read."""
         return chain_coverage(self.links)
+
+    def check_key(self, cipher: Cipher | None) -> None:
+        """Raise UsageError if the encryption key is missing or wrong for a backup of the chain."""
+        for each in self.backups:
+            check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, cipher)
 
     def summary(self, backup: LoadedBackup) -> BackupSummary:
         """Return what the repository's catalog knows about one backup of the chain."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from bkctl.codec.proto.log_backup_pb2 import Migration
-from bkctl.codec.tso import format_ts, physical_ms
+from bkctl.codec.tso import describe_ts, format_ts, physical_ms
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -52,7 +52,7 @@ class LogRange(Struct, frozen=True):
     def describe(self) -> str:
         """Return the range for a message."""
         why = " (br log truncate removed the earlier part)" if self.is_truncated else ""
-        return f"{_time(self.start_ts)} to {_time(self.end_ts)}{why}"
+        return f"{describe_ts(self.start_ts)} to {describe_ts(self.end_ts)}{why}"
 
 
 def list_log_files(storage: Storage, backup_dir: BackupDir, folder: str) -> dict[str, int]:
@@ -87,9 +87,9 @@ def read_log_range(
     end_ts = max([task_start_ts, *checkpoints])
     if start_ts > end_ts:
         raise CorruptionError(
-            f"{backup_dir.where}: br log truncate removed the log before {_time(start_ts)}, which "
-            f"is after its checkpoint {_time(end_ts)}, so it covers no time. Use a full or "
-            "incremental backup without --log"
+            f"{backup_dir.where}: br log truncate removed the log before "
+            f"{describe_ts(start_ts)}, which is after its checkpoint {describe_ts(end_ts)}, so it "
+            "covers no time. Use a full or incremental backup without --log"
         )
     return LogRange(start_ts, end_ts, is_truncated=start_ts > task_start_ts)
 
@@ -102,10 +102,6 @@ def read_base_truncation(backup_dir: BackupDir) -> int:
     except NotFoundError:
         return 0
     return parsed(Migration, data, f"{backup_dir.where}: {BASE}").truncated_to
-
-
-def _time(ts: int) -> str:
-    return f"{ts} ({format_ts(ts)})"
 
 
 def _read_small(backup_dir: BackupDir, name: str) -> bytes:

@@ -24,7 +24,6 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.misplaced_files import (
     MisplacedFile,
     describe_misplaced,
@@ -337,14 +336,8 @@ class ChainReader:
             self.require_in_place()
             raise DamagedBackupError(f"a file of the backup is missing: {error}") from error
         if self.cipher is not None:
-            self.check_key()
+            self.chain.check_key(self.cipher)
         raise DamagedBackupError(str(error)) from error
-
-    def check_key(self) -> None:
-        """Raise UsageError if the encryption key is missing or wrong for a backup of the chain."""
-        for layer in self._layers:
-            directory = layer.backup_dir
-            check_key(directory.where, directory.open_file, layer.meta.files, self.cipher)
 
 
 def open_chain(

@@ -49,7 +49,7 @@ class ChainSalvage:
         """
         self._reader, self._chain, self._is_cancelled = reader, reader.chain, is_cancelled
         backups = self._chain.backups
-        reader.check_key()
+        self._chain.check_key(reader.cipher)
         self._usable = keys_to_take(self._chain)
         self._unchecked = [list(self._file_groups(each, folder)) for each in backups]
         self._repaired: list[list[FileRepair]] = [[] for _ in backups]

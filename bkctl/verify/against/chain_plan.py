@@ -19,7 +19,6 @@ from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import physical_ms
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.file_stats import file_column_family, parse_origin
@@ -63,8 +62,7 @@ def read_chain(
     chain's key. Raise CorruptionError or StorageError if a backup cannot be read.
     """
     loaded = load_chain(storage, list(chain))
-    for backup in loaded.backups:
-        check_key(backup.backup_dir.where, backup.backup_dir.open_file, backup.meta.files, cipher)
+    loaded.check_key(cipher)
     is_collected = _is_collected_past(loaded.backups[-1].meta.end_version, safe_point)
     return ComparedChain(loaded.backups, loaded.coverage, is_collected)
 

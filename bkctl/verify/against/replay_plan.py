@@ -17,7 +17,6 @@ from bkctl.pitr.replay.backup import LOGGED_KEYS, META_KEYS, check_base
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
 from bkctl.pitr.replay.schemas import schemas_after
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.listing import Catalog
@@ -93,8 +92,7 @@ def open_backups(
 ) -> ChainReader:
     """Open the chain of `backup`. Raise UsageError if a base backup or the key is missing."""
     chain = load_chain(storage, catalog.chains.chain_of(backup))
-    for each in chain.backups:
-        check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, cipher)
+    chain.check_key(cipher)
     return ChainReader(chain, cipher)
 
 
