@@ -46,7 +46,6 @@ from bkctl.verify.against.segments import ComparedRange, SnapshotSpec, split_int
 from bkctl.verify.files.file import DEFAULT, WRITE
 from bkctl.verify.files.metadata import CheckedMetadata
 
-_Keys = tuple[bytes, bytes]
 _Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]
 
 _KEYSPACE_SIZE = 4
@@ -139,7 +138,7 @@ def avoid_damage(parts: Iterable[Comparable], assignment: Assignment) -> Iterato
     doubtful = assignment.doubtful
     lost, uncertain = KeyReasons(assignment.lost), KeyReasons(assignment.uncertain)
     for part in parts:
-        whole = KeyRange(part.segment.start_key, part.segment.end_key)
+        whole = part.segment.keys
         pieces = [
             (keys, replace(part, trouble=(lost.of([keys]) or uncertain.of([keys]))[0].reason))
             for keys in doubtful.within(whole).ranges
@@ -199,12 +198,15 @@ def plan_comparison(
 def _in_scope(parts: _Parts, scope: KeySet) -> _Parts:
     """Yield the subranges of `parts` that are in the backup's `scope`."""
     for segment, snapshot in parts:
-        for keys in scope.within(KeyRange(segment.start_key, segment.end_key)).ranges:
+        for keys in scope.within(segment.keys).ranges:
             yield replace(segment, start_key=keys.start_key, end_key=keys.end_key), snapshot
 
 
 def _chain_segments(
-    chain: ComparedChain, planned: Iterable[_Keys], families: Sequence[str], snapshot: SnapshotSpec
+    chain: ComparedChain,
+    planned: Iterable[KeyRange],
+    families: Sequence[str],
+    snapshot: SnapshotSpec,
 ) -> _Parts:
     """Plan the comparison of a whole backup chain with a store.
 
@@ -212,7 +214,7 @@ def _chain_segments(
     `snapshot`, but start at timestamp 0, because a chain also holds the data of its full backup.
     """
     decided = LocksByKey(chain.decided_locks)
-    for segment in ChainPlan(chain, families).segments(KeyRange(*keys) for keys in planned):
+    for segment in ChainPlan(chain, families).segments(planned):
         own = decided.within(segment.start_key, segment.end_key)
         yield segment, replace(snapshot, start_ts=0, decided=own)
 
@@ -241,7 +243,7 @@ def _outside_chain(
 ) -> Iterator[ComparedRange]:
     """Yield the subranges of `segments` that the backup chain cannot restore completely."""
     for segment in segments:
-        keys = KeyRange(segment.start_key, segment.end_key)
+        keys = segment.keys
         if chain is None:
             yield segment
         elif not chain.coverage.complete_keys.has(keys):
@@ -259,10 +261,10 @@ def place_segment(
     a message if no store has a usable replica, and empty otherwise.
     """
     waiting: tuple[ComparedRange, int, str] | None = None
-    for (start_key, end_key), number, problem in _split_by_region(segment, chosen, is_raw):
-        part = replace(segment, start_key=start_key, end_key=end_key)
+    for keys, number, problem in _split_by_region(segment, chosen, is_raw):
+        part = replace(segment, start_key=keys.start_key, end_key=keys.end_key)
         if waiting is not None and waiting[1:] == (number, problem):
-            waiting = replace(waiting[0], end_key=end_key), number, problem
+            waiting = replace(waiting[0], end_key=keys.end_key), number, problem
             continue
         if waiting is not None:
             yield waiting
@@ -273,10 +275,10 @@ def place_segment(
 
 def _split_by_region(
     segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
-) -> Iterator[tuple[_Keys, int, str]]:
+) -> Iterator[tuple[KeyRange, int, str]]:
     """Split a key range at Region boundaries, and find the store to compare each Region with.
 
-    Yield ((start key, end key), store index, problem). The problem is a message if no store has a
+    Yield (key range, store index, problem). The problem is a message if no store has a
     usable replica, and empty otherwise.
     """
     at = segment.start_key
@@ -286,16 +288,16 @@ def _split_by_region(
     for region in chosen.region_map.within(start, end):
         first = max(at, to_raw_key(region.start_key, is_raw))
         if first > at:
-            yield (at, first), 0, _why_no_replica(chosen, at, first, is_raw)
+            yield KeyRange(at, first), 0, _why_no_replica(chosen, at, first, is_raw)
         is_last = is_before_end(end, region.end_key) if end else not region.end_key
         range_end = segment.end_key if is_last else to_raw_key(region.end_key, is_raw)
         refusal = chosen.refused.get(region.id)
         problem = "" if refusal is None else f"region {region.id}: {refusal.message}"
-        yield (first, range_end), chosen.numbers.get(region.id, 0), problem
+        yield KeyRange(first, range_end), chosen.numbers.get(region.id, 0), problem
         if is_last or range_end == segment.end_key:
             return
         at = range_end
-    yield (at, segment.end_key), 0, _why_no_replica(chosen, at, segment.end_key, is_raw)
+    yield KeyRange(at, segment.end_key), 0, _why_no_replica(chosen, at, segment.end_key, is_raw)
 
 
 def _why_no_replica(chosen: ClusterRegions, start_key: bytes, end_key: bytes, is_raw: bool) -> str:
@@ -310,27 +312,24 @@ def _why_no_replica(chosen: ClusterRegions, start_key: bytes, end_key: bytes, is
 
 def not_compared_message(part: Comparable) -> str:
     """Return the message that a key range was not compared, with the reason."""
-    keys = KeySet((KeyRange(part.segment.start_key, part.segment.end_key),))
+    keys = KeySet((part.segment.keys,))
     return f"keys {keys} were not compared: {part.trouble}"
 
 
 def _planned(
     stores: Stores,
     against: Against,
-    windows: Sequence[_Keys],
+    windows: Sequence[KeyRange],
     report: Report | None,
     is_raw: bool,
-) -> list[_Keys]:
+) -> list[KeyRange]:
     """Return the ranges of user keys that a complete backup of the store would cover.
 
     They are computed from the list of Regions. Return an empty list if that is not available.
     """
     if against.load_regions is None:
         return []
-    covered = [
-        (each.keys.start_key, each.keys.end_key)
-        for each in (report.covered or () if report is not None else ())
-    ]
+    covered = [each.keys for each in (report.covered or () if report is not None else ())]
     store_id: int | None = 0 if report is None else report.store_id
     if stores.regions is None:
         region_map, _ = against.load_regions(stores.first)
@@ -342,24 +341,20 @@ def _planned(
             return covered
         region_map, store_id = stores.regions.region_map, None
     planned = covered
-    for start_key, end_key in windows:
-        plan = make_plan(store_id or None, start_key, end_key, region_map, is_raw)
-        planned += [(brange.raw_start_key, brange.raw_end_key) for brange in plan.ranges]
+    for keys in windows:
+        plan = make_plan(store_id or None, keys.start_key, keys.end_key, region_map, is_raw)
+        planned += [KeyRange(brange.raw_start_key, brange.raw_end_key) for brange in plan.ranges]
     return planned
 
 
-def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
+def _ranges_with_own_start_ts(report: Report | None) -> list[KeyRange]:
     """Return the key ranges that do not start at an incremental backup's overall `start_ts`.
 
     For example, a range that the base backup missed is backed up in full, from timestamp 0.
     """
     if report is None or not report.start_ts:
         return []
-    return [
-        (each.keys.start_key, each.keys.end_key)
-        for each in report.covered or ()
-        if each.start_ts != report.start_ts
-    ]
+    return [each.keys for each in report.covered or () if each.start_ts != report.start_ts]
 
 
 def _range_start_ts(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
@@ -393,14 +388,14 @@ def _family_groups(meta: BackupMeta) -> list[tuple[str, ...]]:
     return [(family,) for family in sorted(named) or (DEFAULT,)]
 
 
-def _windows(backup_dir: BackupDir, meta: BackupMeta, family: str) -> list[_Keys]:
-    """Return the ranges of user keys that the user asked to back up, as (start, end) pairs.
+def _windows(backup_dir: BackupDir, meta: BackupMeta, family: str) -> list[KeyRange]:
+    """Return the ranges of user keys that the user asked to back up.
 
     If the backup does not record them, return one range that covers all keys.
     """
     if meta.raw_ranges:
         return [
-            (raw_range.start_key, raw_range.end_key)
+            KeyRange(raw_range.start_key, raw_range.end_key)
             for raw_range in meta.raw_ranges
             if raw_range.cf == family
         ]
@@ -409,7 +404,7 @@ def _windows(backup_dir: BackupDir, meta: BackupMeta, family: str) -> list[_Keys
     except CorruptionError:
         claim = None
     window = claim.window if claim is not None else None
-    return [(b"", b"") if window is None else (window.start_key, window.end_key)]
+    return [KeyRange(b"", b"") if window is None else window]
 
 
 def backup_scope(backup_dir: BackupDir, meta: BackupMeta, report: Report | None) -> KeySet:

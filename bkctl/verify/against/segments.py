@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
+from itertools import pairwise
 
 from msgspec import Struct
 
@@ -14,8 +15,6 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
 from bkctl.verify.against.causes import DifferenceCause
 from bkctl.verify.files.file import DEFAULT
-
-_KeyBounds = tuple[bytes, bytes]
 
 
 class Layer(Struct, frozen=True):
@@ -51,7 +50,7 @@ class UncertainCommits(Struct, frozen=True):
         return (
             cause is self.cause
             and self.start_ts < commit_ts <= self.end_ts
-            and self.keys.has(KeyRange(raw_key, raw_key + b"\0"))
+            and raw_key in self.keys
         )
 
 
@@ -88,6 +87,11 @@ class ComparedRange(Struct, frozen=True):
     files: tuple[BackupFile, ...]
     chain: ChainPart | None = None
 
+    @property
+    def keys(self) -> KeyRange:
+        """The range of raw user keys to compare."""
+        return KeyRange(self.start_key, self.end_key)
+
 
 class SnapshotSpec(Struct, frozen=True):
     """Specifies which data of a store is compared with a backup.
@@ -122,7 +126,7 @@ class SnapshotSpec(Struct, frozen=True):
 
 
 def split_into_segments(
-    planned: Sequence[_KeyBounds], files: Sequence[BackupFile], families: Sequence[str]
+    planned: Sequence[KeyRange], files: Sequence[BackupFile], families: Sequence[str]
 ) -> list[ComparedRange]:
     """Return the key ranges in which to compare a backup with a store, in key order.
 
@@ -131,23 +135,17 @@ def split_into_segments(
     range has at most one file per column family. Keys that are neither planned nor in a file are
     omitted.
     """
-    covered = (file.keys for file in files if file.cf in families)
-    spans = [*planned, *((keys.start_key, keys.end_key) for keys in covered)]
-    cuts = sorted({start for start, _ in spans} | {end for _, end in spans if end})
+    spans = [*planned, *(file.keys for file in files if file.cf in families)]
+    starts = {keys.start_key for keys in spans}
+    cuts = sorted(starts | {keys.end_key for keys in spans if keys.end_key})
+    wanted = KeySet.of(spans)
     by_family = [
         sorted((file for file in files if file.cf == family), key=lambda file: file.start_key)
         for family in families
     ]
     segments: list[ComparedRange] = []
-    if not cuts:
-        return segments
-    active: list[_KeyBounds] = []
-    waiting = sorted(spans, reverse=True)
-    for start, end in zip(cuts, [*cuts[1:], b""], strict=True):
-        active = [span for span in active if not span[1] or span[1] > start]
-        while waiting and waiting[-1][0] == start:
-            active.append(waiting.pop())
-        if active:
+    for start, end in pairwise([*cuts, b""]):
+        if start in starts or start in wanted:
             covering = (_covering(ordered, start) for ordered in by_family)
             segments.append(ComparedRange(start, end, tuple(file for file in covering if file)))
     return segments

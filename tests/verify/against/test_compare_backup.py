@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.codec.varint import encode_uvarint
+from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.db.database import Database
@@ -225,7 +226,9 @@ def test_segments_are_split_at_range_and_file_boundaries() -> None:
     high = file_of(b"x", b"", "write")
     other = file_of(b"", b"", "lock")
     assert split_into_segments(
-        [(b"a", b"c"), (b"e", b"f")], [high, low, values, other], ("write", "default")
+        [KeyRange(b"a", b"c"), KeyRange(b"e", b"f")],
+        [high, low, values, other],
+        ("write", "default"),
     ) == [
         ComparedRange(b"a", b"b", ()),
         ComparedRange(b"b", b"c", (low, values)),
@@ -234,7 +237,9 @@ def test_segments_are_split_at_range_and_file_boundaries() -> None:
         ComparedRange(b"x", b"", (high,)),
     ]
     assert split_into_segments([], [], ("write",)) == []
-    assert split_into_segments([(b"", b"")], [], ("write",)) == [ComparedRange(b"", b"", ())]
+    assert split_into_segments([KeyRange(b"", b"")], [], ("write",)) == [
+        ComparedRange(b"", b"", ())
+    ]
 
 
 bounds = st.binary(max_size=2)
@@ -247,7 +252,7 @@ def test_a_key_is_in_one_segment_exactly_if_some_range_has_it(
     ranges = [(start, end) for start, end in ranges if not end or start < end]
     found = [
         segment
-        for segment in split_into_segments(ranges, [], ("write",))
+        for segment in split_into_segments([KeyRange(*each) for each in ranges], [], ("write",))
         if segment.start_key <= raw_key and (not segment.end_key or raw_key < segment.end_key)
     ]
     is_in = any(start <= raw_key and (not end or raw_key < end) for start, end in ranges)
