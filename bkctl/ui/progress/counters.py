@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from bkctl.process.events import JobRange
+from bkctl.process.events import DoneRange, JobRange
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 
 
@@ -56,22 +56,21 @@ class ProgressCounters:
         if (work := self.workers.get(worker)) is not None:
             work.kvs, work.plain_bytes = kvs, plain_bytes
 
-    def range_done(self, worker: int, kvs: int, plain_bytes: int, count: int = 1) -> None:
-        """Record that a worker has finished its key range, and add its output to the totals.
-
-        kvs          the number of key-value pairs that the worker wrote for the range
-        plain_bytes  their uncompressed size
-        count        the number of planned key ranges that the worker processed as this one range
-        """
-        self.done += count
-        self._done_kvs += kvs
-        self._done_bytes += plain_bytes
-        self._count_finished_keys(self.workers.pop(worker, None))
+    def range_done(self, worker: int, done: DoneRange) -> None:
+        """Record that a worker has finished a key range, and add its output to the totals."""
+        self.done += done.count
+        self._done_kvs += done.kvs
+        self._done_bytes += done.plain_bytes
+        self._end_range(worker, done.backup_range)
 
     def range_failed(self, worker: int, backup_range: JobRange) -> None:
         """Record that processing a key range failed, and discard what was counted for it."""
         self.failed += 1
-        self._count_finished_keys(ActiveRange(backup_range))
+        self._end_range(worker, backup_range)
+
+    def _end_range(self, worker: int, backup_range: JobRange) -> None:
+        self._passed_keys += backup_range.region.approximate_keys or 0
+        # A worker starts its next range while it still uploads the files of this one.
         work = self.workers.get(worker)
         if work is not None and work.backup_range == backup_range:
             del self.workers[worker]
@@ -157,10 +156,6 @@ class ProgressCounters:
     def _active_ranges(self) -> list[ActiveRange]:
         # Copy the list, because a display may read it from another thread.
         return list(self.workers.values())
-
-    def _count_finished_keys(self, work: ActiveRange | None) -> None:
-        if work is not None:
-            self._passed_keys += work.backup_range.region.approximate_keys or 0
 
 
 def _keys_passed(work: ActiveRange) -> int:

@@ -61,7 +61,7 @@ class RichListener(Listener):
         self._tally.advanced(worker, kvs, plain_bytes)
 
     def range_done(self, worker: int, done: DoneRange) -> None:
-        self._tally.range_done(worker, done.kvs, done.plain_bytes, done.count)
+        self._tally.range_done(worker, done)
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
         self._tally.range_failed(worker, backup_range)

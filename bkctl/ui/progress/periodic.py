@@ -41,7 +41,7 @@ class PeriodicListener(Listener):
         self._report_if_due()
 
     def range_done(self, worker: int, done: DoneRange) -> None:
-        self.tally.range_done(worker, done.kvs, done.plain_bytes, done.count)
+        self.tally.range_done(worker, done)
         self._report_if_due()
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
