@@ -92,7 +92,7 @@ class SstValidator:
             if isinstance(event, JobLost):
                 raise WorkerDiedError(f"cannot validate the fetched SST files: {event.reason}")
             if isinstance(event, Emitted):
-                failure: Unsound = event.event
+                failure: ValidationFailure = event.event
                 ready[failure.file.number] = _rejected(ready[failure.file.number], failure)
             else:
                 for file in event.job.files:
@@ -181,7 +181,7 @@ class CheckFiles(Struct, frozen=True):
     files: tuple[FetchedFile, ...]
 
 
-class Unsound(Struct, frozen=True):
+class ValidationFailure(Struct, frozen=True):
     """A worker's report that a fetched SST file did not pass validation.
 
     If the file is corrupt, `what` describes the corruption. If it could not be checked at all,
@@ -210,21 +210,21 @@ def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], boo
 
 
 def validated(ready: ReadyFile) -> ReadyFile:
-    """Do as `SstValidator.validate_files` does, for one file and in this process."""
+    """Validate one SST file in this process, and return it, with a `finding` if it is corrupt."""
     if ready.path is None:
         return ready
     failure = _check(FetchedFile(0, ready.planned.shown_name, ready.path), lambda size: None)
     return ready if failure is None else _rejected(ready, failure)
 
 
-def _rejected(ready: ReadyFile, failure: Unsound) -> ReadyFile:
+def _rejected(ready: ReadyFile, failure: ValidationFailure) -> ReadyFile:
     name = failure.file.shown_name
     if failure.error:
         raise WorkerDiedError(f"{name}: cannot validate this SST file: {failure.error}")
     return replace(ready, path=None, finding=Finding(name, None, failure.what))
 
 
-def _check(file: FetchedFile, advance: Callable[[int], None]) -> Unsound | None:
+def _check(file: FetchedFile, advance: Callable[[int], None]) -> ValidationFailure | None:
     heartbeat.note(file.shown_name)
     try:
         with FileReader(file.path) as reader:
@@ -232,7 +232,9 @@ def _check(file: FetchedFile, advance: Callable[[int], None]) -> Unsound | None:
     except CancelledError:
         raise
     except CorruptionError as e:
-        return Unsound(file, what=str(e).removeprefix(f"{file.shown_name}: "))
+        return ValidationFailure(file, what=str(e).removeprefix(f"{file.shown_name}: "))
     except (BkctlError, MemoryError) as e:
-        return Unsound(file, error=describe_failure(e) if isinstance(e, MemoryError) else str(e))
+        return ValidationFailure(
+            file, error=describe_failure(e) if isinstance(e, MemoryError) else str(e)
+        )
     return None

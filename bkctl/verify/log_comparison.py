@@ -84,7 +84,7 @@ class LogRequest(Struct, frozen=True):
 
 
 class _NoPairError(UsageError):
-    """The log does not lead from any backup to the later side."""
+    """No base backup exists from which the log reaches the backup or store to compare with."""
 
 
 class LogComparer:

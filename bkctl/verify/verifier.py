@@ -173,7 +173,7 @@ class Verifier:
         return sorted(name for _, name in self._complete(store_id))
 
     def _complete(self, store_id: int | None) -> list[tuple[float, str]]:
-        """Return the finalization time and the name of each complete backup.
+        """Return the publication time and the name of each complete backup.
 
         Raise UsageError if there is no such backup.
         """

@@ -46,7 +46,7 @@ def remove_tree(parent: int, name: str) -> None:
     A missing entry is not an error. After a failure, continue with the other entries and raise the
     first OSError at the end.
     """
-    problem = _empty([_Level(parent, "", [name])])
+    problem = _empty([_OpenDirectory(parent, "", [name])])
     if problem is not None:
         raise problem
 
@@ -57,12 +57,12 @@ def empty_folder(folder: int, kept: str = "") -> None:
     After a failure, continue with the other entries and raise the first OSError at the end.
     """
     names = [name for name in os.listdir(folder) if name != kept]
-    problem = _empty([_Level(folder, "", names)])
+    problem = _empty([_OpenDirectory(folder, "", names)])
     if problem is not None:
         raise problem
 
 
-class _Level(Struct):
+class _OpenDirectory(Struct):
     """The state of one directory during a recursive deletion.
 
     It holds the open directory, its name, and the entries that remain to be deleted.
@@ -73,7 +73,7 @@ class _Level(Struct):
     left: list[str]
 
 
-def _empty(levels: list[_Level]) -> OSError | None:
+def _empty(levels: list[_OpenDirectory]) -> OSError | None:
     """Recursively delete the entries in `levels[0].left` from the open directory `levels[0]`.
 
     `levels` must have exactly one element, and is used as the stack of open directories. Deletion
@@ -101,7 +101,7 @@ def _empty(levels: list[_Level]) -> OSError | None:
             os.close(level.folder)
 
 
-def _remove_next(levels: list[_Level]) -> None:
+def _remove_next(levels: list[_OpenDirectory]) -> None:
     """Perform one step of a recursive deletion: delete the next file in the current directory, or
     enter its next subdirectory.
 
@@ -112,7 +112,7 @@ def _remove_next(levels: list[_Level]) -> None:
     if not stat.S_ISDIR(os.stat(name, dir_fd=level.folder, follow_symlinks=False).st_mode):
         os.unlink(name, dir_fd=level.folder)
         return
-    levels.append(_Level(os.open(name, OPEN_FOLDER, dir_fd=level.folder), name, []))
+    levels.append(_OpenDirectory(os.open(name, OPEN_FOLDER, dir_fd=level.folder), name, []))
     if os.fstat(levels[-1].folder).st_dev != os.fstat(level.folder).st_dev:
         raise OSError(errno.EXDEV, "cannot remove a directory that is a mount point", name)
     levels[-1].left = os.listdir(levels[-1].folder)

@@ -78,13 +78,13 @@ class Numbers(Struct, array_like=True):
 
 
 class CheckpointSubject(Struct, frozen=True):
-    """What a checkpoint is about: the target cluster, and a description of the restore."""
+    """The identity of a checkpoint: the target cluster, and a description of the restore."""
 
     cluster_id: int
     description: str
 
 
-class _Stored(Struct, frozen=True, omit_defaults=True):
+class _CheckpointFile(Struct, frozen=True, omit_defaults=True):
     subject: CheckpointSubject
     state: msgspec.Raw
     lease: int = 0
@@ -171,7 +171,7 @@ class Checkpoint(Generic[_State]):
             self._is_changed = False
 
     def guard(self) -> float:
-        """Act as the `Guard` of an importer: raise StorageError if another run has taken over."""
+        """Raise StorageError if another run has taken over; an importer calls it as its `Guard`."""
         assert self._lock is not None
         with self._storing():
             self._lock.check()
@@ -218,21 +218,23 @@ class Checkpoint(Generic[_State]):
 
 
 def _pack(subject: CheckpointSubject, state: object, lease: int) -> bytes:
-    line = msgspec.json.encode(_Stored(subject, msgspec.Raw(msgspec.json.encode(state)), lease))
+    line = msgspec.json.encode(
+        _CheckpointFile(subject, msgspec.Raw(msgspec.json.encode(state)), lease)
+    )
     return b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode())
 
 
-def _unpack(content: bytes) -> _Stored:
+def _unpack(content: bytes) -> _CheckpointFile:
     if content.startswith(_OLD_START):
         files = Numbers()
         # A crash may have truncated the last line.
         for found in re.finditer(rb"(?m)^(\d+) [0-9a-f]*\n", content):
             files.add(int(found[1]))
-        return _Stored(CheckpointSubject(0, ""), msgspec.Raw(msgspec.json.encode(files)))
+        return _CheckpointFile(CheckpointSubject(0, ""), msgspec.Raw(msgspec.json.encode(files)))
     line, _, checksum = content.partition(b"\n")
     if checksum.strip() != hashlib.sha256(line).hexdigest().encode():
         raise ValueError("the checksum does not match")
-    return msgspec.json.decode(line, type=_Stored)
+    return msgspec.json.decode(line, type=_CheckpointFile)
 
 
 @contextmanager
@@ -351,7 +353,7 @@ class RestoreCheckpoint:
             self._files.add(planned.number)
 
     def flush(self) -> None:
-        """Store the latest files now."""
+        """Save the checkpoint now, with all files that have been ingested so far."""
         self.stored.flush()
 
     def begin(self) -> None:

@@ -56,7 +56,7 @@ def checkpoint_lock(
 
 @contextmanager
 def _flocked(path: Path) -> Iterator[bool]:
-    """Try to hold a `flock` on a file that exists for that time, and yield whether it is held."""
+    """Try to `flock` a file, which exists only while locked, and yield whether that worked."""
     with ExitStack() as stack:
         is_held = False
         # The repository lock then decides alone, and reports a directory that is not writable.

@@ -105,7 +105,7 @@ def entry_ranges(table: Table, index: Index) -> tuple[KeyRange, ...]:
 
 
 def describe_table_damage(table: Table, damage: TableDamage) -> Iterator[str]:
-    """Yield what the user must know about a damaged table, apart from its indexes and counters."""
+    """Yield warnings about a damaged table, except about its indexes and ID counters."""
     kinds = (
         ("some rows are lost", damage.rows.lost),
         ("some keys are not in the backup", damage.ranges.absent),

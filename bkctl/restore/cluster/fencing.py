@@ -29,7 +29,7 @@ _MOST_WAITING_SECONDS = 5 * LEASE_SECONDS
 
 
 class Fence:
-    """The coordinator's side of the leases of one restore, which its checkpoint records."""
+    """Manages the PD leases that hosts need to write, and records them in the checkpoint."""
 
     def __init__(
         self, pd: PdClient, checkpoint: Checkpoint[Any], warn: Callable[[str], None]

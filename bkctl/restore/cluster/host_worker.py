@@ -45,7 +45,7 @@ class Target(Struct, frozen=True):
 
 
 class HostContext(Struct, frozen=True):
-    """What a job has on its host. `folder` is empty, and is removed after the job."""
+    """A job's connections on its host, and an empty `folder` that is removed after the job."""
 
     storage: Storage
     loader: Loader

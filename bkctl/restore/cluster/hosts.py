@@ -57,7 +57,7 @@ class HostWork:
 
     @property
     def target(self) -> Target:
-        """How the hosts reach the cluster."""
+        """The addresses, TLS settings and limits with which the hosts connect to the cluster."""
         pd, rate = self._stores.pd, self._request.rate_limit
         share = rate and max(1, rate // max(1, self._pool.agents))
         return Target(
@@ -116,7 +116,7 @@ def choose_route(
     fence: Fence,
     warn: Callable[[str], None],
 ) -> tuple[ReadPlace, HostWork | None]:
-    """Return the way that the data takes, and the hosts' workers unless that is this machine."""
+    """Return where the backup is read, and the hosts' workers, or None if this machine reads it."""
     pool = request.hosts
     if pool is None:
         return ReadPlace(), None

@@ -70,7 +70,7 @@ class RepairedTable(Struct, frozen=True):
 
 
 class RepairReport(Struct, frozen=True):
-    """The damaged tables of a restore, and `problems` that no statement of bkctl's solves."""
+    """The damaged tables of a restore, and `problems` for which there is no repair statement."""
 
     tables: tuple[RepairedTable, ...] = ()
     problems: tuple[str, ...] = ()

@@ -81,10 +81,10 @@ def load_here(
 def load_on_hosts(
     groups: Iterable[Group], on_loaded: OnLoaded, what: RestoreRequest, hosts: HostWork
 ) -> tuple[Finding, ...]:
-    """Do as `load_here` does, on the hosts."""
+    """Load files on the cluster's hosts. Stop at a corrupt one, and return the finding about it."""
     for stage in _stages(groups):
         jobs = (
-            (some[0][0].keys.start_key, _Files(some, what.verify, what.cipher))
+            (some[0][0].keys.start_key, _LoadJob(some, what.verify, what.cipher))
             for some in in_jobs(stage, lambda group: sum(each.file.size for each in group))
         )
         with closing(hosts.run(_load_on_host, jobs)) as results:
@@ -96,13 +96,13 @@ def load_on_hosts(
     return ()
 
 
-class _Files(Struct, frozen=True):
+class _LoadJob(Struct, frozen=True):
     groups: Sequence[Group]
     verify: bool
     cipher: Cipher | None
 
 
-def _load_on_host(host: HostContext, job: _Files) -> Finding | None:
+def _load_on_host(host: HostContext, job: _LoadJob) -> Finding | None:
     fetcher = FileFetcher(host.storage, None, host.folder, verify=job.verify, cipher=job.cipher)
     for group in job.groups:
         heartbeat.beat()
@@ -120,7 +120,7 @@ def _ingest(loader: Loader, ready: Sequence[ReadyFile]) -> Group:
 
 
 def _stages(groups: Iterable[Group]) -> Iterator[list[Group]]:
-    """Yield the groups that can be ingested in any order, once the earlier ones are."""
+    """Split file groups into stages to ingest one by one. Within a stage, any order works."""
     return (list(found) for _, found in groupby(groups, _stage))
 
 

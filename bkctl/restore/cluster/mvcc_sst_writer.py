@@ -79,7 +79,7 @@ def write_records(
     be shared. Raise StorageError if writing fails, and CorruptionError if the keys are not in
     ascending order.
     """
-    piece, number = _Piece(folder, 0, ts), 0
+    piece, number = _SstBatch(folder, 0, ts), 0
     try:
         for batch in batches:
             rest = batch
@@ -91,14 +91,14 @@ def write_records(
                 if piece.size >= piece_bytes:
                     yield piece.finish()
                     number += 1
-                    piece = _Piece(folder, number, ts)
+                    piece = _SstBatch(folder, number, ts)
         if piece.size:
             yield piece.finish()
     finally:
         piece.abandon()
 
 
-class _Piece:
+class _SstBatch:
     """One batch of SST files: a write CF file, and a default CF file if any value needs it."""
 
     def __init__(self, folder: Path, number: int, ts: int) -> None:

@@ -149,7 +149,7 @@ def restore_into_cluster(
     started_at = time.monotonic()
     # Fork the workers before any gRPC channel or thread exists.
     with ExitStack() as stack:
-        inspection = stack.enter_context(
+        validator = stack.enter_context(
             SstValidator(request.what.jobs if request.what.verify else 0)
         )
         storage = stack.enter_context(open_storage(request.what.storage))
@@ -170,7 +170,7 @@ def restore_into_cluster(
         try:
             settings = run.restore_settings(dry_run=False)
             with PrivateFolder(_TEMPORARY, request.work_dir) as folder, run.prepare_regions():
-                findings = run.load(folder, inspection, journal, advance)
+                findings = run.load(folder, validator, journal, advance)
             journal.flush()
         except BaseException as e:
             warn_of_stopped_stores(request.pd, request.tls, warn, e)
@@ -347,7 +347,7 @@ class _ClusterRestore:
         return undisturbed(stores, request, windows, self._warn, is_in_use=is_in_use)
 
     def load(
-        self, folder: Path, inspection: SstValidator, journal: RestoreCheckpoint, advance: Advance
+        self, folder: Path, validator: SstValidator, journal: RestoreCheckpoint, advance: Advance
     ) -> tuple[Finding, ...]:
         """Fetch, validate and ingest the SST files that the checkpoint does not list yet.
 
@@ -371,7 +371,7 @@ class _ClusterRestore:
         if self._hosts is not None:
             return load_on_hosts(todo, on_loaded, what, self._hosts)
         here = HostContext(self._storage, self._loader(folder, journal.stored.guard), folder)
-        return load_here(todo, on_loaded, what, here, inspection)
+        return load_here(todo, on_loaded, what, here, validator)
 
     def read_back(self, result: ClusterResult) -> ClusterResult:
         """Read the restored data from the cluster and compare it with the backup.

@@ -36,7 +36,7 @@ class LogTask(Struct, frozen=True):
 
     @property
     def remedy(self) -> str:
-        """What to do after rows were ingested."""
+        """The advice to the user if this subscriber has missed ingested rows."""
         return "take a full backup when the restore has finished, as the log's new base"
 
 
@@ -54,7 +54,7 @@ class Changefeed(Struct, frozen=True):
 
     @property
     def remedy(self) -> str:
-        """What to do after rows were ingested."""
+        """The advice to the user if this subscriber has missed ingested rows."""
         return "restore the same data into its downstream too, before the application writes to it"
 
     def takes(self, name: TableName) -> bool:
@@ -71,18 +71,18 @@ Subscriber = LogTask | Changefeed
 
 
 class Subscribers(Struct, frozen=True):
-    """All subscribers of a cluster."""
+    """The log backup tasks and TiCDC changefeeds of a cluster."""
 
     tasks: Sequence[LogTask]
     feeds: Sequence[Changefeed]
 
     def of_keys(self, keys: KeySet, names: Sequence[TableName] | None = None) -> list[Subscriber]:
-        """Return those that should get writes to `keys`, whose tables have `names` if known."""
+        """Return the subscribers to writes to `keys`. `names` are those keys' tables, if known."""
         feeds = (e for e in self.feeds if names is None or any(map(e.takes, names)))
         return [*(e for e in self.tasks if e.keys & keys), *(feeds if keys & ALL_TABLES else ())]
 
     def of_new_table(self, name: TableName) -> list[Subscriber]:
-        """Return those that should get the rows of a table that is created now."""
+        """Return the subscribers that should get the rows of a table that is created now."""
         tasks = (each for each in self.tasks if not ALL_TABLES - each.keys)
         return [*tasks, *(each for each in self.feeds if each.takes(name))]
 

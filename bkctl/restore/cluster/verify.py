@@ -140,7 +140,7 @@ class ReadBack:
                 yield from threads.map(lambda each: each.run(self._pd, storage), some)
 
     def on_hosts(self, hosts: HostWork) -> Iterator[Compared]:
-        """Do as `here` does, on the hosts and in any order."""
+        """Compare the ranges on the cluster's hosts, and yield the results in any order."""
         jobs = (
             (some[0].keys.start_key, [*map(self._comparison, some)])
             for some in in_jobs(self._ranges, lambda own: sum(each.file.size for each in own.files))

@@ -83,7 +83,7 @@ def restore(
     started_at = time.monotonic()
     target = check_target(request, _local_root(request.storage))
     with (
-        ValidatingStoreBuilder(request.jobs if request.verify else 0) as workshop,
+        ValidatingStoreBuilder(request.jobs if request.verify else 0) as builder,
         open_storage(request.storage) as storage,
         planning(request, storage) as planned,
     ):
@@ -91,12 +91,12 @@ def restore(
         findings, counts = plan.findings, dict.fromkeys(FetchMethod, 0)
         if not findings and not plan.is_held:
             with building(target, notify) as folder:
-                ready = _fetch(request, plan, storage, target, folder.path, workshop, advance)
+                ready = _fetch(request, plan, storage, target, folder.path, builder, advance)
                 for file in ready:
                     counts[file.how] += 1
                 findings = tuple(file.finding for file in ready if file.finding is not None)
                 hashes = _hashes_by_inode(ready)
-                findings = findings or workshop.build(ready, folder.path / "db")
+                findings = findings or builder.build(ready, folder.path / "db")
                 if not findings:
                     if request.tables is None and not plan.is_inexact:
                         write_record(folder.path / "db", planned_contents(plan, request), hashes)
@@ -123,7 +123,7 @@ def _fetch(
     storage: Storage,
     target: TargetDirectory,
     folder: Path,
-    workshop: ValidatingStoreBuilder,
+    builder: ValidatingStoreBuilder,
     advance: Advance,
 ) -> list[ReadyFile]:
     staging = folder / "files"
@@ -144,7 +144,7 @@ def _fetch(
     )
     counter = FileCounter(len(plan.files), plan.size, advance)
     try:
-        return workshop.validate_files(fetcher.fetch_all(plan.files, request.jobs), counter.add)
+        return builder.validate_files(fetcher.fetch_all(plan.files, request.jobs), counter.add)
     finally:
         if bucket:
             bucket.close()

@@ -69,7 +69,7 @@ def differences(
 
 
 def _positions(keys: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
-    """Return the result of `search`, which is not needed if both batches have the same keys."""
+    """Return the position in `keys` of each sought key, and a mask of the keys that were found."""
     if len(keys) == len(sought) and not unequal(keys, sought).any():
         return np.arange(len(keys)), np.ones(len(keys), np.bool_)
     return search(keys, sought)

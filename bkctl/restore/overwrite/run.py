@@ -72,7 +72,7 @@ class Announcer:
         self._ids: set[int] = set()
 
     def announced(self, changes: Iterator[PairBatch]) -> Iterator[PairBatch]:
-        """Yield each batch after recording its tables, so that a killed restore is known too."""
+        """Yield each batch after recording its tables, so that the record survives a crash."""
         for batch in changes:
             keys = batch.keys
             ends = [keys[0], keys[len(keys) - 1]] if len(keys) else []
@@ -242,7 +242,7 @@ class _OverwriteRun:
                 pass
         return 0
 
-    def _warn_of_subscribers(self, part: _Part) -> None:
+    def _warn_of_subscribers(self, part: _Overwriter) -> None:
         """Name the subscribers that miss ingested changes.
 
         Several transactions are no alternative: a state between two of them can violate a unique
@@ -260,7 +260,7 @@ class _OverwriteRun:
         """
         return max([self._write(part) for part in self._parts()], default=0)
 
-    def _parts(self) -> Iterator[_Part]:
+    def _parts(self) -> Iterator[_Overwriter]:
         """Group the keys to restore by the TiKV API version that their requests must use.
 
         Yield one object per group, which compares and writes the keys of that group.
@@ -269,12 +269,12 @@ class _OverwriteRun:
         for api_version, mode in layout.modes:
             if keys := self._scope.keys & KeySet.of([mode]):
                 stores = StoreClient(self._pd, api_version, is_raw=layout.has_plain_keys)
-                yield _Part(self._chain, layout, self._pd, stores, keys, self._on_scanned)
+                yield _Overwriter(self._chain, layout, self._pd, stores, keys, self._on_scanned)
 
     def _reader(self, ts: int) -> Reader:
         return Reader(self._layout, self._pd, ts)
 
-    def _write(self, part: _Part) -> int:
+    def _write(self, part: _Overwriter) -> int:
         counts, commit_ts = Counts(), 0
         part.wait_for_locks(self.ts)
         changes = part.changes(self.ts, counts)
@@ -295,7 +295,7 @@ class _OverwriteRun:
             self._compare_again(part)
         return commit_ts
 
-    def _compare_again(self, part: _Part) -> None:
+    def _compare_again(self, part: _Overwriter) -> None:
         """Compare the restored keys with the backup once more, after writing them.
 
         Raise ClusterError if other clients wrote to the keys or altered the tables meanwhile.
@@ -323,7 +323,7 @@ class _OverwriteRun:
             )
             raise
 
-    def _commit(self, part: _Part, changes: Sequence[Change]) -> int:
+    def _commit(self, part: _Overwriter, changes: Sequence[Change]) -> int:
         """Write the changes in one transaction, and return its commit timestamp."""
         transaction = Transaction(part.stores, self.ts, changes, self._request.what.jobs)
 
@@ -340,7 +340,7 @@ class _OverwriteRun:
                 transaction.roll_back()
             raise
 
-    def _load(self, part: _Part, changes: Iterator[PairBatch]) -> int:
+    def _load(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
         """Ingest the changes as batches of SST files, and return their commit timestamp."""
         request, jobs = self._request, self._request.what.jobs
         lock = part.find_live_lock()
@@ -378,11 +378,11 @@ class _OverwriteRun:
         return ts
 
 
-class _Part(Struct, frozen=True):
+class _Overwriter(Struct, frozen=True):
     """Compares a set of key ranges with the backup, and writes the differences to the cluster.
 
     All of its requests use one TiKV API version. A restore into an API V2 cluster can need several
-    `_Part` objects, because TiDB's keys need V1 requests and other keys need V2 requests.
+    `_Overwriter` objects, because TiDB's keys need V1 requests and other keys need V2 requests.
     """
 
     chain: ChainReader

@@ -144,7 +144,7 @@ class NewTables:
         return each.new_name in self._made
 
     def adopt_databases(self, names: Sequence[str]) -> None:
-        """Count those of an earlier run's databases as unfinished that have nothing else."""
+        """Mark an earlier run's databases as unfinished if they hold only this restore's tables."""
         own = {folded(self.temporary_name(e)) for e in self.chosen if self.has(e)}
         used = {database for database, _ in self.existing((each, "") for each in names) - own}
         unused = self._databases() - used
@@ -159,7 +159,7 @@ class NewTables:
         return {str(row[0]).lower() for row in self._sql.rows("SHOW DATABASES")}
 
     def create(self) -> list[ChosenTable]:
-        """Create the missing databases, sequences and empty tables, and return the last two."""
+        """Create missing databases, sequences and empty tables; return the sequences and tables."""
         self._allow()
         self._create_databases()
         missing = [each for each in self.unpublished if not self.has(each) and not each.table.view]
@@ -299,7 +299,7 @@ def folded(name: TableName) -> TableName:
 
 
 def read_tables(pd: PdClient, names: Iterable[TableName]) -> dict[TableName, Table]:
-    """Return the current definitions and counters of those of the tables that exist."""
+    """Read the named tables' definitions and ID counters from TiKV, skipping missing tables."""
     wanted = {folded(name): name for name in names}
     databases = {database for database, _ in wanted}
     schemas = SchemaReader(Reader(LAYOUT, pd, pd.tso()).pairs)

@@ -39,7 +39,7 @@ from bkctl.restore.tidb.rewrite_worker import (
     LocalSlice,
     RewritePool,
     Slice,
-    SliceMade,
+    SliceTotals,
     load_slices,
     move_slice,
 )
@@ -53,7 +53,7 @@ from bkctl.verify.files.file import WRITE
 
 LAYOUT = Layout(API_V1, False, WRITE)
 
-OnLoaded = Callable[[Slice, SliceMade], None]
+OnLoaded = Callable[[Slice, SliceTotals], None]
 """Receives each slice once it is completely ingested, in the thread that runs the restore."""
 
 # An open transaction delays the checkpoints of all subscribers, so each one is short.
@@ -110,22 +110,22 @@ def _transactions(batches: Iterable[PairBatch]) -> Iterator[tuple[dict[bytes, by
         yield pairs, size
 
 
-class Moving(Struct, frozen=True):
+class PartToLoad(Struct, frozen=True):
     """One piece of a table to restore (its rows, or one index), and where that piece goes.
 
     - `chosen`: the table in the backup.
-    - `made`: the definition of the table that was created for it in the cluster.
+    - `created`: the definition of the table that was created for it in the cluster.
     - `part`: the piece's key prefix in the backup, and its key prefix in the cluster.
     - `is_logged`: whether it is written as transactions.
     """
 
     chosen: ChosenTable
-    made: Table
+    created: Table
     part: MovedPart
     is_logged: bool = False
 
 
-_Span = tuple[Moving, KeyRange]
+_Span = tuple[PartToLoad, KeyRange]
 
 
 class TableLoader(Struct, frozen=True):
@@ -141,9 +141,9 @@ class TableLoader(Struct, frozen=True):
 
     def load(
         self,
-        parts: Sequence[Moving],
+        parts: Sequence[PartToLoad],
         on_loaded: OnLoaded,
-        is_loaded: Callable[[Moving, KeyRange], bool] = lambda moving, keys: False,
+        is_loaded: Callable[[PartToLoad, KeyRange], bool] = lambda moving, keys: False,
     ) -> None:
         """Load `parts`, which are sorted by their new keys, except the slices that `is_loaded`.
 
@@ -160,7 +160,7 @@ class TableLoader(Struct, frozen=True):
         def slice_of(span: _Span) -> Slice:
             moving, keys = span
             return Slice(
-                excerpts.of(keys), moving.part, moving.chosen.table.name.text, moving.made.id
+                excerpts.of(keys), moving.part, moving.chosen.table.name.text, moving.created.id
             )
 
         on_loaded = _reporting(on_loaded, (excerpts.of(keys) for _, keys in spans), self.advance)
@@ -183,8 +183,8 @@ class TableLoader(Struct, frozen=True):
             )
             with closing(self.workers.run(load_slices, jobs)) as results:
                 for slices, totals in results:
-                    for each, made in zip(slices, totals, strict=True):
-                        on_loaded(each, made)
+                    for each, own in zip(slices, totals, strict=True):
+                        on_loaded(each, own)
 
     def _insert(self, slices: Iterator[Slice], on_loaded: OnLoaded) -> None:
         into = self.into
@@ -216,14 +216,14 @@ def _reporting(on_loaded: OnLoaded, wanted: Iterable[ChainExcerpt], advance: Adv
     left = {name: size for each in wanted for name, size in each.file_sizes.items()}
     counter = FileCounter(len(left), sum(left.values()), advance)
 
-    def report(job: Slice, made: SliceMade) -> None:
-        on_loaded(job, made)
+    def report(job: Slice, totals: SliceTotals) -> None:
+        on_loaded(job, totals)
         counter.add(*(left.pop(name) for name in job.source.file_sizes if name in left))
 
     return report
 
 
-def _spans(parts: Sequence[Moving], borders: Sequence[bytes]) -> Iterator[_Span]:
+def _spans(parts: Sequence[PartToLoad], borders: Sequence[bytes]) -> Iterator[_Span]:
     """Cut each part's keys in the backup at the sorted `borders`."""
     for moving in parts:
         for start, end in pairwise((*slice_starts(moving.part, borders), moving.part.old.end)):
@@ -231,7 +231,7 @@ def _spans(parts: Sequence[Moving], borders: Sequence[bytes]) -> Iterator[_Span]
 
 
 def slice_starts(part: MovedPart, borders: Sequence[bytes]) -> list[bytes]:
-    """Return the keys in the backup at which the sorted `borders` let a part's slices start."""
+    """Split a table's rows or index at the sorted `borders`, and return each slice's start key."""
     old = part.old
     return [old.prefix, *borders[bisect_right(borders, old.prefix) : bisect_left(borders, old.end)]]
 

@@ -20,14 +20,14 @@ _MOST_NAMES = 5
 
 
 class LoadMethods(Struct, frozen=True):
-    """Chooses and explains the methods for `tables`, which are kept in their `records`."""
+    """Chooses between ingestion and transactions for each table, and stores that in `records`."""
 
     subscribers: Subscribers
     tables: NewTables
     records: Mapping[TableName, TableProgress]
 
     def choose(self, source: BackedUpTables) -> None:
-        """Choose for the tables that are yet to be created. The smallest get transactions first."""
+        """Choose how to load each table yet to be created. The smallest get transactions."""
         if not (self.subscribers.tasks or self.subscribers.feeds):
             return
         sizes, counted, total = source.file_sizes(), set[str](), 0
@@ -54,7 +54,7 @@ class LoadMethods(Struct, frozen=True):
                 record.is_logged = is_wanted and total <= MOST_BYTES and not is_unsafe
 
     def is_replicated(self, each: ChosenTable) -> bool:
-        """Return whether a changefeed takes a table."""
+        """Return whether a TiCDC changefeed replicates a table."""
         return any(feed.takes(each.new_name) for feed in self.subscribers.feeds)
 
     def obstacle_to_rename(self, each: ChosenTable) -> str:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from bkctl.keys import KeyRange
 from bkctl.restore.cluster.checkpoint import Numbers
 from bkctl.restore.tidb.load import slice_starts
-from bkctl.restore.tidb.rewrite_worker import SliceMade
+from bkctl.restore.tidb.rewrite_worker import SliceTotals
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Column, Name, Table
 
@@ -28,7 +28,7 @@ _INDEX_FLAGS = 2 | 4 | 8
 
 
 class Stage(IntEnum):
-    """How far a table has come."""
+    """The stage that the restore of a table has reached."""
 
     NEW = 0
     CREATED = 1
@@ -69,14 +69,14 @@ class TableProgress(Struct, omit_defaults=True):
     is_in_place: bool = False
 
     def use_slicing(self, digest: str) -> None:
-        """Forget the ingested slices if their numbers stand for other keys now."""
+        """Forget which slices were ingested if the table is now split at different keys."""
         if digest != self.slicing:
             self.slicing, self.slices, self.rows, self.size = digest, Numbers(), 0, 0
 
-    def add_slice(self, number: int, made: SliceMade, now: int) -> None:
+    def add_slice(self, number: int, totals: SliceTotals, now: int) -> None:
         """Record that a slice was completely ingested by the timestamp `now`."""
         self.slices.add(number)
-        self.rows, self.size, self.ts = self.rows + made.rows, self.size + made.size, now
+        self.rows, self.size, self.ts = self.rows + totals.rows, self.size + totals.size, now
 
 
 class Progress(Struct):

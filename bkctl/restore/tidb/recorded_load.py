@@ -9,9 +9,9 @@ from msgspec import Struct
 from bkctl.keys import KeyRange
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.tidb.complete_tables import changing_indexes
-from bkctl.restore.tidb.load import Moving, TableLoader
+from bkctl.restore.tidb.load import PartToLoad, TableLoader
 from bkctl.restore.tidb.progress import Progress, Slicing, Stage, TableProgress, definition_digest
-from bkctl.restore.tidb.rewrite_worker import Slice, SliceMade
+from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Table
@@ -33,24 +33,25 @@ def load_remaining(
     checkpoint: Checkpoint[Progress],
 ) -> None:
     """Load the rest of `tables`, which `loader` slices at `borders`, and store them as LOADED."""
-    parts: list[Moving] = []
+    parts: list[PartToLoad] = []
     loading: dict[int, tuple[TableProgress, Slicing]] = {}
     for each in tables:
         slicing = Slicing(each.parts, borders)
         each.record.use_slicing(slicing.digest)
         loading[each.created.id] = each.record, slicing
         parts += (
-            Moving(each.chosen, each.created, part, each.record.is_logged) for part in each.parts
+            PartToLoad(each.chosen, each.created, part, each.record.is_logged)
+            for part in each.parts
         )
 
-    def is_loaded(moving: Moving, keys: KeyRange) -> bool:
-        record, slicing = loading[moving.made.id]
+    def is_loaded(moving: PartToLoad, keys: KeyRange) -> bool:
+        record, slicing = loading[moving.created.id]
         return slicing.number(keys.start_key) in record.slices
 
-    def on_loaded(job: Slice, made: SliceMade) -> None:
+    def on_loaded(job: Slice, totals: SliceTotals) -> None:
         (record, slicing), now = loading[job.table_id], loader.stores.pd.tso()
         with checkpoint.changing():
-            record.add_slice(slicing.number(job.source.keys.start_key), made, now)
+            record.add_slice(slicing.number(job.source.keys.start_key), totals, now)
 
     loader.load(sorted(parts, key=lambda moving: moving.part.new.prefix), on_loaded, is_loaded)
     with checkpoint.changing():

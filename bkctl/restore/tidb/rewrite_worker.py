@@ -58,7 +58,7 @@ class RewritePool:
         slices: Iterator[LocalSlice],
         threads: Threads,
         load: Callable[[Sequence[RecordFile]], None],
-        done: Callable[[Slice, SliceMade], None],
+        done: Callable[[Slice, SliceTotals], None],
     ) -> None:
         """Replace the table IDs in backed-up keys with the new tables' IDs, and ingest the result.
 
@@ -70,7 +70,7 @@ class RewritePool:
         WorkerDiedError or the error from `load`.
         """
         # A slice's totals follow all of its batches, and the steps are finished in order.
-        steps: deque[Future[None] | tuple[Slice, SliceMade]] = deque()
+        steps: deque[Future[None] | tuple[Slice, SliceTotals]] = deque()
 
         def finish_steps(max_loading: int = self._jobs) -> None:
             """Report the ingested slices, waiting while over `max_loading` batches are left."""
@@ -94,7 +94,7 @@ class RewritePool:
                     continue
                 if isinstance(message := event.event, SliceFailed):
                     raise (DamagedBackupError if message.is_damage else StorageError)(message.what)
-                if isinstance(message, PieceMade):
+                if isinstance(message, FilesWritten):
                     steps.append(threads.submit(load, message.files))
                 else:
                     steps.append((event.job.slice, message))
@@ -133,7 +133,7 @@ class LocalSlice(Struct, frozen=True):
     folder: Path
 
 
-class PieceMade(Struct, frozen=True):
+class FilesWritten(Struct, frozen=True):
     """A worker's message that it has written a batch of SST files with rewritten table IDs.
 
     The receiver must ingest the files together, and then delete them.
@@ -142,7 +142,7 @@ class PieceMade(Struct, frozen=True):
     files: tuple[RecordFile, ...]
 
 
-class SliceMade(Struct, frozen=True):
+class SliceTotals(Struct, frozen=True):
     """The row count of a rewritten slice, which is 0 for index entries, and its size in bytes."""
 
     rows: int
@@ -163,17 +163,17 @@ _storage = OpenedStorage()
 
 
 def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Run a `LocalSlice`. Emit PieceMade for each batch of files, then SliceMade or SliceFailed."""
+    """Run a `LocalSlice`. Emit FilesWritten for each batch, then SliceTotals or SliceFailed."""
     try:
         job.folder.mkdir()
         storage = _storage.get(job.storage)
-        emit(_rewrite(job.slice, storage, job.ts, job.folder, lambda own: emit(PieceMade(own))))
+        emit(_rewrite(job.slice, storage, job.ts, job.folder, lambda own: emit(FilesWritten(own))))
     except (BkctlError, OSError, MemoryError) as e:
         what = str(e) if isinstance(e, BkctlError) else describe_failure(e)
         emit(SliceFailed(what, isinstance(e, CorruptionError)))
 
 
-def load_slices(host: HostContext, slices: Sequence[Slice]) -> list[SliceMade]:
+def load_slices(host: HostContext, slices: Sequence[Slice]) -> list[SliceTotals]:
     """Rewrite and ingest slices on a host, each at a new commit timestamp."""
     tso = host.loader.stores.pd.tso
     return [
@@ -187,7 +187,7 @@ def _rewrite(
     ts: int,
     folder: Path,
     on_files: Callable[[tuple[RecordFile, ...]], None],
-) -> SliceMade:
+) -> SliceTotals:
     def write(batches: Iterator[PairBatch]) -> None:
         for files in write_records(batches, ts, folder):
             on_files(files)
@@ -197,7 +197,7 @@ def _rewrite(
 
 def move_slice(
     job: Slice, storage: Storage, write: Callable[[Iterator[PairBatch]], None]
-) -> SliceMade:
+) -> SliceTotals:
     """Pass a slice's pairs with their new IDs to `write`, which must consume all of them."""
     heartbeat.note(f"table {job.name}")
     part, pairs, size = job.part, 0, 0
@@ -213,4 +213,4 @@ def move_slice(
                 yield PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))
 
     write(moved())
-    return SliceMade(pairs if part.has_rows else 0, size)
+    return SliceTotals(pairs if part.has_rows else 0, size)

@@ -93,14 +93,14 @@ def restore_tables(
     started_at = time.monotonic()
     # Fork the workers before any connection or thread exists.
     with ExitStack() as stack:
-        movers = stack.enter_context(RewritePool(request.into.what.jobs))
+        rewriters = stack.enter_context(RewritePool(request.into.what.jobs))
         storage = stack.enter_context(open_storage(request.into.what.storage))
         plan = stack.enter_context(planning(request.into.what, storage))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
         run = _TableRestore(request, plan, stack, warn)
         run.check()
-        run.restore(movers, advance)
+        run.restore(rewriters, advance)
         return run.result(started_at)
 
 
@@ -274,7 +274,7 @@ class _TableRestore:
             if each.has_rows and (size := known.of(physical_ids(each.table))) is not None:
                 self._sizes[each.new_name] = size
 
-    def restore(self, movers: RewritePool, advance: Advance) -> None:
+    def restore(self, rewriters: RewritePool, advance: Advance) -> None:
         """Create the tables, load them, and rename those that pass TiDB's checks."""
         into = self._request.into
         try:
@@ -282,7 +282,7 @@ class _TableRestore:
             self._begin()
             created = self._create()
             into = replace(into, region_size=self._progress.region_size)
-            workers, guard = self._hosts or movers, self._checkpoint.guard
+            workers, guard = self._hosts or rewriters, self._checkpoint.guard
             loader = TableLoader(
                 into, self._plan, self._stores, workers, guard, self._warn, advance
             )
@@ -310,7 +310,7 @@ class _TableRestore:
             self._checkpoint.finish()
 
     def _advice(self) -> str:
-        """Say how to continue the restore, and how to give it up."""
+        """Return advice on how to resume the restore, and how to abandon it."""
         advice = ["it cannot be resumed"]
         if self._checkpoint.is_kept:
             advice = [f"to continue, {how_to_resume(self._request.into.what, self._plan)}"]
@@ -412,7 +412,7 @@ class _TableRestore:
             self._tables.notes[each.new_name].append(note)
 
     def _check_renames(self) -> None:
-        """Keep tables from their final names if a changefeed that began meanwhile would fail."""
+        """Prevent the renaming of tables if it would break a changefeed created during the load."""
         self._find_subscribers()
         for each in self._tables.with_rows:
             if feed := self._methods.obstacle_to_rename(each):
@@ -420,7 +420,7 @@ class _TableRestore:
                 self._problems.setdefault(each.new_name, problem)
 
     def _record_logged(self, created: dict[TableName, Table]) -> None:
-        """Tell the readers of a log backup which tables it has completely."""
+        """Write a record that tells a log backup's readers which tables were fully logged."""
         logged = (table for name, table in created.items() if self._records[name].is_logged)
         if ids := tuple(each for table in logged for each in physical_ids(table)):
             record = IngestRecord(self._pd.tso(), ids, is_logged=True)

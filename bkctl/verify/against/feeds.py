@@ -62,7 +62,7 @@ class BackupRecords(RecordStream, Protocol):
 
 
 class Feed(RecordStream):
-    """The records of a sequence of batches."""
+    """A record stream that reads from a sequence of batches."""
 
     def __init__(self, batches: Iterable[Batch], suffix: int) -> None:
         self._batches = iter(batches)

@@ -32,7 +32,7 @@ MAX_EXAMPLES = 5
 
 
 class ReplayFault(str, Enum):
-    """What a point-in-time restore would do wrong with a key."""
+    """The ways in which a point-in-time restore can restore a key incorrectly."""
 
     MISSING = "missing"
     EXTRA = "extra"
@@ -119,7 +119,7 @@ class Certainty(Struct, frozen=True):
     meta_since: int = 0
 
 
-class _Side(Struct, frozen=True):
+class _KeyStates(Struct, frozen=True):
     """For each differing key, whether one side has a value, and its last commit, or 0."""
 
     exists: Mask
@@ -147,7 +147,7 @@ def count_differences(
 
 def _differing(
     ours: PairBatch | None, theirs: PairBatch | None
-) -> tuple[ByteStrings, _Side, _Side]:
+) -> tuple[ByteStrings, _KeyStates, _KeyStates]:
     """Return the keys whose visible values differ, in order, and their state on each side."""
     if ours is None or theirs is None:
         keys = (ours or theirs or PairBatch.of([])).keys
@@ -159,24 +159,30 @@ def _differing(
     differs = one.exists != other.exists
     if len(both := np.flatnonzero(one.exists & other.exists)):
         differs[both] = unequal(one_values.take(both), other_values.take(both))
-    one, other = (_Side(each.exists[differs], each.commit_ts[differs]) for each in (one, other))
+    one, other = (
+        _KeyStates(each.exists[differs], each.commit_ts[differs]) for each in (one, other)
+    )
     return keys.take(differs), one, other
 
 
-def _at(keys: ByteStrings, batch: PairBatch | None) -> tuple[_Side, ByteStrings]:
+def _at(keys: ByteStrings, batch: PairBatch | None) -> tuple[_KeyStates, ByteStrings]:
     """Return the state and the value of each of `keys`, which include those of `batch`."""
     if batch is None:
-        return _Side(np.zeros(len(keys), np.bool_), np.zeros(len(keys), np.uint64)), keys
+        return _KeyStates(np.zeros(len(keys), np.bool_), np.zeros(len(keys), np.uint64)), keys
     if len(batch) == len(keys):
-        return _Side(~batch.is_deleted, batch.commit_ts), batch.values
+        return _KeyStates(~batch.is_deleted, batch.commit_ts), batch.values
     at, is_found = search(batch.keys, keys)
     at = np.minimum(at, len(batch) - 1)
-    side = _Side(is_found & ~batch.is_deleted[at], batch.commit_ts[at] * is_found)
+    side = _KeyStates(is_found & ~batch.is_deleted[at], batch.commit_ts[at] * is_found)
     return side, batch.values.take(at)
 
 
 def _count(
-    found: ReplayCounts, keys: ByteStrings, ours: _Side, theirs: _Side, certainty: Certainty
+    found: ReplayCounts,
+    keys: ByteStrings,
+    ours: _KeyStates,
+    theirs: _KeyStates,
+    certainty: Certainty,
 ) -> None:
     if not len(keys):
         return
@@ -198,8 +204,8 @@ def _tally(
     tallies: dict[KeyGroup, GroupDifferences],
     keys: ByteStrings,
     rows: I64,
-    ours: _Side,
-    theirs: _Side,
+    ours: _KeyStates,
+    theirs: _KeyStates,
 ) -> None:
     """Add the differing keys at the positions `rows` to the tallies of their groups."""
     faults = {

@@ -29,7 +29,7 @@ _TYPE_FIELDS = ("Tp", "Flen", "Decimal", "Charset", "Collate", "Elems")
 
 
 class Judge:
-    """Judges the differences between `replayed` and a later side that has `tables`."""
+    """Turns the differences between a replayed log and a later backup or store into findings."""
 
     def __init__(self, replayed: Replayed, tables: Sequence[TableInfo]) -> None:
         self._replayed, self._tables = replayed, tables

@@ -20,7 +20,7 @@ class DifferingKind(str, Enum):
 
 
 class Cause(str, Enum):
-    """Why a base plus a log lacks data."""
+    """The reason why data is missing after a log is replayed onto its base backup."""
 
     NOT_LOGGED = "not_logged"
     FILTER = "filter"
@@ -46,7 +46,7 @@ class ReplayFinding(Struct, frozen=True):
 
 
 class Handled(str, Enum):
-    """Why a table or index is no finding, although it may differ."""
+    """The reason why a difference in a table or index is not reported as a finding."""
 
     REBUILT = "rebuilt_index"
     UNUSED_INDEX = "unused_index"

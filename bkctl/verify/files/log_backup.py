@@ -52,7 +52,7 @@ class LogCheck(Struct):
     notices: list[str] = []
 
 
-class _Times(Struct, frozen=True):
+class _FileTimes(Struct, frozen=True):
     is_write: bool
     min_ts: int
     max_ts: int
@@ -85,7 +85,7 @@ class LogChecker:
         self._has_restores = False
         self._first_needed = 0  # The oldest start timestamp of a commit in the range.
         # The parts of each missing file, reduced to their times.
-        self._absent: dict[str, list[_Times]] = {}
+        self._absent: dict[str, list[_FileTimes]] = {}
 
     def run(self) -> LogCheck:
         """Run the checks and return their result.
@@ -210,7 +210,7 @@ class LogChecker:
 
     def _note_absent(self, parts: list[LogPart]) -> None:
         self._absent[parts[0].path] = [
-            _Times(part.is_write, part.info.min_ts, part.info.max_ts) for part in parts
+            _FileTimes(part.is_write, part.info.min_ts, part.info.max_ts) for part in parts
         ]
 
     def _report_absent(self, times: LogRange) -> None:
@@ -250,7 +250,7 @@ class LogChecker:
             )
 
     def _is_committed(self, log: LogBackup, values: Missing) -> bool:
-        """Return whether a commit needs a value among keys for which an unlisted file has some."""
+        """Return whether a logged commit needs a value in the key range of an unlisted file."""
         salvage, keys, times = LogSalvage(), values.keys, log.range
         after_ts = max(times.start_ts, values.ts)
         view = log.salvaging(salvage)

@@ -38,7 +38,7 @@ class Subset(Struct, frozen=True):
     text: str
 
     def has(self, file_name: str) -> bool:
-        """Return whether a file of a log backup, whose files keep growing, is in this subset."""
+        """Return whether a log backup's file is in this subset, whatever files are added later."""
         return (_hash(file_name) - self.start) % self.ring < self.width
 
     def of(self, name: str, pairs: Sequence[Pair]) -> list[Pair]:

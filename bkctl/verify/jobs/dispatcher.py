@@ -94,7 +94,7 @@ def has_plain_keys_in(meta: BackupMeta) -> bool:
 
 
 class _ComparisonReads:
-    """The key range that each comparison reads, by job number, and the unfinished ones."""
+    """Tracks the key ranges that comparisons still read, so that other files can be released."""
 
     def __init__(
         self,

@@ -76,8 +76,8 @@ def summed(source: PlannedSource, result: RunResult) -> Summed:
 
 
 def judge(tables: CheckedTables, sums: Summed) -> Iterator[TableFindings]:
-    """Judge each table; an index only if all of its entries and rows could be read."""
-    return (_Judge(sums).verdict(table) for table in tables)
+    """Compare each table's rows with its indexes, except where rows or entries were unreadable."""
+    return (_TableFindings(sums).verdict(table) for table in tables)
 
 
 def combined(reports: Sequence[RowReport], skipped: Iterable[SkippedCheck] = ()) -> RowReport:
@@ -100,7 +100,7 @@ def combined(reports: Sequence[RowReport], skipped: Iterable[SkippedCheck] = ())
     )
 
 
-class _Judge:
+class _TableFindings:
     """Collects the findings of one table."""
 
     def __init__(self, sums: Summed) -> None:
@@ -150,7 +150,7 @@ class _Judge:
     def _index(
         self, table: CheckedTable, checked: CheckedIndex, owner: int, row_ids: tuple[int, ...]
     ) -> bool:
-        """Compare the entries under the ID `owner` with their rows; return whether it could."""
+        """Compare index entries under table ID `owner` with rows; return False if skipped."""
         part, rows = (owner, checked.index.id), [(each, ROWS) for each in row_ids]
         self._note_undecodable(table, owner, checked)
         tally = self._totals.tallies.get(part, FingerprintBalance())

@@ -31,7 +31,7 @@ class UnreadKeysError(BkctlError):
 
 
 def located(source: PlannedSource, verdicts: Sequence[TableFindings], scan: Scan) -> RowReport:
-    """Return the report for these tables, without examples if the further passes fail."""
+    """Return the tables' report, with examples of faulty rows if further scans can find them."""
     suspects = [each for verdict in verdicts for each in verdict.suspects]
     try:
         found = RowReport(mismatches=tuple(_locate(source, suspects, scan)))

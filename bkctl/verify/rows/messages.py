@@ -22,7 +22,7 @@ class FingerprintBalance(Struct, array_like=True, gc=False):
     total: int = 0
 
     def add(self, rows: int, entries: int, total: int) -> None:
-        """Add the figures of further keys."""
+        """Add the counts and fingerprints of further keys."""
         self.rows += rows
         self.entries += entries
         self.total = (self.total + total) % (1 << 64)

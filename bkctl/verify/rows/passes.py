@@ -89,7 +89,7 @@ class _Pass(RangeSummary):
 
 
 class Summing(_Pass):
-    """Returns `FirstPassTotals`. It skips a table or index after a few keys that do not decode."""
+    """A scan that computes `FirstPassTotals`. A few undecodable keys end a table or index early."""
 
     def __init__(self, tables: CheckedTables, *, reads_all: bool) -> None:
         super().__init__(tables, reads_all=reads_all)
@@ -176,7 +176,7 @@ class _Examining(_Pass):
 
 
 class Sketching(_Examining):
-    """Returns an encoded `Sketch` for each index."""
+    """A scan that produces an encoded `Sketch` of the fingerprints of each index."""
 
     def __init__(self, tables: CheckedTables, wanted: Collection[PartId]) -> None:
         super().__init__(tables, wanted)
@@ -194,7 +194,7 @@ class Sketching(_Examining):
 
 
 class Listing(_Examining):
-    """Returns a list of `ListedRow`, with only a few of the entries that point to one row."""
+    """A scan that lists suspect rows as `ListedRow`, each with only a few of its index entries."""
 
     def __init__(self, tables: CheckedTables, targets: Mapping[PartId, tuple[int, ...]]) -> None:
         super().__init__(tables, targets)

@@ -39,7 +39,7 @@ class Skip(str, Enum):
 
 
 class TablePlace(Struct, frozen=True, gc=False):
-    """A table, with the partition and the index if only those are meant."""
+    """The location of a finding: a table, and optionally one of its partitions or indexes."""
 
     database: str
     table: str
@@ -92,7 +92,7 @@ class CounterFinding(Struct, frozen=True):
 
 
 class SkippedCheck(Struct, frozen=True, gc=False):
-    """Something that was not compared; `columns` are set if only their values were not."""
+    """A table or index that was not compared. If `columns` is set, only those were skipped."""
 
     place: TablePlace
     reason: Skip

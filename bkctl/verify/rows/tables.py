@@ -123,7 +123,7 @@ def select_tables(
 def tables_in_meta_keys(
     schemas: SchemaReader, ids: Collection[int] = ()
 ) -> tuple[CheckedTables, list[SkippedCheck]]:
-    """Do as `select_tables` does, for the tables in TiDB's meta keys: all, or those with `ids`."""
+    """Return the tables to check, read from TiDB's meta keys: all tables, or those with `ids`."""
     infos = list(schemas.all_tables(keep_unreadable=True))
     schemas.read_counters(infos)
     wanted = (each for each in infos if not ids or each.id in ids)

@@ -125,7 +125,7 @@ def prefixes(column: Column, values: ByteStrings, length: int) -> ByteStrings:
 
 
 def _characters(value: bytes, count: int) -> bytes:
-    """Cut as TiDB does, which replaces each invalid byte of a string that is too long."""
+    """Truncate to a number of characters. As in TiDB, truncation also replaces invalid bytes."""
     text = value.decode(errors="surrogateescape")
     return value if len(text) <= count else _INVALID.sub("\ufffd", text[:count]).encode()
 

@@ -141,14 +141,14 @@ def test_a_large_restore_requires_other_clients_to_stop_writing(
 ) -> None:
     monkeypatch.setattr(as_new, "MOST_KEYS", 10)
     before, locks = cluster.contents(), []
-    wait_for_locks = as_new._Part.wait_for_locks
+    wait_for_locks = as_new._Overwriter.wait_for_locks
 
     def then_others_come(part: Any, ts: int) -> None:
         wait_for_locks(part, ts)
         locks.append(Lock("P", b"k03", cluster.now(), ttl=60_000, short_value=b"theirs"))
         cluster.lock(b"k03", locks[0])
 
-    monkeypatch.setattr(as_new._Part, "wait_for_locks", then_others_come)
+    monkeypatch.setattr(as_new._Overwriter, "wait_for_locks", then_others_come)
     refused = put_back(cluster)
     assert refused.code == 2
     assert "Stop writes to the restored keys" in refused.stderr
