@@ -1,4 +1,4 @@
-"""Decides what `restore --tidb --resume` keeps of the tables that an earlier run left behind.
+"""Decides what `restore --tidb --resume` keeps of an earlier run's tables, and loads the rest.
 
 A temporary table is kept if it has the recorded IDs and definition, and if TiKV finds no commit in
 its loaded rows after the recorded timestamp. Otherwise it is restored again. A write to other keys
@@ -8,23 +8,74 @@ GC has removed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+
+from msgspec import Struct
 
 from bkctl.clients.changed_ranges import ChangeFinder
 from bkctl.clients.locks import LockResolver
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError, UsageError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.tidb.complete_tables import changing_indexes
 from bkctl.restore.tidb.create_tables import NewTables
+from bkctl.restore.tidb.load import PartToLoad, TableLoader
 from bkctl.restore.tidb.next_ids import find_low_counters
-from bkctl.restore.tidb.progress import Slicing, Stage, TableProgress, definition_digest
+from bkctl.restore.tidb.progress import Progress, Slicing, Stage, TableProgress, definition_digest
+from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
 from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import create_statement, quoted
 from bkctl.tidb.schema.sequences import is_unused_copy
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import TablePart
+
+
+class UnloadedTable(Struct, frozen=True):
+    """A `created` table that is not completely loaded, with its `loaded_parts` and progress."""
+
+    chosen: ChosenTable
+    created: Table
+    parts: list[MovedPart]
+    record: TableProgress
+
+
+def load_remaining(
+    loader: TableLoader,
+    tables: Sequence[UnloadedTable],
+    borders: Sequence[bytes],
+    checkpoint: Checkpoint[Progress],
+) -> None:
+    """Load the rest of `tables`, which `loader` slices at `borders`, and store them as LOADED."""
+    parts: list[PartToLoad] = []
+    loading: dict[int, tuple[TableProgress, Slicing]] = {}
+    for each in tables:
+        slicing = Slicing(each.parts, borders)
+        each.record.use_slicing(slicing.digest)
+        loading[each.created.id] = each.record, slicing
+        parts += (
+            PartToLoad(each.chosen, each.created, part, each.record.is_logged)
+            for part in each.parts
+        )
+
+    def is_loaded(moving: PartToLoad, keys: KeyRange) -> bool:
+        record, slicing = loading[moving.created.id]
+        return slicing.number(keys.start_key) in record.slices
+
+    def on_loaded(job: Slice, totals: SliceTotals) -> None:
+        (record, slicing), now = loading[job.table_id], loader.stores.pd.tso()
+        with checkpoint.changing():
+            record.add_slice(slicing.number(job.source.keys.start_key), totals, now)
+
+    loader.load(sorted(parts, key=lambda moving: moving.part.new.prefix), on_loaded, is_loaded)
+    with checkpoint.changing():
+        for each in tables:
+            changing = changing_indexes(each.chosen.table, each.record)
+            each.record.definition = definition_digest(each.created, changing)
+            each.record.stage = Stage.LOADED
+    checkpoint.flush()
 
 
 def adopt_objects(

@@ -51,8 +51,7 @@ from bkctl.restore.tidb.progress import (
     digest_of,
 )
 from bkctl.restore.tidb.publish_tables import publish
-from bkctl.restore.tidb.recorded_load import UnloadedTable, load_remaining
-from bkctl.restore.tidb.resume import ResumeInspector, adopt_objects
+from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_objects, load_remaining
 from bkctl.restore.tidb.rewrite_worker import RewritePool
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
