@@ -83,18 +83,18 @@ class LogBackup:
         return read_restores(self._storage, self._backup_dir, self._migrations.restores)
 
     def salvaging(self, salvage: LogSalvage) -> LogBackup:
-        """Return a view of the log whose reads pass over damage, and record it in `salvage`."""
+        """Return a view of the log whose reads skip damaged files, and record them in `salvage`."""
         return self._view(salvage, self._needed_ts)
 
     def needed_through(self, ts: int) -> LogBackup:
-        """Return a view of the log whose reads pass over damage that is only after `ts`.
+        """Return a view of the log whose reads skip damage that affects only times after `ts`.
 
         A command looks at later commits for hints, but such damage must not make `ts` unreadable.
         """
         return self._view(self.salvage, ts)
 
     def strict(self) -> LogBackup:
-        """Return a view of the log whose reads pass over no damage."""
+        """Return a view of the log whose reads raise an error for any damage."""
         return self._view(None)
 
     def _view(self, salvage: LogSalvage | None, needed_ts: int = MAX_TS) -> LogBackup:
@@ -190,7 +190,7 @@ class LogBackup:
             yield from islice(read(LogSalvage(), through_ts), done, None)
 
     def damage_check(self, work_dir: Path | None = None) -> DamageCheck:
-        """Return what compares the unlisted files with the listed ones."""
+        """Return a checker that finds records in data files that no `.meta` file lists."""
 
         def listed(bounds: Bounds, is_write: bool) -> Iterator[list[bytes]]:
             reader = PartReader(self._backup_dir, self._keys)
@@ -204,11 +204,11 @@ class LogBackup:
         return check.intact(self._index.select(*astuple(bounds), is_write=is_write))
 
     def _writes(self, check: DamageCheck, bounds: Bounds) -> Iterator[LogPart]:
-        check.pass_metadata(self._index.corrupt(bounds.min_ts, bounds.max_ts), self.unlisted)
+        check.check_metadata(self._index.corrupt(bounds.min_ts, bounds.max_ts), self.unlisted)
         times = TimestampRange(bounds.min_ts, bounds.max_ts)
         unknown = (each for each in self.restores if each.problem and each.times.overlaps(times))
         holes = [LostLogRecords(each.name, each.problem, each.times) for each in unknown]
-        check.pass_holes(self._index.holes(times.first, times.last) + holes, bounds, self.range)
+        check.check_holes(self._index.holes(times.first, times.last) + holes, bounds, self.range)
         unlisted = self.unlisted.between(bounds.min_ts, bounds.max_ts)
         recovered = list(check.recovered(unlisted, bounds))
         return chain(recovered, self._parts(check, bounds, is_write=True))

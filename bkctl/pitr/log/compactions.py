@@ -107,7 +107,7 @@ class Compactions:
         return path in self._replaced and not self._exists(path)
 
     def holes(self, times: TimestampRange) -> list[LostLogRecords]:
-        """Return what is lost in `times`. Call `new_parts` first."""
+        """Return the records of `times` that br deleted without a copy. Call `new_parts` first."""
         return [each for each in (*self._holes, *self._lost_base) if each.times.overlaps(times)]
 
     def check_not_merged(self) -> None:
@@ -133,7 +133,7 @@ class Compactions:
             self._holes.append(LostLogRecords(compaction.folder or BASE, problem, compaction.times))
 
     def _hole_of(self, edit: Edit) -> LostLogRecords | None:
-        """Return what an executed edit has removed without a replacement or another trace."""
+        """Return the records that a migration deleted and no compaction has, or None."""
         if any(each.times.overlaps(edit.times) for each in self._complete):
             return None
         if edit.meta in self._metadata:

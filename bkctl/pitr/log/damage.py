@@ -46,13 +46,13 @@ class Bounds(Struct, frozen=True):
     end: bytes
 
     def of_part(self, part: LogPart) -> Bounds | None:
-        """Return the overlap with a part, if there is one."""
+        """Return these bounds narrowed to the keys and times of a log part, or None if disjoint."""
         info = part.info
         end = info.end_key + b"\0" if info.end_key else self.end
         return self._within(info.min_ts, info.max_ts, info.start_key[:-TS_SIZE], end)
 
     def of_file(self, file: DataFile) -> Bounds | None:
-        """Return the overlap with a file of which only the name is known, if there is one."""
+        """Return these bounds narrowed to those in a data file's name, or None if disjoint."""
         keys = _keys_of_file(file)
         return self._within(file.min_ts, file.max_ts, encode(keys.start_key), encode(keys.end_key))
 
@@ -119,7 +119,7 @@ class DamageCheck:
                 yield Missing(file.path, own.min_ts, f"{_UNLISTED} {what}", _keys_of_file(file))
 
     def recovered(self, files: Iterable[UnlistedFile], bounds: Bounds) -> Iterator[LogPart]:
-        """Yield the parts of `files` that a salvage adds. Without one, raise DamagedLogError."""
+        """Yield the commits that only `files` have; raise DamagedLogError unless salvaging."""
         for each in self.missing(files, bounds):
             problem = f"the log file {each.path} {each.what}"
             if self._salvage is None:
@@ -131,8 +131,8 @@ class DamageCheck:
                 self._salvage.add(each.keys, _read_unchecked(each.path))
                 yield each.part
 
-    def pass_metadata(self, errors: Mapping[str, CorruptionError], files: UnlistedFiles) -> None:
-        """Treat corrupt `.meta` files as lost in a salvage. Without one, raise DamagedLogError."""
+    def check_metadata(self, errors: Mapping[str, CorruptionError], files: UnlistedFiles) -> None:
+        """Raise DamagedLogError for corrupt `.meta` files or, if salvaging, record them as lost."""
         for name, error in errors.items():
             if self._salvage is None:
                 raise DamagedLogError(str(error))
@@ -143,8 +143,8 @@ class DamageCheck:
                 reason = f"{name} is corrupt, and none of its data files was found"
                 self._salvage.add(KeyRange(b"", b""), reason)
 
-    def pass_holes(self, holes: Iterable[LostLogRecords], bounds: Bounds, log: LogRange) -> None:
-        """Record the keys of `holes` in a salvage. Without one, raise DamagedLogError."""
+    def check_holes(self, holes: Iterable[LostLogRecords], bounds: Bounds, log: LogRange) -> None:
+        """Raise DamagedLogError for lost log records or, if salvaging, record their keys."""
         for hole in holes:
             for start, end in [(META, META_END)] * hole.has_schemas + [(TABLE, b"u")]:
                 if max(encode(start), bounds.start) >= min(encode(end), bounds.end):
@@ -155,7 +155,7 @@ class DamageCheck:
                 self._salvage.add(KeyRange(start, end), f"{hole.name} {hole.problem}")
 
     def intact(self, parts: Iterable[LogPart]) -> Iterator[LogPart]:
-        """Yield `parts`. A salvage reads them first, and omits the corrupt ones."""
+        """Yield the log parts `parts`. If salvaging, check them first and omit the corrupt ones."""
         if self._salvage is None:
             yield from parts
             return
@@ -180,7 +180,7 @@ class DamageCheck:
     def value_finder(
         self, files: Callable[[], Iterable[UnlistedFile]], bounds: Bounds
     ) -> OnMissing | None:
-        """Return `on_missing` for `join_values` in a salvage, which looks in `files`."""
+        """If salvaging, return a function that looks for missing default CF values in `files`."""
         if (salvage := self._salvage) is None:
             return None
 

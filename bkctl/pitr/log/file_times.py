@@ -1,4 +1,4 @@
-"""Tell from the name of a log backup's file which timestamps its records can have.
+"""Determine from the name of a log backup's file which timestamps its records can have.
 
     RESOLVED-UUID.meta                         6.5 to 8.5.2; RESOLVED does not bound the records
     FLUSH-START-MIN-MAX[-SYNTHETIC...].meta    8.5.3 to 8.5.5
@@ -73,7 +73,7 @@ def times_of(name: str) -> TimestampRange:
 
 
 def likely_times_of(name: str) -> TimestampRange | None:
-    """Return the range that a `.meta` file keeps to unless its task stalled, if it has an old name.
+    """Estimate the time range of a `.meta` file that TiKV 8.5.2 or older named, or return None.
 
     Only the names of the data files can show that no other `.meta` file is needed.
     """

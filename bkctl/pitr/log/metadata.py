@@ -87,7 +87,7 @@ def is_log_path(path: str) -> bool:
 
 
 def is_valid(part: LogPart) -> bool:
-    """Return whether TiKV can have written the description of a part."""
+    """Return whether the metadata of a log part has a valid path, column family and bounds."""
     info = part.info
     return (
         is_log_path(part.path)

@@ -109,7 +109,7 @@ class PartReader:
                 "no compression, so use br restore point"
             )
         cipher = self._keys.cipher(info.encryption, where)
-        stored = _Stored(part, read_at, cipher)
+        stored = _DecryptedStream(part, read_at, cipher)
         read: Callable[[int], bytes] = stored.read
         if info.compression_type == _ZSTD:
             source = cast("IO[bytes]", stored)
@@ -139,7 +139,7 @@ class PartReader:
             raise DamagedLogError(message, part.path, what) from None
 
 
-class _Stored:
+class _DecryptedStream:
     """A stream of a part's decrypted bytes."""
 
     def __init__(self, part: LogPart, read_at: _ReadAt, cipher: Cipher | None) -> None:
@@ -157,7 +157,7 @@ class _Stored:
 
 def _check_stored(part: LogPart, read_at: _ReadAt) -> None:
     digest = hashlib.sha256()
-    for chunk in iter(partial(_Stored(part, read_at, None).read, _CHUNK), b""):
+    for chunk in iter(partial(_DecryptedStream(part, read_at, None).read, _CHUNK), b""):
         digest.update(chunk)
     if digest.digest() != part.info.encryption.checksum:
         raise CorruptionError("the SHA-256 of the encrypted bytes does not match the metadata")

@@ -43,7 +43,7 @@ class Sorter:
         self._size = 0
 
     def add(self, batch: list[bytes]) -> None:
-        """Add some strings."""
+        """Add strings to sort, and write them to the temporary file if the buffer is full."""
         self._held += batch
         self._size += sum(map(len, batch)) + _OVERHEAD * len(batch)
         if self._size >= RUN_BYTES:

@@ -50,7 +50,7 @@ _LONGEST_KEY, _LONGEST_SHORT_VALUE = 1 << 16, 255
 
 
 class DataFile(Struct, frozen=True):
-    """A data file, with the bounds of its timestamps that its name gives."""
+    """A data file of a log backup, with the bounds of its timestamps according to its name."""
 
     path: str
     size: int
@@ -60,7 +60,7 @@ class DataFile(Struct, frozen=True):
 
     @property
     def max_ts(self) -> int:
-        """An upper bound of its timestamps."""
+        """An upper bound of the timestamps of the file's records."""
         return self.hour + _HOUR - 1
 
     @property

@@ -26,7 +26,7 @@ from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
 from bkctl.pitr.replay.sst_files import BackupFiles
-from bkctl.pitr.replay.temporary_backup import finalize_temporary, write_schemas
+from bkctl.pitr.replay.temporary_backup import publish_temporary, write_schemas
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.process.folders import PrivateFolder, temp_file_errors
@@ -270,7 +270,7 @@ class _Replayer:
                 UncoveredKeys(keys, 0, "not selected") for keys in (others - selected).ranges
             )
         with temp_file_errors(folder.parent):
-            self._finalize(folder, files.files, covered, uncovered, selected)
+            self._publish(folder, files.files, covered, uncovered, selected)
         return ReplayedBackup(
             replace(request.storage, overlay=str(folder)),
             folder.name,
@@ -307,7 +307,7 @@ class _Replayer:
                     own, f"keys {own} do not belong to TiDB, so the log does not have them"
                 )
 
-    def _finalize(
+    def _publish(
         self,
         folder: Path,
         files: Sequence[BackupFile],
@@ -329,7 +329,7 @@ class _Replayer:
             uncertain=() if salvage is None else tuple(salvage.uncertain(selected)),
         )
         tables = self._table_notes(folder, base.newest[1], selected)
-        finalize_temporary(folder, base, files, report, tables)
+        publish_temporary(folder, base, files, report, tables)
 
     def _table_notes(self, folder: Path, base: BackupMeta, selected: KeySet) -> TableNotes | None:
         """Return the schemas for backupmeta, which are needed only if there are no meta keys."""

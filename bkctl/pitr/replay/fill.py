@@ -30,7 +30,7 @@ from bkctl.mvcc.format.write import PUT
 from bkctl.pitr.log.schemas import first_of_each
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.sst_files import BackupFiles
-from bkctl.pitr.replay.temporary_backup import finalize_temporary, write_schemas
+from bkctl.pitr.replay.temporary_backup import publish_temporary, write_schemas
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.schema_entries import schema_entries
@@ -322,7 +322,7 @@ class _Filler:
             older=tuple(UncoveredKeys(keys, 0, reason) for keys in filled.ranges),
         )
         with temp_file_errors(folder.parent):
-            finalize_temporary(folder, base, files.files, report, self._table_notes(folder))
+            publish_temporary(folder, base, files.files, report, self._table_notes(folder))
         return Filled(replace(request.storage, overlay=str(folder)), folder.name, tuple(warnings))
 
     def _holes(self, wanted: KeySet) -> KeySet:
@@ -373,7 +373,7 @@ class _Filler:
 
 
 def _raised(key: bytes, value: bytes | None) -> bytes | None:
-    """Return an older value, raised if it is TiDB's counter of IDs."""
+    """Return a value from the older backup; TiDB's global ID counter is increased first."""
     if key == _NEXT_ID and value is not None and value.isdigit():
         return b"%d" % (int(value) + _SKIPPED_IDS)
     return value

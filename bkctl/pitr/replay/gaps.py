@@ -49,7 +49,7 @@ _LOOK_AHEAD = compose(24 * 3_600_000, 0)
 
 
 class LogGap(Struct, frozen=True):
-    """Keys that are not known at the selected time, and why.
+    """Keys that a base backup and a log cannot restore to the selected time, with the reason.
 
     If they are the entries of an index, `index` has the IDs of its table and of the index.
     """
@@ -229,7 +229,7 @@ class GapFinder:
         return {index.id for table in self._tables for index in table.indexes}
 
     def excluded(self, physical_id: int) -> str:
-        """Return what the log alone shows about a filter that excludes a table, or ""."""
+        """Return the log's own evidence that its task's filter excludes a table, or ""."""
         return self._looking_ahead(lambda: self._scope.excludes(physical_id))
 
     def unobserved(self, physical_id: int) -> str:
@@ -264,11 +264,11 @@ class GapFinder:
         )
 
     def audited_with(self, physical_id: int) -> tuple[int, ...]:
-        """Return the IDs that share a verdict with this one: the partitions of its table."""
+        """Return the partition IDs that are checked for ingested rows together with this ID."""
         return self._looking_ahead(lambda: self._subject(physical_id, MAX_TS).ids)
 
     def verdict(self, physical_id: int, known: KeySet, wanted: KeySet = ALL_KEYS) -> AuditResult:
-        """Return what all evidence says about ingested rows in a table or partition.
+        """Return the evidence that a table or partition has ingested rows, which the log lacks.
 
         `known` are the keys that the base has or that are newer, and `wanted` those that matter.
         """

@@ -67,7 +67,7 @@ class AuditedTable(Struct, frozen=True):
 
 
 class AuditResult(Struct, frozen=True):
-    """What the logged writes of a table show.
+    """The result of checking a table's logged writes for signs of ingested rows.
 
     - `evidence`: why the table has rows that the log does not have, or "".
     - `overwritten_until`: up to this time, known rows may have been replaced too.
@@ -125,7 +125,7 @@ class RowAuditor:
             inserts, is_allocating = self._count_rows(log, subject, keys)
             if inserts:
                 self._count_entries(LogWindow(log.log, *inserts, log.work_dir), subject, indexes)
-            judge = _Judge(subject, indexes, base_rows, at, is_allocating=is_allocating)
+            judge = _CommitAudit(subject, indexes, base_rows, at, is_allocating=is_allocating)
             proven = ((self._audits, ts) for ts, n in self._commits() if judge.add(ts, n))
             self._db.executemany("INSERT INTO indexed VALUES (?, ?)", proven)
         except sqlite3.OperationalError as e:
@@ -187,8 +187,8 @@ class RowAuditor:
             yield ts, Counter({kind: count for _, kind, count in own})
 
 
-class _Judge:
-    """Follows the commits of one table in time order."""
+class _CommitAudit:
+    """Examines one table's logged commits in time order for signs of ingested rows."""
 
     def __init__(
         self,
@@ -265,7 +265,7 @@ class _Judge:
                 self._proven_until, self._is_proven = ts, False
 
     def verdict(self, is_indexed: Callable[[int], bool]) -> AuditResult:
-        """Return the result after the last commit."""
+        """Return the evidence of ingested rows, once all commits of the table have been added."""
         evidence = self._evidence or self._counted_rows() or self._raised_counter()
         evidence = evidence or self._unknown_removals()
         proven_until = MAX_TS if self._is_proven else self._proven_until
@@ -274,7 +274,7 @@ class _Judge:
         return AuditResult(evidence, self._overwritten_until, proven_until, is_indexed)
 
     def _unknown_removals(self) -> str:
-        """Return how the log removes more than transactions are likely to have added, or ""."""
+        """Return a message if the log deletes suspiciously many unknown rows, or else ""."""
         # The statistics would have counted the other rows of an import.
         is_counted = any(each.ts > self._first_ts and each.changes for each in self._statistics)
         if is_counted and self._most_odd <= 1:
@@ -284,7 +284,7 @@ class _Judge:
         return self._suspicion
 
     def _counted_rows(self) -> str:
-        """Return how the statistics count more rows than the log can explain, or ""."""
+        """Return a message if TiDB's statistics count more rows than the log explains, or ""."""
         if not self._statistics:
             return ""
         # The count of an older table may have been wrong all along, unless it only ever grew.
@@ -303,7 +303,7 @@ class _Judge:
         return ""
 
     def _raised_counter(self) -> str:
-        """Return how an ID counter rose in a way that no insert explains, or ""."""
+        """Return a message if an ID counter rose in a way that no insert explains, or else ""."""
         allocation = self._subject.allocation
         if allocation is None or not self._began_empty or self._is_allocating:
             return ""

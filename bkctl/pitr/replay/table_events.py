@@ -113,7 +113,7 @@ class _Logged(Struct):
 
 
 class TableEvents:
-    """The events in `log`. `base` reads the meta keys at its start."""
+    """Reads table definitions, ID counters and statistics from `log`, or else from `base`."""
 
     def __init__(self, log: LogWindow, base: Records, tables: Tables) -> None:
         self._log, self._base, self.tables = log, base, tables

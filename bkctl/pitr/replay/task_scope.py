@@ -28,7 +28,7 @@ _MOST_EXAMINED = 256
 
 
 class TaskScope:
-    """Tells which rows and indexes `log` may lack because of its task's filter.
+    """Determines which rows and indexes `log` may lack because of its task's filter.
 
     `observed` are the task's key ranges if PD still has them. `has_ddl` returns whether a DDL job
     that went through TiDB's job table finished during `log`.

@@ -40,7 +40,7 @@ def write_schemas(
     )
 
 
-def finalize_temporary(
+def publish_temporary(
     folder: Path,
     chain: ChainReader,
     files: Sequence[BackupFile],

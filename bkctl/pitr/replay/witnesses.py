@@ -37,7 +37,7 @@ Commits = Iterator[tuple[bytes, int]]
 
 
 class Witness(Struct, frozen=True):
-    """Something that has seen the cluster's rows later than the base backup.
+    """A later backup or the running cluster, whose commit timestamps can reveal gaps in a log.
 
     - `commits`: yields some of the commits of a key range that are after a timestamp.
     - `observed`: the keys that the log backup task observes, if they are known.

@@ -245,7 +245,7 @@ class Report(Struct, frozen=True):
 
     @property
     def shown_status(self) -> str:
-        """The status for people, to whom only a published backup is `partial`."""
+        """The status to display: a run is shown as `partial` only if it published a backup."""
         return "incomplete" if self.status == "partial" and not self.is_published else self.status
 
     def to_json_dict(self) -> dict[str, object]:

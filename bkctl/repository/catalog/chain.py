@@ -143,13 +143,13 @@ class Chains:
         return backup.name in self._orphans
 
     def problem(self, backup: BackupSummary) -> str:
-        """Return what is known to keep `backup` from being restored, or ""."""
+        """Return the known reason why `backup` cannot be restored, or "" if there is none."""
         if (corrupt := self._corrupt.get(backup.name)) is not None:
             return f"{corrupt.name} is corrupt: {corrupt.damage}"
         return f"the base backup of {backup.name} is missing" if self.is_orphan(backup) else ""
 
     def series(self, store_id: int | None = None) -> list[list[BackupSummary]]:
-        """Group the published backups by the data that they are of, each group oldest first."""
+        """Group the published backups that cover the same data; each group is oldest first."""
         groups: dict[object, list[BackupSummary]] = {}
         for backup in self._by_name.values():
             is_published = backup.state in (BackupState.COMPLETE, BackupState.DAMAGED)
@@ -163,7 +163,7 @@ class Chains:
         return max(whole, key=lambda e: (not e.facts.is_lacking, self._order(e)), default=None)
 
     def expected_of(self, oldest_first: Sequence[BackupSummary]) -> BackupSummary:
-        """Do as `latest_of` does, but do not skip a newer backup because it is corrupt."""
+        """Return the backup that `latest` would select if corrupt backups were not skipped."""
         latest = self.latest_of(oldest_first)
         if latest is None:
             return oldest_first[-1]
@@ -223,7 +223,7 @@ class Chains:
         return backup
 
     def find(self, name: str, *, store_id: int | None = None) -> BackupSummary:
-        """Do as `look_up` does, but raise an error for an unfinished or unreadable backup."""
+        """Return the backup called `name`; raise an error if it is unfinished or unreadable."""
         backup = self.look_up(name, store_id=store_id)
         if backup.state is BackupState.UNREADABLE:
             raise StorageError(backup.remark)
@@ -250,7 +250,7 @@ class Chains:
         store_id: int | None = None,
         tables: TableFilter | None = None,
     ) -> BackupSummary:
-        """Return the backup that `latest` means, or that `--at` does with the TSO `ts`.
+        """Return the backup that the name `latest` selects, or `--at` with the TSO `ts`.
 
         All commands choose with this function. It prefers backups that have all keys, or at least
         the `tables`. A finding does not make it choose older data. `store_id` limits the choice to

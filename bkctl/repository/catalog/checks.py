@@ -36,7 +36,7 @@ _UnixTime = Annotated[float, Meta(ge=0, le=1 << 36)]
 
 
 class FindingKind(str, Enum):
-    """What a finding is about. Only `FILES` keeps a backup from being restored."""
+    """The kind of problem that a check found. Only `FILES` prevents a restore."""
 
     FILES = "files"
     ROWS = "rows"
@@ -46,7 +46,7 @@ class FindingKind(str, Enum):
 
 
 class OpenFinding(Struct, frozen=True, omit_defaults=True):
-    """A problem that no later check has cleared.
+    """A problem that a verification recorded in the repository, and no later one has cleared.
 
     - `file`: the corrupt file, or "" if only a check of all files can clear the finding.
     - `level`: the lowest level of verification that detects the corruption.
@@ -66,17 +66,17 @@ _NO_DETAILS = OpenFinding(FindingKind.FILES, "a check has failed, and its detail
 
 
 def backup_subject(name: str, meta_sha256: bytes) -> str:
-    """Return the subject of a backup, which differs from that of a later one of the same name."""
+    """Return the ID under which a backup's checks are recorded; a reused name gets a new ID."""
     return f"backup-{name}-{meta_sha256[:8].hex()}"
 
 
 def log_subject(cluster_id: int, task_start_ts: int) -> str:
-    """Return the subject of a log backup."""
+    """Return the ID under which the checks of a log backup are recorded."""
     return f"log-{cluster_id}-{task_start_ts}"
 
 
 def replicas_subject(cluster_id: int) -> str:
-    """Return the subject of a cluster's replicas."""
+    """Return the ID under which comparisons of a cluster's replicas are recorded."""
     return f"replicas-{cluster_id}"
 
 
@@ -87,7 +87,7 @@ class CheckRecords:
         self._storage = storage
 
     def all_findings(self) -> dict[str, tuple[OpenFinding, ...]]:
-        """Return the open findings of each subject that has some."""
+        """Return the unresolved problems of each checked backup, log or cluster that has any."""
         subjects = [n.removesuffix(_FINDINGS) for n in self._names() if n.endswith(_FINDINGS)]
         return dict(zip(subjects, read_many(self.findings, subjects), strict=True))
 
@@ -159,7 +159,7 @@ class CheckRecords:
 
 
 def _bounded(findings: Iterable[OpenFinding]) -> list[OpenFinding]:
-    """Return the distinct findings. Too many of a kind become one about all files and keys."""
+    """Remove duplicate findings, and replace too many of one kind with a single general one."""
     distinct = {(each.kind, each.file, each.keys, each.stores): each for each in findings}
     result = []
     for kind in FindingKind:

@@ -21,7 +21,7 @@ _LEVELS = ("size", "sha256", "deep", "rows")
 
 
 class Condition(str, Enum):
-    """The verdict on a chain or a log backup."""
+    """The overall health of a backup chain or a log backup."""
 
     OK = "ok"
     DAMAGED = "damaged"
@@ -34,7 +34,7 @@ class Condition(str, Enum):
 
 
 class Verified(Struct, frozen=True):
-    """The chain of `name` has passed at least `level`, no earlier than the Unix time `at`."""
+    """Records that the chain of backup `name` passed verification `level` since Unix time `at`."""
 
     name: str
     level: str
@@ -42,7 +42,7 @@ class Verified(Struct, frozen=True):
 
 
 class Problem(Struct, frozen=True):
-    """A finding in `backup`, or in the cluster if that is empty.
+    """A problem that a check found in the backup `backup`, or in the cluster if none is named.
 
     It `is_current` unless only the restore of an earlier time is affected.
     """
@@ -53,7 +53,7 @@ class Problem(Struct, frozen=True):
 
 
 class ChainHealth(Struct, frozen=True):
-    """The state of the backups of the same data.
+    """The health of a series of backups that cover the same data.
 
     - `newest`: the backup that a restore is expected to take.
     - `restorable`: the complete backups without known damage, oldest first.
@@ -96,7 +96,7 @@ class LogHealth(Struct, frozen=True):
     findings: tuple[OpenFinding, ...]
 
     def condition(self, chains: Sequence[ChainHealth], now: float) -> Condition:
-        """Return the verdict on the log, which is of no use without a backup to start from."""
+        """Return the overall health of the log backup, which is unusable without a base backup."""
         if self.findings:
             return Condition.DAMAGED
         has_base = any(each.times_with(self) for each in chains)
@@ -106,7 +106,7 @@ class LogHealth(Struct, frozen=True):
 def assess_chains(
     storage: Storage, catalog: Catalog, now: float, max_age: int | None, store_id: int | None
 ) -> list[ChainHealth]:
-    """Return the state of each chain, those of all keys first. Raise StorageError on failure."""
+    """Return the health of each backup chain, unfiltered ones first, or raise StorageError."""
     chains = with_file_check(storage, catalog, catalog.backups).chains
     records = None if catalog.checks_error else CheckRecords(storage)
     replaced = replaced_clusters(each for each in catalog.backups if each.is_whole)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def series_key(backup: BackupSummary) -> tuple[object, ...]:
-    """Return what the backups of one scheduled job have in common: the data that they are of."""
+    """Return a key that is equal for backups of the same data, as those of one cron job are."""
     facts, selected = backup.facts, None
     if (tables := facts.br_tables) is not None and not tables.is_cluster:
         selected = tables.database_keys, tables.tables[0].name if len(tables.tables) == 1 else ""

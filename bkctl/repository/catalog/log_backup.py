@@ -50,7 +50,7 @@ class LogRange(Struct, frozen=True):
         )
 
     def describe(self) -> str:
-        """Return the range for a message."""
+        """Format the log backup's time range for a message."""
         why = " (br log truncate removed the earlier part)" if self.is_truncated else ""
         return f"{describe_ts(self.start_ts)} to {describe_ts(self.end_ts)}{why}"
 

@@ -247,7 +247,7 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def shown_state(self) -> str:
-        """The state for people, to whom a partial backup is not `complete`."""
+        """The state to display, which distinguishes a partial backup from a complete one."""
         return "partial" if self.is_complete and self.facts.is_partial else self.state.value
 
     @property

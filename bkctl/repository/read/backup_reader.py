@@ -291,7 +291,7 @@ def pairs_of_chain(
 def batches_of_chain(
     layers: Sequence[tuple[VersionReader, KeySet]], start: bytes, end: bytes
 ) -> Iterator[PairBatch]:
-    """Yield the pairs of `pairs_of_chain` in non-empty batches."""
+    """Yield the key-value pairs of a backup chain in [start, end), in non-empty batches."""
     for batch in merge_chain(layers, start, end):
         if len(existing := batch.without(batch.is_deleted)):
             yield existing

@@ -32,12 +32,12 @@ class ChainDamage(Struct, frozen=True):
 
     @property
     def missing(self) -> KeySet:
-        """The lost and absent keys."""
+        """The keys that the chain has no data for, because they were lost or not backed up."""
         return keys_of((*self.lost, *self.absent))
 
     @property
     def doubted(self) -> KeySet:
-        """The uncertain and older keys, which may disagree with all other keys."""
+        """The keys whose values may be wrong, or were filled in from an older backup."""
         return keys_of((*self.uncertain, *self.older))
 
     def within(self, keys: KeySet) -> ChainDamage:

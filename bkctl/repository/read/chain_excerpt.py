@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class ExcerptLayer(Struct, frozen=True):
-    """One backup's part: the `files` from which the keys `usable` are read, and their repairs.
+    """The `files` of one backup from which the keys `usable` are read, and any repaired copies.
 
     `number` is the backup's position in the whole chain.
     """
@@ -79,7 +79,7 @@ class ChainExcerpt(Struct, frozen=True):
 
 
 class Excerpts:
-    """Finds the excerpts of a chain, whose files are encrypted with `cipher`."""
+    """Finds the files that a worker needs to read a key range of a chain, decrypted by `cipher`."""
 
     def __init__(self, chain: LoadedChain, cipher: Cipher | None) -> None:
         self._chain, self._cipher = chain, cipher
@@ -94,7 +94,7 @@ class Excerpts:
         ]
 
     def of(self, keys: KeyRange) -> ChainExcerpt:
-        """Return the excerpt for a range of raw user keys."""
+        """Return the files of each backup that have a range of raw user keys."""
         layers = []
         for number, (encoding, contents) in enumerate(self._contents):
             files = tuple(contents.files_in(keys.start_key, keys.end_key))

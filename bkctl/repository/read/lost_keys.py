@@ -65,7 +65,7 @@ class TablesByKey:
 
     @classmethod
     def named(cls, names: TableNames | None) -> TablesByKey:
-        """Return the lookup of the tables in `names`."""
+        """Create a lookup by key range for the TiDB tables in `names`."""
         return cls({}) if names is None else cls(names.tables, names.definitions)
 
     @cached_property
@@ -104,7 +104,7 @@ class TablesByKey:
         return f"{prefix}{what} [{start}, {end}): {loss.reason}"
 
     def describe(self, loss: Loss, what: str = "keys") -> str:
-        """Return the line of `describe_keys`, followed by the rows of the loss."""
+        """Describe a lost key range: its tables, bounds and reason, and then the affected rows."""
         rows = self.rows(loss.keys)
         held = "".join(f"; {each}" for each in rows[:_MAX_NAMES])
         if len(rows) > _MAX_NAMES:

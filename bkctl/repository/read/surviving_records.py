@@ -124,7 +124,7 @@ class SurvivingRecords:
         return data_key[1:] if self._is_plain else split_versioned(data_key)[0]
 
     def _records_and_gaps(self, cipher: Cipher | None, expected: int) -> Iterator[Record | str]:
-        """Yield the readable records, and the reason in the place of unreadable ones."""
+        """Yield the file's readable records, and an error message for each unreadable section."""
         try:
             stored = self._backup_dir.open_file(self._file.name)
         except NotFoundError:

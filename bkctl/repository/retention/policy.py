@@ -224,7 +224,7 @@ def _kept_as_intact(
     policy: RetentionPolicy,
     was_dropped: WasDropped,
 ) -> Iterator[tuple[BackupSummary, str, str]]:
-    """Yield what the rules would keep if the chains with corrupt files did not exist."""
+    """Yield the backups that the retention rules would keep if corrupt chains did not exist."""
     intact = [each for each in newest_first if not chains.problem(each)]
     if 0 < len(intact) < len(newest_first):
         for backup, why in _kept_by_rules(intact, policy):
@@ -235,7 +235,7 @@ def _kept_as_intact(
 def _kept_for_months(
     newest_first: list[BackupSummary], policy: RetentionPolicy, now: float
 ) -> Iterator[tuple[BackupSummary, str, str]]:
-    """Yield what `--keep-within 6m` keeps in restic, if minutes make no sense for these backups."""
+    """Yield the backups to keep if `--keep-within 6m` seems to mean months, as in restic."""
     if policy.within is None or policy.within_months is None:
         return
     times = sorted({time_of(each).timestamp() for each in newest_first})
