@@ -111,15 +111,13 @@ def _with_remote_stores(options: BackupOptions) -> tuple[BackupOptions, RemoteSt
 
     With --topology, the returned options have the cluster's PD addresses and TLS files.
     """
-    executors, access = options.executors, options.access
-    cluster = executors.hosts.cluster(
-        options.jobs,
-        access.work_dir,
+    executors = options.executors
+    cluster = executors.hosts.stores(
+        options.access,
         options.pd,
         options.tls,
+        options.jobs,
         db=options.paths,
-        wal_dir=access.wal_dir,
-        raft_dir=access.raft_dir,
         store_id=options.store_id,
         executor=executors.executor != "local",
         cluster=executors.cluster,

@@ -60,12 +60,11 @@ class Executors(OptionGroup, frozen=True):
     ] = None
     hosts: TopologyOptions = TopologyOptions()
 
-    def choice(self, **others: object) -> DaskChoice | None:
+    def choice(self, others: dict[str, object]) -> DaskChoice | None:
         """Parse --executor and --cluster into the settings for a backup on Dask workers.
 
-        Return None if the backup runs on this machine. `others` maps the name of each option that
-        Dask does not support, such as `db`, to its value. Raise UsageError if the user combined
-        such an option with Dask.
+        Return None if the backup runs on this machine. `others` has the backup's option values by
+        name. Raise UsageError if the user combined Dask with one that it does not support.
         """
         if self.executor == "local":
             if self.cluster is not None:
@@ -80,10 +79,9 @@ class Executors(OptionGroup, frozen=True):
                 f"--executor {self.executor[:80]!a} is neither local nor dask://HOST:PORT. "
                 "Specify one of these, or dask+tls://HOST:PORT to connect to Dask over TLS"
             )
-        for name, value in others.items():
-            if value:
+        for name, alternative in _INSTEAD.items():
+            if others[name]:
                 option_name = "--" + name.replace("_", "-")
-                alternative = _INSTEAD[name]
                 raise UsageError(
                     f"{option_name} cannot be used with --executor dask://; {alternative}"
                 )

@@ -30,7 +30,7 @@ from bkctl.commands.options.key_range import KeysOfKeyspace
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable, SstFiles
 from bkctl.commands.options.raw_kv import RawOfVersion
-from bkctl.commands.options.region_map import RegionMapFrom, StoreId, region_map_loader
+from bkctl.commands.options.region_map import RegionMapFrom, StoreId
 from bkctl.commands.options.repository import Repository, WaitLock
 from bkctl.commands.options.store import (
     CompareReplicas,
@@ -273,13 +273,7 @@ class BackupOptions(OptionGroup, frozen=True):
 
         Raise UsageError if an option that cannot be used with Dask, such as --db, is also set.
         """
-        return self.executors.choice(
-            db=self.paths,
-            wal_dir=self.access.wal_dir,
-            raft_dir=self.access.raft_dir,
-            jobs=self.jobs,
-            store_id=self.store_id,
-        )
+        return self.executors.choice(self.values() | {"db": self.paths})
 
     def request(self, dask: RemoteStoreSet | None, jobs: int) -> BackupRequest:
         """Convert the command-line options into the `BackupRequest` that specifies the backup to
@@ -324,7 +318,6 @@ class BackupOptions(OptionGroup, frozen=True):
     ) -> SourceRequest:
         from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
         from bkctl.source.dispatch.resolve_locks import OnlineCluster
-        from bkctl.source.model.request import SourceRequest
         from bkctl.source.model.scope import Scope
 
         window, keys, raw, pd, tls = self.window, self.keys, self.raw, self.pd, self.tls.make()
@@ -343,15 +336,9 @@ class BackupOptions(OptionGroup, frozen=True):
             or resolves_locks
             or (window.end_ts is None and not raw.raw)
         )
-        return SourceRequest(
-            source=stores[0],
-            others=tuple(stores[1:]),
-            selects_replicas=self.regions_from == "store",
-            allow_minority=self.access.allow_minority,
-            load_regions=region_map_loader(self.regions_from, self.store_id, pd, tls),
-            asks_pd=self.regions_from == "pd",
-            scope=Scope(window.end, window.start, first_key, last_key, raw.raw, raw.family()),
-            store_id=self.store_id,
+        scope = Scope(window.end, window.start, first_key, last_key, raw.raw, raw.family())
+        return replace(
+            self.access.request(stores, scope, self.store_id, self.regions_from, pd, tls),
             jobs=jobs,
             batch_size=self.batch_size,
             gc_safe_point=self.collection.safe_point(cluster, pd_has_other_use=pd_has_other_use),

@@ -21,7 +21,6 @@ from bkctl.commands.options.region_map import (
     StoreId,
     load_region_map,
     naming_region_map,
-    region_map_loader,
 )
 from bkctl.commands.options.store import Dbs, More, SourceAccess, check_region_map
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
@@ -133,16 +132,7 @@ def ranges(
     hosts, access = with_defaults(hosts, ignored), with_defaults(access, ignored)
     store_id = None if "store_id" in ignored else store_id
     db = [] if "db" in ignored else [*(db or ()), *(more or ())]
-    remote = hosts.cluster(
-        None,
-        access.work_dir,
-        pd,
-        tls,
-        db=db,
-        wal_dir=access.wal_dir,
-        raft_dir=access.raft_dir,
-        store_id=store_id,
-    )
+    remote = hosts.stores(access, pd, tls, db=db, store_id=store_id)
     if remote is not None and keys.has_name:
         pd, tls = pd_of_topology(remote, pd, tls)
     choice = region_map or ("store" if db or remote else required("--region-map", region_map))
@@ -164,18 +154,7 @@ def ranges(
 
     with naming_region_map(choice):
         if opening:
-            from bkctl.source.model.request import SourceRequest
-
-            request = SourceRequest(
-                source=opening[0],
-                others=tuple(opening[1:]),
-                load_regions=region_map_loader(choice, store_id, pd, secured),
-                scope=scope,
-                asks_pd=choice == "pd",
-                store_id=store_id,
-                selects_replicas=choice == "store",
-                allow_minority=access.allow_minority,
-            )
+            request = access.request(opening, scope, store_id, choice, pd, secured)
             shows_names = not (output.json or csv)
             plan = partial(_plan_stores, choose=choose, shows_names=shows_names, read_all=read_all)
             plan_output = _read_stores(request, remote, plan)

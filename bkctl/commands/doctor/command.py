@@ -153,16 +153,7 @@ def doctor(
     given = [*(options.db or ()), *(options.more or ())]
     if hosts.topology is not None:
         tls = _usable_tls(ctx, tls)
-    cluster = hosts.cluster(
-        jobs,
-        access.work_dir,
-        None,
-        tls,
-        db=given,
-        wal_dir=access.wal_dir,
-        raft_dir=access.raft_dir,
-        store_id=store_id,
-    )
+    cluster = hosts.stores(access, None, tls, jobs, db=given, store_id=store_id)
     remote = None if cluster is None else Hosts(cluster, hosts, tls)
     stores = access.openings(
         required("--db", given or None) if cluster is None else cluster.paths,

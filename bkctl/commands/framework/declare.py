@@ -22,6 +22,7 @@ from bkctl.codec.tso import (
     names_millisecond,
     parse_timestamp,
 )
+from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
 from bkctl.process.events import Routine
@@ -58,8 +59,7 @@ def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: Any) ->
 
     A value from an environment variable or the configuration file is replaced with None.
     """
-    source = ctx.get_parameter_source(param.name or "")
-    return value if source is not None and source.name == "COMMANDLINE" else None
+    return value if is_typed(ctx, param.name or "") else None
 
 
 class FromClock(int):

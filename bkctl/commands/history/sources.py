@@ -16,7 +16,6 @@ from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.history.selection import TransactionNotFoundError, TransactionStart
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.region_map import own_regions_loader
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import Dbs, SourceAccess
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
@@ -242,15 +241,8 @@ def _store_history(
     from bkctl.source.dispatch.local_executor import backup_workers
 
     access = sources.access
-    remote = sources.hosts.cluster(
-        None,
-        access.work_dir,
-        sources.pd,
-        sources.tls,
-        db=sources.db,
-        wal_dir=access.wal_dir,
-        raft_dir=access.raft_dir,
-        store_id=sources.backups.store_id,
+    remote = sources.hosts.stores(
+        access, sources.pd, sources.tls, db=sources.db, store_id=sources.backups.store_id
     )
     if remote is not None:
         pd, tls = pd_of_topology(remote, sources.pd, sources.tls)
@@ -266,21 +258,14 @@ def _store_history(
 def _store_request(sources: HistorySources, end_ts: int | None) -> SourceRequest:
     """Return the settings for opening the stores."""
     from bkctl.source.dispatch.resolve_locks import OnlineCluster
-    from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
 
     store_id = sources.backups.store_id
-    first, *others = sources.access.openings(sources.db, store_id=store_id)
+    stores = sources.access.openings(sources.db, store_id=store_id)
     if end_ts is None:
-        check_clock(each.path for each in (first, *others))
-    return SourceRequest(
-        source=first,
-        others=tuple(others),
-        selects_replicas=True,
-        allow_minority=sources.access.allow_minority,
-        load_regions=own_regions_loader(store_id),
-        scope=Scope(0),
-        store_id=store_id,
+        check_clock(each.path for each in stores)
+    return structs.replace(
+        sources.access.request(stores, Scope(0), store_id),
         gc_safe_point=sources.gc_safe_point,
         cluster=None if sources.pd is None else OnlineCluster(sources.pd, sources.tls.make()),
     )

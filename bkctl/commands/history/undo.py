@@ -12,6 +12,7 @@ import typer
 
 from bkctl.clients.sql import SqlClient, SqlError
 from bkctl.codec.tso import fit_end, format_ts, parse_timestamp
+from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.declare import FromClock, only_if_given
 from bkctl.commands.history.selection import Selection
 from bkctl.commands.history.sources import HistorySources, open_history, reads_stores
@@ -200,8 +201,7 @@ def _check_options(
     ctx: typer.Context, selection: Selection, tidb: str | None, *, apply: bool
 ) -> None:
     for name in ("apply", "overwrite", "same_keys"):
-        source = ctx.get_parameter_source(name)
-        if ctx.params[name] and source is not None and source.name != "COMMANDLINE":
+        if ctx.params[name] and not is_typed(ctx, name):
             option = name.replace("_", "-")
             raise UsageError(f"{option} is accepted only on the command line, as --{option}")
     if apply and tidb is None:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from bkctl.commands.framework.command_line import KEY_FILE
 from bkctl.commands.framework.declare import WorkDir, is_dry_run, notify, option
 from bkctl.commands.framework.option_groups import COMPARED, OptionGroup
+from bkctl.commands.options.region_map import own_regions_loader, region_map_loader
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
 from bkctl.process.events import Routine
@@ -25,6 +26,7 @@ from bkctl.ui.terminal import log
 if TYPE_CHECKING:
     from bkctl.security import Tls
     from bkctl.source.model.request import SourceRequest
+    from bkctl.source.model.scope import Scope
     from bkctl.store.open_store import SourceOptions
 
 
@@ -158,6 +160,35 @@ class SourceAccess(OptionGroup, frozen=True):
             ),
         ),
     ] = False
+
+    def request(
+        self,
+        stores: Sequence[SourceOptions],
+        scope: Scope,
+        store_id: int | None,
+        region_map: str | None = None,
+        pd: str | None = None,
+        tls: Tls | None = None,
+    ) -> SourceRequest:
+        """Return the request to read `scope` from `stores`, which come from `openings`.
+
+        `region_map` is the value of --region-map, or None for a command without that option.
+        `pd` and `tls` serve only to load that map.
+        """
+        from bkctl.source.model.request import SourceRequest
+
+        return SourceRequest(
+            source=stores[0],
+            others=tuple(stores[1:]),
+            scope=scope,
+            store_id=store_id,
+            load_regions=own_regions_loader(store_id)
+            if region_map is None
+            else region_map_loader(region_map, store_id, pd, tls),
+            asks_pd=region_map == "pd",
+            selects_replicas=region_map in (None, "store"),
+            allow_minority=self.allow_minority,
+        )
 
     def with_proofs(
         self, stores: Sequence[SourceOptions], pd: str | None, tls: Tls | None

@@ -17,6 +17,7 @@ from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
+    from bkctl.commands.options.store import SourceAccess
     from bkctl.remote.dask.host_pool import HostPool
     from bkctl.remote.topology.executor import RemoteCluster, TopologyExecutor
     from bkctl.remote.topology.topology_file import Topology
@@ -121,31 +122,39 @@ class TopologyOptions(OptionGroup, frozen=True):
         ),
     ] = False
 
-    def cluster(
+    def stores(
         self,
-        jobs: int | None,
-        work_dir: Path | None,
+        access: SourceAccess,
         pd: str | None,
         tls: TlsOptions,
-        /,
+        jobs: int | None = None,
         **conflicting: object,
+    ) -> RemoteCluster | None:
+        """Return the cluster whose stores are to be read with `access`, as `cluster` does.
+
+        `conflicting` has the values of the command's own options that cannot be used with
+        --topology, by name. Raise UsageError if one of them is set, or such an option of `access`.
+        """
+        values = access.values() | conflicting
+        for name, reason in _INSTEAD.items():
+            if self.topology is not None and values.get(name):
+                raise UsageError(
+                    f"--{name.replace('_', '-')} cannot be used with --topology, because {reason}; "
+                    "remove one of them"
+                )
+        return self.cluster(jobs, access.work_dir, pd, tls)
+
+    def cluster(
+        self, jobs: int | None, work_dir: Path | None, pd: str | None, tls: TlsOptions
     ) -> RemoteCluster | None:
         """Read the topology and return the cluster, or return None without --topology.
 
         `jobs` and `work_dir` are the values of --jobs and --work-dir, which apply on the hosts.
-        `pd` and `tls` are the values of --pd and the TLS options.
-        `conflicting` has the values of options that cannot be used with --topology, by name. Raise
-        UsageError if one of them is set, or if the topology is invalid.
+        `pd` and `tls` are the values of --pd and the TLS options. Raise UsageError if the topology
+        is invalid.
         """
         if self.topology is None:
             return None
-        for name, value in conflicting.items():
-            if value:
-                option_name = "--" + name.replace("_", "-")
-                raise UsageError(
-                    f"{option_name} cannot be used with --topology, because {_INSTEAD[name]}; "
-                    "remove one of them"
-                )
         from bkctl.remote.topology.executor import RemoteCluster
         from bkctl.remote.topology.login import Login
         from bkctl.remote.topology.selection import quorum_hint, select_instances

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec import structs
 
+from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.declare import option
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.region_map import RegionMapFrom, StoreId, load_region_map
@@ -124,7 +125,7 @@ def regions(
         _show_raft(openings, access.allow_minority, output.json)
         return
     # A configuration file may set both --db and --region-map, so the command line decides.
-    is_check = check or not db or _is_on_command_line(ctx, "region_map")
+    is_check = check or not db or is_typed(ctx, "region_map")
     choice = (region_map if is_check else None) or "store"
     if choice == "store" and len(openings) > 1:
         _show_cluster(
@@ -137,11 +138,6 @@ def regions(
         _check(loaded, raw, output.json)
     else:
         _print(loaded, skipped)
-
-
-def _is_on_command_line(ctx: typer.Context, name: str) -> bool:
-    source = ctx.get_parameter_source(name)
-    return source is not None and source.name == "COMMANDLINE"
 
 
 @contextlib.contextmanager

@@ -4,27 +4,21 @@ from __future__ import annotations
 
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 import typer
 from msgspec import structs
 
-from bkctl.commands.framework import declare as options
 from bkctl.commands.framework.config_file import value_origin
-from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.framework.declare import notify
 from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.region_map import RegionMapFrom, naming_region_map
+from bkctl.commands.options.region_map import naming_region_map
 from bkctl.commands.options.repository import Backups
-from bkctl.commands.options.store import SourceAccess
-from bkctl.commands.options.store_choice import overridden_options, with_defaults
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions
+from bkctl.commands.repo.verify_options import VerifyOptions
 from bkctl.commands.repo.verify_stores import (
     AGAINST_CLUSTER,
     ComparedStores,
     compared_stores,
-    no_stores,
 )
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
@@ -39,7 +33,6 @@ from bkctl.verify.level import Level
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from pathlib import Path
 
     from bkctl.codec.cipher import Cipher
     from bkctl.process.events import Listener
@@ -126,142 +119,35 @@ _LOG_IS_LOCAL = "the hosts do not check the files of a log"
 BARE_OPTIONS = {"--against": AGAINST_CLUSTER}
 """The value that each of these options has if it is specified without one."""
 
-Names = Annotated[
-    list[str] | None,
-    typer.Argument(
-        metavar="[NAME]...", help="Names of the backups to verify (default: the newest chains)."
-    ),
-]
-LevelOption = Annotated[
-    Level,
-    options.option(
-        "--level",
-        help=(
-            "How thoroughly to check backup files: by size, by SHA-256, every record (deep), or "
-            "also rows against indexes."
-        ),
-    ),
-]
-All = Annotated[bool, typer.Option("--all", help="Verify every complete backup.")]
-SubsetOption = Annotated[
-    str | None,
-    options.option(
-        "--subset",
-        metavar="PART",
-        help=(
-            "Read only a subset of the backup files, to spread verification over several runs. "
-            "2/7 reads the second of seven subsets, and 5% reads a different 5% each day."
-        ),
-    ),
-]
-AgainstDbs = Annotated[
-    list[str] | None,
-    options.option(
-        "--against",
-        metavar="DB",
-        help=(
-            "Compare the backup with the TiKV store in this directory. For several stores of "
-            "one cluster, repeat the option or use a pattern. With --topology, omit the "
-            "directory."
-        ),
-    ),
-]
-NoAgainst = Annotated[
-    bool | None,
-    typer.Option(
-        "--no-against",
-        callback=options.only_if_given,
-        help=(
-            "Compare with no store, so that --topology only names the hosts that read the backup. "
-            "This option is read only from the command line."
-        ),
-    ),
-]
-Pd = Annotated[
-    str | None,
-    options.option(
-        "--pd",
-        metavar="URL",
-        help="PD address, used for --region-map pd and to get the GC safe point.",
-    ),
-]
-GcSafePoint = Annotated[
-    int | None,
-    options.option(
-        "--gc-safe-point",
-        metavar="TS",
-        parser=options.parse_ts,
-        help=(
-            "The cluster's GC safe point, for a comparison with --against. The store may no "
-            "longer have versions older than this. Default: fetched from --pd."
-        ),
-    ),
-]
 
-
-def verify(
-    ctx: typer.Context,
-    *,
-    names: Names = None,
-    backups: Backups,
-    log_backup: LogOptions,
-    every: All = False,
-    level: LevelOption = Level.SHA256,
-    subset: SubsetOption = None,
-    against: AgainstDbs = None,
-    no_against: NoAgainst = False,
-    hosts: TopologyOptions,
-    region_map: RegionMapFrom = None,
-    pd: Pd = None,
-    tls: TlsOptions,
-    gc_safe_point: GcSafePoint = None,
-    jobs: options.Jobs = None,
-    allow_gaps: options.AllowGaps = False,
-    access: SourceAccess,
-    encryption: Encryption,
-    progress: options.Progress = options.ProgressMode.AUTO,
-    output: Output,
-) -> None:
+def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     """Run `bkctl verify`: check backups for corruption, optionally compare them with TiKV stores,
     and print the problems.
     """
     from bkctl.verify.verifier import Verifier
 
+    names, every, level = options.names, options.every, options.level
+    backups, log_backup, subset = options.backups, options.log_backup, options.subset
     if every and names:
         raise UsageError("--all cannot be used with backup names; specify one or the other")
-    ignored = overridden_options(ctx)
-    access, against = with_defaults(access, ignored), None if "against" in ignored else against
-    if no_against:
-        stores = no_stores(ctx, hosts, access, jobs)
-    else:
-        stores = compared_stores(
-            ctx,
-            against=against,
-            hosts=hosts,
-            access=access,
-            region_map=region_map,
-            pd=pd,
-            tls=tls,
-            gc_safe_point=gc_safe_point,
-            jobs=jobs,
-        )
+    stores = compared_stores(ctx, options)
     is_against = stores.against is not None
     part = None if subset is None else _subset(subset, level, is_against=is_against)
-    cipher = encryption.cipher()
+    cipher = options.encryption.cipher()
     open_verifier = partial(
         Verifier,
         level=Level.DEEP if level is Level.ROWS else level,
-        jobs=bounded_jobs(jobs),
+        jobs=bounded_jobs(options.jobs),
         cipher=cipher,
-        allow_gaps=allow_gaps,
+        allow_gaps=options.allow_gaps,
         subset=part,
         log_keys=log_backup.keys(),
-        work_dir=access.work_dir,
-        notify=options.notify,
+        work_dir=options.access.work_dir,
+        notify=notify,
     )
     is_asked = bool(names or every or is_against)
     has_backups, has_log = _targets(ctx, backups, log_backup, asks_for_backups=is_asked)
-    run = _Run(level, stores, cipher, progress, jobs, access.work_dir, is_json=output.json)
+    run = _Run(options, stores, cipher)
 
     def verify_log() -> Verification:
         with open_verifier(log_backup.spec()) as verifier:
@@ -284,7 +170,7 @@ def verify(
             compare = None
             if (logs or has_log) and (is_against or (level is not Level.SIZE and part is None)):
                 later = None if every else others if set(names or ()) - {LATEST} else []
-                compare = run.comparer(verifier, spec, later, reached, log_backup, backups.store_id)
+                compare = run.comparer(verifier, spec, later, reached)
             run.verify_logs(verifier, spec, logs, compare, is_alone=len(chosen) == 1)
             if log_spec is not None:
                 found = verify_log()
@@ -298,19 +184,9 @@ class _Run:
     """One run of the command: prints each verification when it is done, and then the outcome."""
 
     def __init__(
-        self,
-        level: Level,
-        stores: ComparedStores,
-        cipher: Cipher | None,
-        progress: options.ProgressMode,
-        jobs: int | None,
-        work_dir: Path | None,
-        *,
-        is_json: bool,
+        self, options: VerifyOptions, stores: ComparedStores, cipher: Cipher | None
     ) -> None:
-        self._level, self._stores, self._cipher = level, stores, cipher
-        self._progress, self._jobs, self._is_json = progress, jobs, is_json
-        self._work_dir = work_dir
+        self._options, self._stores, self._cipher = options, stores, cipher
         self._found: list[Verification] = []
         self._documents: list[dict[str, object]] = []
         self._done: dict[str, tuple[Verification, dict[str, object]]] = {}
@@ -418,7 +294,7 @@ class _Run:
         except BkctlError as e:
             if is_alone or isinstance(e, CancelledError):
                 raise
-            return failed_verification(name, self._level, e)
+            return failed_verification(name, self._options.level, e)
 
     def comparer(
         self,
@@ -426,18 +302,17 @@ class _Run:
         spec: StorageSpec,
         names: list[str] | None,
         against: Against | None,
-        log_backup: LogOptions,
-        store_id: int | None,
     ) -> _Compare:
         """Return the function that compares a log with the backups `names` and with the stores."""
         from bkctl.commands.repo.verify_log import with_comparisons
         from bkctl.verify.log_comparison import LogRequest
 
         replicas = next((each.replicas for each in reversed(self._found) if each.replicas), None)
-        means = self._cipher, log_backup.keys(), store_id, self._work_dir
+        options, keys = self._options, self._options.log_backup.keys()
+        means = self._cipher, keys, options.backups.store_id, options.access.work_dir
 
         def compare(found: Verification, log_spec: StorageSpec) -> Verification:
-            request = LogRequest(spec, log_spec, *means, self._listener, options.notify)
+            request = LogRequest(spec, log_spec, *means, self._listener, notify)
             with naming_region_map(self._stores.region_map):
                 return with_comparisons(found, request, verifier.workers, names, against, replicas)
 
@@ -451,7 +326,7 @@ class _Run:
         from bkctl.ui.reports.verifications import print_verification, verification_document
 
         self._found.append(found)
-        if not self._is_json:
+        if not self._options.output.json:
             print_verification(Page.of_stdout(), found)
         return verification_document(found)
 
@@ -460,7 +335,7 @@ class _Run:
         document = self._documents if is_list else self._documents[0]
         name = str(self._documents[0]["name"]) if len(self._documents) == 1 else ""
         _record_outcome(self._found, document, name)
-        if self._is_json:
+        if self._options.output.json:
             print_json(document)
         if code := _exit_code(self._found):
             raise typer.Exit(code)
@@ -468,17 +343,21 @@ class _Run:
     def _listener(self) -> Listener:
         from bkctl.ui.progress.listeners import make_listener
 
-        return with_job_count_notice(make_listener(self._progress.value), self._jobs)
+        return with_job_count_notice(
+            make_listener(self._options.progress.value), self._options.jobs
+        )
 
     def _with_rows(
         self, found: Verification, spec: StorageSpec, workers: VerifyWorkers
     ) -> Verification:
-        if self._level is not Level.ROWS or found.level is Level.SHA256 or found.log_range:
+        if self._options.level is not Level.ROWS or found.level is Level.SHA256 or found.log_range:
             return found
         from bkctl.commands.repo.verify_rows import with_row_check
 
         started = time.monotonic()
-        found = with_row_check(found, spec, self._cipher, self._listener(), workers, self._work_dir)
+        found = with_row_check(
+            found, spec, self._cipher, self._listener(), workers, self._options.access.work_dir
+        )
         seconds = round(found.seconds + time.monotonic() - started, 3)
         return structs.replace(found, level=Level.ROWS, seconds=seconds)
 
@@ -486,7 +365,7 @@ class _Run:
         """Load the backup's table names if the output needs them, and add the damaged tables."""
         has_rows = found.damaged_keys or found.lost or found.uncertain
         has_keys = found.status != "ok" or found.holes or found.uncovered
-        if has_rows or (has_keys and not self._is_json):
+        if has_rows or (has_keys and not self._options.output.json):
             load_table_names(spec, found.name, self._cipher)
         tables = tables_by_key()
         names = {name for keys in found.damaged_keys.ranges for name in tables.of(keys)}

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import typer
 from msgspec import Struct, structs
 
-from bkctl.commands.framework import declare as options
 from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.framework.declare import notify, required
 from bkctl.commands.options.region_map import region_map_loader
-from bkctl.commands.options.store import SourceAccess
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
+from bkctl.commands.options.store_choice import overridden_options, with_defaults
+from bkctl.commands.options.topology import pd_of_topology, remote_workers
+from bkctl.commands.repo.verify_options import VerifyOptions
 from bkctl.commands.runtime.backup_hosts import backup_hosts, forget_stores, typed_cluster
 from bkctl.errors import UsageError
 from bkctl.store.datadir.priority import Priority
@@ -56,31 +56,23 @@ class ComparedStores(Struct, frozen=True):
             yield against and structs.replace(against, remote=executor), hosts
 
 
-def no_stores(
-    ctx: typer.Context, hosts: TopologyOptions, access: SourceAccess, jobs: int | None
-) -> ComparedStores:
+def _no_stores(ctx: typer.Context, options: VerifyOptions) -> ComparedStores:
     """Return no stores for --no-against, and the hosts if --topology is on the command line."""
     if ctx.params.get("against") and not value_origin(ctx, "against"):
         raise UsageError("--against and --no-against cannot be used together; remove one of them")
     forget_stores(ctx)
-    remote = typed_cluster(ctx, hosts, jobs, access.work_dir)
-    return ComparedStores(None, remote, "", access.priority)
+    remote = typed_cluster(ctx, options.hosts, options.jobs, options.access.work_dir)
+    return ComparedStores(None, remote, "", options.access.priority)
 
 
-def compared_stores(
-    ctx: typer.Context,
-    *,
-    against: list[str] | None,
-    hosts: TopologyOptions,
-    access: SourceAccess,
-    region_map: str | None,
-    pd: str | None,
-    tls: TlsOptions,
-    gc_safe_point: int | None,
-    jobs: int | None,
-) -> ComparedStores:
+def compared_stores(ctx: typer.Context, options: VerifyOptions) -> ComparedStores:
     """Return the stores that the options name. Raise UsageError if the options conflict."""
-    remote = _remote_cluster(ctx, hosts, against, jobs, access, pd, tls)
+    if options.no_against:
+        return _no_stores(ctx, options)
+    # A configured topology is still needed for an --against without a directory.
+    options = with_defaults(options, overridden_options(ctx) - {"topology"})
+    access, against, region_map = options.access, options.against, options.region_map
+    remote, pd, tls = _remote_cluster(ctx, options), options.pd, options.tls
     if remote is not None:
         pd, tls = pd_of_topology(remote, pd, tls)
         region_map = region_map or "store"
@@ -88,41 +80,26 @@ def compared_stores(
     secured = tls.make() if pd else None
     openings = access.with_proofs(openings, pd, secured)
     load = region_map_loader(region_map or "store", pd=pd, tls=secured)
-    safe_point = partial(_safe_point, gc_safe_point, pd, secured)
+    safe_point = partial(_safe_point, options.gc_safe_point, pd, secured)
     stores = _against(openings, region_map, load, access.allow_minority, safe_point)
     return ComparedStores(stores, remote, region_map or "", access.priority)
 
 
-def _remote_cluster(
-    ctx: typer.Context,
-    hosts: TopologyOptions,
-    against: list[str] | None,
-    jobs: int | None,
-    access: SourceAccess,
-    pd: str | None,
-    tls: TlsOptions,
-) -> RemoteCluster | None:
+def _remote_cluster(ctx: typer.Context, options: VerifyOptions) -> RemoteCluster | None:
     """Return the TiUP cluster to compare backups with, or None if the stores are local or absent.
 
     A topology in the configuration file or the environment is usually meant for `bkctl backup`. It
     therefore applies only if --against is specified without a directory.
     """
+    hosts, against = options.hosts, options.against
     if against and len(against) == 1 and against[0].endswith((".yaml", ".yml")):
         hosts, against = structs.replace(hosts, topology=against[0]), None
     elif against == [AGAINST_CLUSTER]:
-        options.required("--topology", hosts.topology)
+        required("--topology", hosts.topology)
         against = None
     elif value_origin(ctx, "topology"):
         return None
-    return hosts.cluster(
-        jobs,
-        access.work_dir,
-        pd,
-        tls,
-        against=against,
-        wal_dir=access.wal_dir,
-        raft_dir=access.raft_dir,
-    )
+    return hosts.stores(options.access, options.pd, options.tls, options.jobs, against=against)
 
 
 def _against(
@@ -161,7 +138,7 @@ def _safe_point(given: int | None, pd: str | None, tls: security.Tls | None) -> 
     try:
         return fetch_gc_safe_point(pd, tls)
     except UsageError as e:
-        options.notify(
+        notify(
             f"cannot get the GC safe point from PD: {e}. Check --pd, or specify --gc-safe-point "
             "instead"
         )

@@ -23,9 +23,7 @@ from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.commands.options.key_range import KeysOfKeyspace
-    from bkctl.commands.options.log_backup import LogOptions
     from bkctl.commands.restore.options import RestoreOptions
-    from bkctl.commands.restore.to_cluster import IntoCluster
     from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.plan import RestoreRequest
@@ -107,21 +105,14 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
     options.keys.check_in_backup()  # report invalid options before reading the repository
     empty_indexes = frozenset[tuple[int, int]]()
     if options.log_backup.log_url is not None:
-        replaying = with_log(
-            request,
-            options.log_backup,
-            options.keys,
-            options.cluster,
-            has_tidb=options.tidb.tidb is not None,
-            tls=options.tls.make() if pd else None,
-        )
-        request, empty_indexes = ctx.with_resource(replaying)
+        tls = options.tls.make() if pd else None
+        request, empty_indexes = ctx.with_resource(with_log(request, options, tls))
     if (fill_from := options.damage.fill_from) is not None:
         request = ctx.with_resource(with_older_keys(request, fill_from, options.keys))
     first, last = restore_window(options.keys, request)
     request = replace(request, start_key=first, end_key=last)
     if pd is not None:
-        into = options.cluster.request(request, pd, options.tls.make(), options.fetching.work_dir)
+        into = options.cluster.request(request, pd, options.tls.make())
         with nullcontext() if remote is None else host_workers(remote, request.storage) as pool:
             code = _into_running_cluster(options, replace(into, hosts=pool), empty_indexes)
         raise typer.Exit(code)
@@ -256,17 +247,12 @@ def with_older_keys(
 
 @contextmanager
 def with_log(
-    request: RestoreRequest,
-    log_backup: LogOptions,
-    keys: KeysOfKeyspace,
-    cluster: IntoCluster,
-    *,
-    has_tidb: bool,
-    tls: Tls | None,
+    request: RestoreRequest, options: RestoreOptions, tls: Tls | None
 ) -> Iterator[tuple[RestoreRequest, frozenset[tuple[int, int]]]]:
     """Apply the log, and yield the request that restores the result and the indexes to rebuild."""
     from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
 
+    cluster, keys, has_tidb = options.cluster, options.keys, options.tidb.tidb is not None
     if cluster.resume and request.at is None:
         raise UsageError(
             "--resume with --log requires --at, because the log's checkpoint may have advanced; "
@@ -291,7 +277,7 @@ def with_log(
             "without these keys"
         )
     with replayed(
-        log_backup,
+        options.log_backup,
         wanted,
         allow_gaps=request.allow_gaps,
         advice=advice,

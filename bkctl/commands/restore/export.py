@@ -129,7 +129,7 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
         with (
             _open_stores(options, request, remote, destination, executor, stop)
             if is_from_stores
-            else _open_chain(options, request, destination, stop)
+            else open_chain_contents(options, request, destination, stop)
         ) as contents:
             report = _write(options, request, contents, destination, executor, hosts, stop)
     print_report(report, as_json=options.output.json)
@@ -146,15 +146,9 @@ def _with_remote_stores(options: ExportOptions) -> tuple[ExportOptions, RemoteCl
 
     With --topology, the returned options have the cluster's PD addresses and TLS files.
     """
-    remote = options.hosts.cluster(
-        options.jobs,
-        options.access.work_dir,
-        options.pd,
-        options.tls,
-        db=options.db or options.names,
-        wal_dir=options.access.wal_dir,
-        raft_dir=options.access.raft_dir,
-        store_id=options.backups.store_id,
+    db, store_id = options.db or options.names, options.backups.store_id
+    remote = options.hosts.stores(
+        options.access, options.pd, options.tls, options.jobs, db=db, store_id=store_id
     )
     if remote is None:
         return options, None
@@ -193,24 +187,6 @@ def _open_stores(
     tls = options.tls.make() if options.pd else None
     stores = options.access.proving(with_running_cluster(stores, request, options.pd, tls))
     return open_store_contents(stores, request, executor, stop.is_asked)
-
-
-def _open_chain(
-    options: ExportOptions, request: ExportRequest, destination: Destination, stop: Stop
-) -> contextlib.AbstractContextManager[Contents]:
-    return open_chain_contents(
-        request,
-        options.backups,
-        options.names,
-        options.at,
-        options.log_backup,
-        options.encryption,
-        destination,
-        stop,
-        options.pd,
-        options.tls.make() if options.pd else None,
-        options.fill_from,
-    )
 
 
 def _write(

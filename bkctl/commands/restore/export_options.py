@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands.framework.command_line import Printed, mask_logins
-from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.framework.config_file import is_typed, value_origin
 from bkctl.commands.framework.declare import (
     AllowGaps,
     DryRun,
@@ -289,8 +289,7 @@ def check_source_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
     if ctx.params.get("log_url") is not None:
         unread -= {"pd"}
     for parameter in ctx.command.params:
-        source = ctx.get_parameter_source(parameter.name or "")
-        if parameter.name in unread and source is not None and source.name == "COMMANDLINE":
+        if parameter.name in unread and is_typed(ctx, parameter.name):
             source_kind = "stores (--db)" if is_from_stores else "backups (--storage)"
             raise UsageError(
                 f"{parameter.opts[0]} does not apply to an export from {source_kind}; remove it"

@@ -11,19 +11,16 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from bkctl.codec.tso import parse_timestamp
-from bkctl.commands.framework import declare as options
+from bkctl.commands.framework.declare import notify
 from bkctl.commands.options.fill import check_without_log, filled, locate_older
-from bkctl.commands.options.region_map import own_regions_loader
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import CancelledError, UsageError
 
 if TYPE_CHECKING:
-    from bkctl.commands.options.encryption import Encryption
-    from bkctl.commands.options.log_backup import LogOptions
     from bkctl.commands.options.raw_kv import RawOfVersion
-    from bkctl.commands.options.repository import Backups
     from bkctl.commands.options.store import SourceAccess
+    from bkctl.commands.restore.export_options import ExportOptions
     from bkctl.commands.runtime.signals import Stop
     from bkctl.export.model.request import ExportRequest
     from bkctl.export.output.destination import Destination
@@ -35,17 +32,7 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def open_chain_contents(
-    request: ExportRequest,
-    backups: Backups,
-    names: list[str] | None,
-    at: int | None,
-    log_backup: LogOptions,
-    encryption: Encryption,
-    destination: Destination,
-    stop: Stop,
-    pd: str | None,
-    tls: Tls | None,
-    fill_from: str | None,
+    options: ExportOptions, request: ExportRequest, destination: Destination, stop: Stop
 ) -> Iterator[Contents]:
     """Open the backup to export, with the backups it depends on, and apply --log or --fill-from.
 
@@ -54,6 +41,8 @@ def open_chain_contents(
     """
     from bkctl.export.sources.from_chain import chain_contents
 
+    backups, log_backup, fill_from = options.backups, options.log_backup, options.fill_from
+    names, at, tls = options.names, options.at, options.tls.make() if options.pd else None
     if names and len(names) > 1:
         raise UsageError(
             f"unexpected argument {names[1]!a}: export reads one backup at a time; specify one NAME"
@@ -67,7 +56,7 @@ def open_chain_contents(
             "/var/lib/tikv)"
         )
     check_without_log(fill_from, log_backup.log_url)
-    cipher = encryption.cipher()
+    cipher = options.encryption.cipher()
     spec = backups.spec(cipher)
     with contextlib.ExitStack() as stack:
         if log_backup.log_url is not None:
@@ -90,7 +79,7 @@ def open_chain_contents(
                     allow_gaps=request.allow_gaps,
                     advice=advice,
                     skips_damaged=request.skips_damaged,
-                    pd=pd,
+                    pd=options.pd,
                     tls=tls,
                 )
             )
@@ -156,28 +145,21 @@ def stores_to_read(
     - `at`: the TSO to read at. None means now, or with --resume, the interrupted export's TSO.
     """
     from bkctl.export.model.request import PIECE_SIZE
-    from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
     from bkctl.store.datadir.layout import is_in_use
 
-    first, *others = access.openings(
+    stores = access.openings(
         paths, api_version=raw.api_number, salvages=request.skips_damaged, store_id=store_id
     )
     if at is None:
-        check_clock(store.path for store in (first, *others))
+        check_clock(store.path for store in stores)
         original_ts = destination.saved_settings().get("end_ts") if request.resume else None
         at = original_ts if isinstance(original_ts, int) else parse_timestamp("now")
-    return SourceRequest(
-        source=first,
-        others=tuple(others),
-        selects_replicas=True,
-        allow_minority=access.allow_minority,
-        load_regions=own_regions_loader(store_id),
-        scope=Scope(int(at), is_raw=raw.raw, family=raw.family()),
-        store_id=store_id,
+    return structs.replace(
+        access.request(stores, Scope(int(at), is_raw=raw.raw, family=raw.family()), store_id),
         jobs=request.jobs,
         piece_size=PIECE_SIZE,
-        resolve_locks=not any(is_in_use(each.path) for each in (first, *others)) and not raw.raw,
+        resolve_locks=not any(is_in_use(each.path) for each in stores) and not raw.raw,
         allow_gaps=request.allow_gaps,
     )
 
@@ -198,7 +180,7 @@ def with_running_cluster(
     from bkctl.source.gc_hold import GcHold
 
     scope, is_now = stores.scope, request.is_now and not request.resume
-    settled = take_settled_tso(pd, tls, options.notify, not_before=0 if is_now else scope.end_ts)
+    settled = take_settled_tso(pd, tls, notify, not_before=0 if is_now else scope.end_ts)
     if settled is not None and is_now:
         scope = structs.replace(scope, end_ts=settled.ts)
     cluster = OnlineCluster(pd, tls, settled=settled)
@@ -206,7 +188,7 @@ def with_running_cluster(
         stores,
         scope=scope,
         cluster=cluster,
-        gc_hold=None if settled is None else GcHold(cluster, 0, options.notify),
+        gc_hold=None if settled is None else GcHold(cluster, 0, notify),
         resolve_locks=True,
         wait_locks=Timeout(DEFAULT_LOCK_WAIT_SECONDS),
     )
@@ -223,6 +205,4 @@ def open_store_contents(
     from bkctl.process.events import Listener
     from bkctl.source.model.context import RunContext
 
-    return store_contents(
-        stores, request, RunContext(executor, Listener(), is_cancelled, options.notify)
-    )
+    return store_contents(stores, request, RunContext(executor, Listener(), is_cancelled, notify))

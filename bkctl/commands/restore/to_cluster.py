@@ -25,8 +25,6 @@ from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.cluster.run import ClusterResult
     from bkctl.restore.cluster.verify import Sums
@@ -111,9 +109,7 @@ class IntoCluster(OptionGroup, frozen=True):
         ),
     ] = None
 
-    def request(
-        self, restore_request: RestoreRequest, pd: str, tls: Tls | None, work_dir: Path | None
-    ) -> ClusterRequest:
+    def request(self, restore_request: RestoreRequest, pd: str, tls: Tls | None) -> ClusterRequest:
         """Build the request for a restore into the running cluster whose PD address is `pd`.
 
         `restore_request` specifies the backup and the data to restore.
@@ -146,7 +142,7 @@ class IntoCluster(OptionGroup, frozen=True):
             read_back=self.verify,
             rate_limit=restore_request.rate_limit,
             region_size=region_size,
-            work_dir=work_dir,
+            work_dir=restore_request.work_dir,
             disable_ttl=self.disable_ttl,
         )
 

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import typer
+from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import skip_unusable
 from bkctl.commands.framework.option_groups import flattened
@@ -97,18 +98,7 @@ def _outcome(command: str, error: BaseException | None, seconds: float) -> Comma
         own = as_bkctl_error(error)
         errors = (Failure(own.kind, str(own)), *errors)
     status = _STATUSES.get(code, "cancelled" if code > 128 else "failed")
-    return CommandOutcome(
-        command,
-        status,
-        recorded.name,
-        errors,
-        recorded.files,
-        recorded.size,
-        seconds,
-        recorded.result,
-        recorded.gauges,
-        recorded.findings,
-    )
+    return replace(recorded, command=command, status=status, errors=errors, seconds=seconds)
 
 
 def _log(outcome: object) -> None:
