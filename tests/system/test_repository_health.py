@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import fcntl
 import json
@@ -63,12 +64,20 @@ class Site:
         return {each.parent.name for each in self.repo.glob("*/backupmeta")}
 
 
-@pytest.fixture
-def site(tmp_path):
-    site = Site(tmp_path)
+@pytest.fixture(scope="module")
+def backed_up(tmp_path_factory):
+    site = Site(tmp_path_factory.mktemp("site"))
     site.backup("old", 30)
     site.backup("full", 5)
     site.backup("incr", 4, "--incremental")
+    return site
+
+
+@pytest.fixture
+def site(backed_up, tmp_path):
+    """Return a site with its own copy of the repository. All tests read the same store."""
+    site = copy.copy(backed_up)
+    site.repo = shutil.copytree(backed_up.repo, tmp_path / "repo")
     return site
 
 

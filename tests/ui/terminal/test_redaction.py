@@ -29,7 +29,10 @@ def messages_with_keys() -> Iterator[tuple[str, str]]:
         # Keys for people have their own way, which is to be tested below.
         if path.parent.name in ("proto", "bench") or path == PACKAGE / "ui/terminal/keys.py":
             continue
-        for node in ast.walk(ast.parse(path.read_text())):
+        # Every test process runs this during collection, and parsing all modules takes seconds.
+        if ".hex()" not in (source := path.read_text()):
+            continue
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.JoinedStr) and ".hex().upper()" in ast.unparse(node):
                 yield "".join(map(filled, node.values)), f"{path.name}:{node.lineno}"
 
