@@ -64,12 +64,12 @@ def flush_store(
 def _check_load(metrics: str, level0_limit: int) -> None:
     counts = {family: int(count) for family, count in _LEVEL0.findall(metrics)}
     if not level0_limit or counts.keys() != set(_FAMILIES):
-        raise ClusterError("it is unknown how close its level 0 is to a write stall")
+        raise ClusterError("it is unknown how close the store's level 0 is to a write stall")
     # The metrics can be ten seconds old, hence the wide margin.
     if 2 * (max(counts.values()) + 1) > level0_limit:
-        raise ClusterError("its level 0 is close to a write stall")
+        raise ClusterError("the store's level 0 is close to a write stall")
     if _THROTTLED.search(metrics):
-        raise ClusterError("it is throttling writes")
+        raise ClusterError("the store is throttling writes")
 
 
 @contextmanager
@@ -89,6 +89,6 @@ def turn_to_flush(host: str, is_cancelled: Callable[[], bool]) -> Iterator[None]
             if is_cancelled():
                 raise CancelledError(0)
             if time.monotonic() > until:
-                raise ClusterError("another store on its host is being flushed")
+                raise ClusterError("another store on the same host is being flushed")
             time.sleep(_POLL_SECONDS)
         yield

@@ -29,7 +29,7 @@ _REMEMBERED = 4096
 _MOST_TRIES = 5
 _MAX_DETAILS = 200
 _ALIVE = "its transaction is alive"
-_PUSHED = "its transaction can only commit after the read"
+_PUSHED = "the lock's transaction can only commit after the read"
 _ROLLED_BACK = frozenset({Action.NoAction, Action.TTLExpireRollback, Action.LockNotExistRollback})
 
 

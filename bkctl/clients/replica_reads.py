@@ -99,9 +99,11 @@ class ReplicaReads:
                         or answer.HasField("error")
                         or answer.pairs
                     ):
-                        raise ClusterError("it does not serve transactional reads")
+                        raise ClusterError("the store does not serve transactional reads")
                     if answer.HasField("region_error"):
-                        self._reason = f"Region {batch[number][0].id} cannot serve a read there"
+                        self._reason = (
+                            f"Region {batch[number][0].id} cannot serve a read on this store"
+                        )
                     else:
                         yield number
                 if not (left := left - len(message.request_ids)):

@@ -30,7 +30,7 @@ _MOST_THREADS = 32
 _MOST_CLOCK_LEAD_MS = 2000
 # PD advances its TSO every 50 ms.
 _PD_TICK_MS = 100
-_WRITING = "it is still writing an earlier transaction"
+_WRITING = "the store is still writing an earlier transaction"
 
 
 class SettledTso(Struct, frozen=True):
@@ -113,10 +113,10 @@ def _raise_max_ts(pd: PdClient, store: StoreInfo, ts: int) -> str:
     try:
         answer = TikvStub(pd.channels.to(store.address)).KvScanLock(request, timeout=_TRY_SECONDS)
     except grpc.RpcError as e:
-        return f"it does not answer ({describe_rpc_error(e)})"
+        return f"the store does not answer ({describe_rpc_error(e)})"
     if answer.error.HasField("locked"):
         return _WRITING
     # Other Region errors, such as server_is_busy, can come before max_ts is raised.
     if answer.region_error.HasField("region_not_found"):
         return ""
-    return f"it rejected the request ({answer.region_error.message or answer.error.abort})"
+    return f"the store rejected the request ({answer.region_error.message or answer.error.abort})"

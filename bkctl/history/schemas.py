@@ -64,7 +64,7 @@ class PhysicalTable(Struct):
     def describe_exchange(self, since: Definition) -> str:
         """Return a message if EXCHANGE PARTITION moved the rows after `since`, or else ""."""
         ids = {each.info.id for each in self.definitions[self.definitions.index(since) :]}
-        return "its rows were exchanged with another table" if len(ids) > 1 else ""
+        return "the table's rows were exchanged with another table" if len(ids) > 1 else ""
 
     def describe_conversion(self, since: Definition) -> str:
         """Return why the newest definition cannot decode rows of an older one, or "" if it can."""

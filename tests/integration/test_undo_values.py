@@ -268,7 +268,7 @@ def test_expired_rows_are_reported(cluster, sql, way):
     undo(cluster, commit(sql, "DELETE FROM t"), way)
     txn = commit(sql, "DELETE FROM t")
     sql.run("ALTER TABLE t TTL_ENABLE = 'ON'")
-    assert f"{TABLE}: its TTL job will delete" in undo(cluster, txn, way, exit_code=8)
+    assert f"{TABLE}: the table's TTL job will delete" in undo(cluster, txn, way, exit_code=8)
 
 
 def test_restored_user_can_log_in(cluster, sql, way):
@@ -313,7 +313,7 @@ def test_altered_columns_that_prevent_an_exact_undo_are_reported(cluster, sql, w
         sql.run(f"ALTER TABLE t {change}")
     sql.run("UPDATE t SET extra = id")
     said = undo(cluster, txn, way, exit_code=8)
-    for words in ("= 1: the row returns", "= 3: a column was converted", "dropped since (gone)"):
+    for words in ("= 1: the restored row", "= 3: a column was converted", "dropped since (gone)"):
         assert words in said
     rows = [b" ".join(row) for row in sql.run("SELECT * FROM t ORDER BY id")]
     assert rows == [b"1 1.5 1 0", b"2 2.3 2 2", b"3 0.0 0 3"]

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 _MARK_SUFFIX = encode(UNDO_MARK.encode())
 _UNPROVEN = (
     "nothing in the log proves that the row is new: its table was empty, so an import may have "
-    "added it. A log does not have imported rows"
+    "added it. A log backup does not record imported rows"
 )
 
 
@@ -184,7 +184,8 @@ class _LogHistory:
             return _UNPROVEN
         self._ingested[row[0]] = verdict.evidence
         return (
-            f"its old values are unknown, because the table has ingested rows: {verdict.evidence}"
+            "the row's old values are unknown, because the table has ingested rows: "
+            f"{verdict.evidence}"
         )
 
     def _verdict(self, physical_id: int, known_at: int | None) -> AuditResult | None:

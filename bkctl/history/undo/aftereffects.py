@@ -41,8 +41,8 @@ def describe_successor(table: PhysicalTable, since: int, names: Set[str]) -> str
     for each in table.definitions[table.definitions.index(table.at(since)) :]:
         if (name := each.info.full_name).lower() in names and name.lower() != own:
             return (
-                f"it was named {name}, and another table has taken that name. If the rows were "
-                f"copied, {name} still has the change"
+                f"the table was named {name}, and another table has taken that name. If the rows "
+                f"were copied, {name} still has the change"
             )
     return ""
 
@@ -76,7 +76,9 @@ class Expiry:
             if is_expired is None
             else "will delete reverted rows again, because they have expired"
         )
-        return f"its TTL job {effect}; to keep them, change the TTL or set TTL_ENABLE = 'OFF'"
+        return (
+            f"the table's TTL job {effect}; to keep them, change the TTL or set TTL_ENABLE = 'OFF'"
+        )
 
     def _is_expired(self, ttl: TimeToLive, row: Literals) -> bool | None:
         """Return whether a row's TTL has expired, or None if only TiDB can determine that."""

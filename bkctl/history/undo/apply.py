@@ -48,11 +48,11 @@ _TOO_LARGE = frozenset({8004, 8175})
 _INCONSISTENT = frozenset({8133, 8134, 8138, 8139, 8140, 8141})
 _ATTEMPTS = 5
 _OTHER_VALUES = "TiDB would store other values than the row had, such as in a generated column"
-_LARGE_GROUP = "its group is too large for one transaction"
-_WRONG_ENTRIES = "its index entries do not match its values"
+_LARGE_GROUP = "the rows that must be reverted together are too large for one transaction"
+_WRONG_ENTRIES = "the row's index entries do not match its values"
 _SET_BACK = (
     "the row has its old values again, but the source does not show who wrote them; if an earlier "
-    "undo did, --pd shows that"
+    "undo did, read the cluster with --pd to confirm that"
 )
 
 

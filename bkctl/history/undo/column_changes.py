@@ -12,7 +12,7 @@ from bkctl.history.undo.table_writes import TableWrites
 
 CONVERTED = "a column was converted to another type, which may not hold the old value unchanged"
 NOT_FILLED = (
-    "the row returns with the default in a column that was added since, and was filled in other "
+    "the restored row has the default in a column that was added later and filled in other "
     "rows; set its value"
 )
 

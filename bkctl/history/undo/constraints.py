@@ -16,8 +16,8 @@ from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values.decode_column import TEXTS
 
-PARENT_GONE = "the row that its foreign key referred to was deleted or has another key"
-HAS_CHILDREN = "rows of a foreign key refer to it"
+PARENT_GONE = "the parent row that the foreign key referred to was deleted or has another key"
+HAS_CHILDREN = "child rows of a foreign key refer to this row"
 
 
 class Role(IntEnum):

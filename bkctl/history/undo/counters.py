@@ -71,11 +71,14 @@ class Counters:
         if self._live is not None:
             if highest < self._next_id(self._live):
                 return ""
-            return f"its ID would exhaust {self._option}, which has been lowered"
+            return f"the row's ID would exhaust {self._option}, which has been lowered"
         # Only ALTER TABLE lowers a counter, and it records the value in the definition.
         if not 0 < self._bases[-1] <= highest:
             return ""
-        return f"its ID would exhaust {self._option} if that has been lowered; add --tidb to check"
+        return (
+            f"the row's ID would exhaust {self._option} if that has been lowered; add --tidb to "
+            "check"
+        )
 
     def describe_exhaustion(self, after: Literals, wanted: Literals) -> str:
         """Return a warning if the row `after` exhausted the ID counter, or else "".
@@ -91,8 +94,8 @@ class Counters:
         if is_lowered:
             return ""
         return (
-            "the change has exhausted its ID counter, so an INSERT that needs a new ID fails; "
-            f"lower the counter with ALTER TABLE … FORCE {self._option} = N"
+            "the change has exhausted the table's ID counter, so an INSERT that needs a new ID "
+            f"fails; lower the counter with ALTER TABLE … FORCE {self._option} = N"
         )
 
     def _id(self, values: Literals) -> int:

@@ -21,7 +21,7 @@ from bkctl.history.undo.constraints import HAS_CHILDREN, PARENT_GONE, Role, Toke
 from bkctl.history.undo.decide import Row, RowDecision, Write
 from bkctl.history.undo.literals import UTC
 
-DEPENDENT = "it can be reverted only together with a row that has a conflict"
+DEPENDENT = "the row can be reverted only together with a row that has a conflict"
 VALUE_IN_USE = "a unique value is in use by another row"
 
 _SCHEMA = """

@@ -39,12 +39,12 @@ class LiveTables:
             )
         columns = {name.lower() for (name,) in self._listed(info, "column_name", "columns")}
         if different := columns ^ {each.name.folded for each in model.columns if not each.hidden}:
-            return f"its column {min(different)} was added or removed {_ADVICE}"
+            return f"the column {min(different)} was added or removed {_ADVICE}"
         # The entries of a new index on a virtual column may depend on the time zone.
         if any(each.is_virtual for each in model.columns):
             indexes = {name.lower() for (name,) in self._listed(info, "key_name", "tidb_indexes")}
             if added := indexes - {"primary", *(each.name.folded for each in model.indexes)}:
-                return f"its index {min(added)} was added {_ADVICE}"
+                return f"the index {min(added)} was added {_ADVICE}"
         return ""
 
     def shard_bits(self, info: TableInfo) -> int:

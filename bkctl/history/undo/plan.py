@@ -43,11 +43,11 @@ from bkctl.tidb.table_filter import TableFilter
 
 _POSSIBLE_KEY = "a later transaction may have moved a row in conflict to this key"
 _TWO_READINGS = (
-    "some rows are left alone because the history has two readings: a transaction has moved rows "
-    "to other primary keys, or each key has kept its row. If no primary key was changed, add "
-    "--same-keys"
+    "some rows are left alone because the history is ambiguous: either a transaction has moved "
+    "rows to other primary keys, or each key has kept its row. If no primary key was changed, "
+    "add --same-keys"
 )
-_FORMER_KEY = "the row that had this key now has another one, and is listed under it"
+_FORMER_KEY = "the row that had this key has moved, and is listed under its new key"
 
 
 def plan_undo(
@@ -121,7 +121,9 @@ class _Planner:
         self._read_relatives({name.lower() for name in changed})
         for name in self._dependencies.excluded_cascades():
             self._plan.left_out.setdefault(
-                name, "--filter excludes it, although a foreign key's cascade has changed its rows"
+                name,
+                "--filter excludes the table, although a foreign key's cascade has changed its "
+                "rows",
             )
         verdicts = self._dependencies.resolve()
         for group, members in groupby(verdicts, attrgetter("group")):
@@ -139,8 +141,8 @@ class _Planner:
             plan.notes.append(f"table {name}: {_TWO_READINGS}")
         if plan.counts[name]["insert"] and (added := sql.column_history.added):
             plan.notes.append(
-                f"table {name}: deleted rows return with the default in the columns that were "
-                f"added since ({', '.join(each.name.text for each in added)})"
+                f"table {name}: deleted rows are restored with the default in the columns that "
+                f"were added since ({', '.join(each.name.text for each in added)})"
             )
         if dropped := self._column_changes[name].describe_dropped():
             if plan.counts[name].total():

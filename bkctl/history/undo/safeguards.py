@@ -19,7 +19,9 @@ from bkctl.history.undo.row_ids import row_id_of
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
 from bkctl.history.undo.time_zones import Image, Reversal, ZoneEvidence, ZoneFinder
 
-NEEDS_TIDB = "its generated values depend on the time zone, which only TiDB can tell; add --tidb"
+NEEDS_TIDB = (
+    "the row's generated values depend on the time zone, which only TiDB can determine; add --tidb"
+)
 NO_TIME_ZONE = (
     "no time zone is known in which TiDB computes the generated columns, index entries and "
     "partition that the row had"

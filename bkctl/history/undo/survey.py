@@ -122,7 +122,7 @@ def _find_obstacle(
     is_copy: bool,
 ) -> str:
     """Return why rows that were changed under `definitions` cannot be reverted, or ""."""
-    first, gone = table.definitions[0], "it was dropped, truncated or repartitioned"
+    first, gone = table.definitions[0], "the table was dropped, truncated or repartitioned"
     is_original = first.since <= history.start_ts
     if not request.txns and is_original and table.until and table.until <= request.end_ts:
         return f"{gone} in this time range, and undo does not revert DDL"
@@ -132,7 +132,7 @@ def _find_obstacle(
     if not definitions:
         return ""
     if is_copy and not history.is_net:
-        return "DDL copied its rows to a new partition or table in this time range"
+        return "DDL copied the table's rows to a new partition or table in this time range"
     if table.until:
         return gone
     if live and (difference := live.describe_difference(table)):

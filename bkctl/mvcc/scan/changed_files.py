@@ -207,7 +207,9 @@ class RangeFileReader:
     def _stored_sizes(self) -> dict[LiveFile, int]:
         """Return each file that overlaps the range, with the size of its blocks in the range."""
         if self._database.hidden is not None:
-            raise UnreadableError("the backup omits some of the keys in the SST files")
+            raise UnreadableError(
+                "cannot read the SST files directly: the backup omits some of their keys"
+            )
         tables, sizes = self._database.tables(_FAMILY), {}
         for run in tables.runs(_FAMILY, self._lower, self._upper):
             for file in run.files:

@@ -114,7 +114,7 @@ def _describe(layout: StoreLayout, store_id: int, pid: int) -> Owner:
     volume, obstacle = Volume.of(layout.db_dir, config), ""
     if set(re.findall(r"\bcompaction_style=(\w+)", layout.options)) != {"kCompactionStyleLevel"}:
         # With universal compaction, the request would rewrite all files, whatever its key range.
-        obstacle = "it does not use level compaction"
+        obstacle = "the store does not use level compaction"
     elif volume.limits_writing(volume.free() - 2 * wal_bytes):
-        obstacle = "its volume is nearly full"
+        obstacle = "the store's volume is nearly full"
     return Owner(store_id, pid, os.uname().nodename, wal_bytes, level0_limit, obstacle)

@@ -97,7 +97,7 @@ def _read_from(layout: StoreLayout, file: _File, start: int, take: Callable[[byt
         return size
     with FileReader(path) if layout.at_rest is None else layout.at_rest.open(path) as reader:
         if reader.read_at(HEADER_SIZE - 1, 1) == bytes([SET_COMPRESSION]):
-            raise BrokenLogError(0, "the records are compressed")
+            raise BrokenLogError(0, "cannot follow a WAL whose records are compressed")
         try:
             for record in read_log(read_blocks(reader.read_at, size, start), _number(file), start):
                 if record.kind == FULL:

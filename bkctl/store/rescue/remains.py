@@ -95,9 +95,9 @@ class Remains:
             properties is not None and len(self._index) == properties.num_data_blocks
         )
         if not (self._index or (self.has_all_records and self._deletions)):
-            raise CorruptionError("no data block is valid")
+            raise CorruptionError("the SST file has no valid data block")
         if has_none and self.first_key != listed.smallest_key:
-            raise CorruptionError("its first key is not that of the listed file")
+            raise CorruptionError("the SST file's first key differs from that in the MANIFEST")
 
     def _find_blocks(self) -> tuple[Checksums, list[BlockHandle]]:
         footer = self._reader.read_at(max(0, self._listed.size - FOOTER_SIZE), FOOTER_SIZE)
@@ -106,7 +106,7 @@ class Remains:
         for each in reversed(types) if stated == ChecksumType.XXH3 else types:
             if blocks := list(leading_blocks(self._reader, Checksums(each, base))):
                 return Checksums(each, base), blocks
-        raise CorruptionError("its first block is not valid")
+        raise CorruptionError("the SST file's first block is not valid")
 
     def _find_metadata(self, last: list[BlockHandle]) -> None:
         """Read the metaindex and properties via the footer, or from the final blocks `last`."""
@@ -130,7 +130,7 @@ class Remains:
                     continue
             if self._properties is not None:
                 if not 0 < size - FOOTER_SIZE - handle.end < _MAX_METAINDEX:
-                    raise CorruptionError("its metadata is that of another SST file")
+                    raise CorruptionError("the file's metadata is that of another SST file")
                 return
 
     def _plain_metadata(self, handle: BlockHandle) -> bytes:

@@ -168,7 +168,9 @@ class LostFolder:
         with self._opened(path) as reader:
             sst = SstReader(reader, str(path), ingested=True)
             if RANGE_DELETIONS in sst.meta_blocks:
-                raise UnreadableError(f"{path}: it has range deletions")
+                raise UnreadableError(
+                    f"{path}: cannot compare an SST file that has range deletions"
+                )
             for handle in sst.blocks():
                 trailers: list[int] = []
                 yield *sst.read_entries(handle, trailers), trailers

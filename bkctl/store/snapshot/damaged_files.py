@@ -192,7 +192,7 @@ def _heal_file(
         except (CorruptionError, StorageError) as e:
             why = why or str(e).replace(str(path), display_path)
         if reader.size != file.size and is_magic(_readable(reader, max(0, reader.size - 8), 8)):
-            raise CorruptionError(f"{why}; it ends like another SST file")
+            raise CorruptionError(f"{why}; the file ends with the footer of another SST file")
         lost = _keep_remains(snapshot, file, Tolerant(reader, file.size), why)
     sizes[file] = path.stat().st_size
     return lost

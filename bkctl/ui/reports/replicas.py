@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _MOST_DIFFERENCES, _MOST_NAMES = 10, 10
 _REPLACE = (
-    "Until it is replaced, queries can return wrong rows, and only a backup with "
+    "Until the store is replaced, queries can return wrong rows, and only a backup with "
     "--compare-replicas is sure to be right. See docs/verify.md."
 )
 _SEVERAL = (

@@ -132,7 +132,10 @@ def test_expired_rows_are_reported(kind, interval, unit, hours, effect):
     info = table(column(1, "at", kind), ttl_info=ttl)
     expiry = Expiry(PhysicalTable(100, [Definition(1, info)]), None)
     wanted = {"at": f"'{datetime.now(timezone.utc) - timedelta(hours=hours):%F %T}'"}
-    assert expiry.describe(None, wanted).removeprefix("its TTL job ").partition(" ")[0] == effect
+    assert (
+        expiry.describe(None, wanted).removeprefix("the table's TTL job ").partition(" ")[0]
+        == effect
+    )
     assert expiry.describe(wanted, wanted) == ""
 
 
