@@ -39,7 +39,7 @@ _MOST_LOCK_TRIES = 3
 _MOST_SKIPPED = 256
 
 
-class Span(Struct, frozen=True, gc=False):
+class ChangedRange(Struct, frozen=True, gc=False):
     """A key range with at most `keys` changed keys, or an unknown number if that is None."""
 
     start: bytes
@@ -47,7 +47,7 @@ class Span(Struct, frozen=True, gc=False):
     keys: int | None
 
 
-class _Piece(Struct, frozen=True, gc=False):
+class _RegionRange(Struct, frozen=True, gc=False):
     """The part of a key range in one Region. `store_id` is its leader's, or 0 if PD knows none."""
 
     start: bytes
@@ -58,7 +58,7 @@ class _Piece(Struct, frozen=True, gc=False):
 class _Answers(Struct):
     """The responses to one round of requests, the keys found locked, and the last failure."""
 
-    spans: list[Span] = []
+    spans: list[ChangedRange] = []
     locked: list[bytes] = []
     problem: str = "a Region has no leader"
 
@@ -84,7 +84,7 @@ class ChangeFinder:
         self.problem = "" if start_ts else "the time range has no start"
         self.checked = 0
 
-    def find(self, ranges: Sequence[KeyRange]) -> Iterator[Span]:
+    def find(self, ranges: Sequence[KeyRange]) -> Iterator[ChangedRange]:
         """Yield the parts of ascending, disjoint ranges that may have changed, in key order.
 
         No end key may be empty. No blocking lock is left in the other parts, or in a part whose
@@ -94,7 +94,7 @@ class ChangeFinder:
         while batch := list(islice(pieces, _BATCH)):
             yield from sorted(self._find_in(batch), key=attrgetter("start"))
 
-    def _find_in(self, pieces: list[_Piece]) -> Iterator[Span]:
+    def _find_in(self, pieces: list[_RegionRange]) -> Iterator[ChangedRange]:
         deadline, lock_tries = self._stores.pd.deadline(DEADLINE_SECONDS), Counter[bytes]()
         while pieces and not self.problem:
             answers = self._ask(pieces)
@@ -108,7 +108,7 @@ class ChangeFinder:
                     lock_tries[start] += 1
                     # The locks of a transaction that commits later can stay for hours.
                     if lock_tries[start] >= _MOST_LOCK_TRIES:
-                        yield Span(start, end, None)
+                        yield ChangedRange(start, end, None)
                         continue
                     self._clear_locks(start, end)
                 left.append(gap)
@@ -120,9 +120,9 @@ class ChangeFinder:
                 except ClusterError as e:
                     self.problem = str(e)
             pieces = list(self._pieces(left))
-        yield from (Span(piece.start, piece.end, None) for piece in pieces)
+        yield from (ChangedRange(piece.start, piece.end, None) for piece in pieces)
 
-    def _pieces(self, ranges: Sequence[KeyRange]) -> Iterator[_Piece]:
+    def _pieces(self, ranges: Sequence[KeyRange]) -> Iterator[_RegionRange]:
         """Cut ranges at Region boundaries.
 
         TiKV crashes at an empty range, and at a boundary that it cannot decode. Neither is sent.
@@ -142,14 +142,14 @@ class ChangeFinder:
                     regions = self._stores.pd.scan_regions(key, encode(ranges[-1].end_key))
                     region = next(regions)
                 stop = decode(region.end_key) if b"" < region.end_key < upper else end
-                yield _Piece(start, stop, region.leader.store_id if region.leader else 0)
+                yield _RegionRange(start, stop, region.leader.store_id if region.leader else 0)
                 start = stop
 
-    def _ask(self, pieces: Sequence[_Piece]) -> _Answers:
+    def _ask(self, pieces: Sequence[_RegionRange]) -> _Answers:
         """Send one request to each leader's store, all at the same time."""
         import grpc
 
-        by_store, answers = defaultdict[int, list[_Piece]](list), _Answers()
+        by_store, answers = defaultdict[int, list[_RegionRange]](list), _Answers()
         for piece in pieces:
             by_store[piece.store_id].append(piece)
         by_store.pop(0, None)
@@ -175,7 +175,7 @@ class ChangeFinder:
                         self.problem = answers.problem
         return answers
 
-    def _request(self, pieces: Sequence[_Piece]) -> backup_service_pb2.BackupRequest:
+    def _request(self, pieces: Sequence[_RegionRange]) -> backup_service_pb2.BackupRequest:
         return backup_service_pb2.BackupRequest(
             cluster_id=self._stores.pd.cluster_id,
             start_key=pieces[0].start,
@@ -192,7 +192,7 @@ class ChangeFinder:
         error = response.error
         if not response.HasField("error"):
             keys = sum(file.total_kvs for file in response.files) or len(response.files)
-            answers.spans.append(Span(response.start_key, response.end_key, keys))
+            answers.spans.append(ChangedRange(response.start_key, response.end_key, keys))
             self.checked += 1
         elif error.kv_error.HasField("locked"):
             answers.locked.append(error.kv_error.locked.key)
@@ -201,7 +201,9 @@ class ChangeFinder:
         self._on_progress()
 
 
-def _cover(pieces: Sequence[_Piece], spans: list[Span]) -> tuple[list[Span], list[KeyRange]]:
+def _cover(
+    pieces: Sequence[_RegionRange], spans: list[ChangedRange]
+) -> tuple[list[ChangedRange], list[KeyRange]]:
     """Divide pieces into the parts that `spans` cover, and the gaps between those."""
     covered, gaps = [], []
     spans = sorted(spans, key=attrgetter("start"), reverse=True)
@@ -213,7 +215,7 @@ def _cover(pieces: Sequence[_Piece], spans: list[Span]) -> tuple[list[Span], lis
                 gaps.append(KeyRange(start, span.start))
                 start = span.start
             if start < (stop := min(span.end, piece.end)):
-                covered.append(Span(start, stop, span.keys))
+                covered.append(ChangedRange(start, stop, span.keys))
                 start = stop
         if start < piece.end:
             gaps.append(KeyRange(start, piece.end))

@@ -48,7 +48,7 @@ class OpenLock(Struct, frozen=True):
         return f"key {self.key.hex().upper()} is locked since {self.start_ts}: {self.why}"
 
 
-class _Outcome(Struct, frozen=True):
+class _TxnOutcome(Struct, frozen=True):
     """The outcome of a transaction. `commit_ts` is 0 if it was rolled back."""
 
     commit_ts: int
@@ -69,7 +69,7 @@ class LockResolver:
         self._pushes = bypassed is not None
         self._bypassed = set() if bypassed is None else bypassed
         self._bypassed_before = frozenset(self._bypassed)
-        self._known: dict[int, _Outcome] = {}
+        self._known: dict[int, _TxnOutcome] = {}
         self.ended = 0
 
     def resolve(self, start: bytes, end: bytes, ts: int) -> OpenLock | None:
@@ -165,7 +165,7 @@ class LockResolver:
 
     def _find_outcomes(
         self, locks: Iterable[LockInfo], now: int, read_ts: int = 0
-    ) -> tuple[dict[int, _Outcome], OpenLock | None]:
+    ) -> tuple[dict[int, _TxnOutcome], OpenLock | None]:
         """Find out whether the transactions that own these locks were committed or rolled back.
 
         Return two things: a dict from each ended transaction's start_ts to its outcome, and the
@@ -173,7 +173,7 @@ class LockResolver:
         lock TTL has expired is rolled back or committed. If `read_ts` is set, live transactions are
         pushed past it, and those that can only commit after it are bypassed instead of returned.
         """
-        outcomes: dict[int, _Outcome] = {}
+        outcomes: dict[int, _TxnOutcome] = {}
         undecided: dict[int, str] = {}
         open_lock = None
         for lock in locks:
@@ -183,10 +183,10 @@ class LockResolver:
             if start_ts not in outcomes and start_ts not in undecided:
                 found = self._find_outcome(lock, now, read_ts)
                 if found == _PUSHED or (
-                    isinstance(found, _Outcome) and 0 < read_ts < found.commit_ts
+                    isinstance(found, _TxnOutcome) and 0 < read_ts < found.commit_ts
                 ):
                     self._bypassed.add(start_ts)
-                elif isinstance(found, _Outcome):
+                elif isinstance(found, _TxnOutcome):
                     outcomes[start_ts] = found
                 else:
                     undecided[start_ts] = found
@@ -195,7 +195,7 @@ class LockResolver:
                 open_lock = OpenLock(lock.key, lock.primary_lock, start_ts, why)
         return outcomes, open_lock
 
-    def _find_outcome(self, lock: LockInfo, now: int, read_ts: int) -> _Outcome | str:
+    def _find_outcome(self, lock: LockInfo, now: int, read_ts: int) -> _TxnOutcome | str:
         """Return the outcome of a lock's transaction, or the reason why it has none yet.
 
         An expired transaction is rolled back or committed by this call.
@@ -206,7 +206,7 @@ class LockResolver:
             if not has_expired and not read_ts:
                 return _ALIVE
             found = self._ask_primary(lock, now, read_ts)
-            if not isinstance(found, _Outcome):
+            if not isinstance(found, _TxnOutcome):
                 return found
             if len(self._known) >= _REMEMBERED:
                 self._known.clear()
@@ -214,7 +214,7 @@ class LockResolver:
             self.ended += has_expired and not 0 < read_ts < found.commit_ts
         return self._known[start_ts]
 
-    def _ask_primary(self, lock: LockInfo, now: int, read_ts: int) -> _Outcome | str:
+    def _ask_primary(self, lock: LockInfo, now: int, read_ts: int) -> _TxnOutcome | str:
         status = self._status(lock, now, read_ts)
         if status.error.HasField("txn_not_found"):
             if not _has_expired(lock.lock_version, lock.lock_ttl, now):
@@ -235,7 +235,7 @@ class LockResolver:
             return _PUSHED if read_ts and status.action == Action.MinCommitTSPushed else _ALIVE
         if not status.commit_version and status.action not in _ROLLED_BACK:
             return f"TiKV did not commit or roll back its transaction (action {status.action})"
-        return _Outcome(status.commit_version)
+        return _TxnOutcome(status.commit_version)
 
     def _status(
         self,
@@ -262,7 +262,7 @@ class LockResolver:
         primary = lock.primary_lock
         return self._stores.call(primary, lambda store: store.tikv.KvCheckTxnStatus, request)[0]
 
-    def _end_async(self, primary: LockInfo) -> _Outcome | None:
+    def _end_async(self, primary: LockInfo) -> _TxnOutcome | None:
         """Commit or roll back an async-commit transaction, as its secondary locks determine.
 
         Return the outcome, or None if the transaction fell back to ordinary two-phase commit.
@@ -292,7 +292,7 @@ class LockResolver:
                 f"cannot resolve locks: transaction {start_ts} was committed at "
                 f"{reported_commit_ts}, before the min_commit_ts of one of its locks"
             )
-        end = _Outcome(commit_ts if reported_commit_ts is None else reported_commit_ts)
+        end = _TxnOutcome(commit_ts if reported_commit_ts is None else reported_commit_ts)
         for _keys, answer in self._by_region(
             [*primary.secondaries, primary.key],
             lambda store: store.tikv.KvResolveLock,
@@ -303,7 +303,7 @@ class LockResolver:
             check_answer(answer.error)
         return end
 
-    def _clear(self, key: bytes, outcomes: dict[int, _Outcome]) -> None:
+    def _clear(self, key: bytes, outcomes: dict[int, _TxnOutcome]) -> None:
         """Commit or roll back the locks of finished transactions in the Region that contains `key`.
 
         `outcomes` maps the start_ts of each transaction to its outcome.

@@ -123,7 +123,9 @@ def _ask_in_turn(
         for number, endpoint in enumerate(endpoints):
             share = attempt.left / (len(endpoints) - number)
             try:
-                return read(_fetch_within(share, _Request(method, endpoint + path, tls, content)))
+                return read(
+                    _fetch_within(share, _HttpRequest(method, endpoint + path, tls, content))
+                )
             except ValueError as e:
                 errors[endpoint] = e
         message = "".join(f"{endpoint}: {e}; " for endpoint, e in errors.items()) + "check --pd"
@@ -144,7 +146,7 @@ def _is_transient(error: ValueError) -> bool:
     return isinstance(error, _DisconnectedError)
 
 
-class _Request(Struct, frozen=True):
+class _HttpRequest(Struct, frozen=True):
     """An HTTP request to one PD server."""
 
     method: str
@@ -153,7 +155,7 @@ class _Request(Struct, frozen=True):
     content: bytes | None
 
 
-def _fetch_within(seconds: float, query: _Request) -> bytes:
+def _fetch_within(seconds: float, query: _HttpRequest) -> bytes:
     """Return the response body within `seconds`, or raise ValueError with the reason."""
     outcome: list[bytes | ValueError] = []
 
@@ -185,7 +187,7 @@ def _parse(answer: bytes) -> object:
         ) from None
 
 
-def _fetch(query: _Request, seconds: float) -> bytes:
+def _fetch(query: _HttpRequest, seconds: float) -> bytes:
     """Return the body of a successful response; raise ValueError for any failure."""
     from urllib3.exceptions import HTTPError, ProtocolError, SSLError
 
@@ -217,7 +219,7 @@ def _describe_connection_error(error: Exception) -> str:
     return f"PD does not answer ({type(error).__name__})"
 
 
-def _diagnose_tls(query: _Request, seconds: float, is_disconnected: bool) -> str | None:
+def _diagnose_tls(query: _HttpRequest, seconds: float, is_disconnected: bool) -> str | None:
     """Find out whether a TLS problem made an HTTPS server drop the connection.
 
     Return a description of the problem, such as a rejected client certificate, or None if none is
@@ -233,7 +235,7 @@ def _diagnose_tls(query: _Request, seconds: float, is_disconnected: bool) -> str
     return try_tls(at.hostname, at.port or 443, query.tls, seconds, "http/1.1")
 
 
-def _content(query: _Request, end: float) -> bytes:
+def _content(query: _HttpRequest, end: float) -> bytes:
     import urllib3
 
     url = query.url

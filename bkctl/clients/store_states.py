@@ -35,13 +35,13 @@ class _Status(Struct):
     region_count: int = 0
 
 
-class _Entry(Struct):
+class _ListedStore(Struct):
     store: _Store
     status: _Status
 
 
 class _Listing(Struct):
-    stores: tuple[_Entry, ...]
+    stores: tuple[_ListedStore, ...]
 
 
 class StoreStates(Struct, frozen=True):
@@ -78,7 +78,7 @@ def describe_stores(urls: str, tls: Tls | None, states: Collection[str]) -> list
     ]
 
 
-def _entries(document: object) -> tuple[_Entry, ...]:
+def _entries(document: object) -> tuple[_ListedStore, ...]:
     try:
         return msgspec.convert(document, _Listing).stores
     except msgspec.ValidationError as e:

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.history.model import History, KeyHistory, Searching
+from bkctl.history.model import History, KeyHistory, SearchesAhead
 from bkctl.history.schemas import Definition, PhysicalTable
 from bkctl.keys import KeyRange
 from bkctl.process.phases import phase
@@ -72,7 +72,7 @@ def select_tables(
                 f"table {info.full_name}: its changes cannot be read ({info.problem}); exclude the "
                 "table with --filter"
             )
-    if isinstance(history, Searching):
+    if isinstance(history, SearchesAhead):
         parts = (TablePart(table.id) for table in selected)
         history.expect([KeyRange(rows.prefix, rows.end) for rows in parts])
     return selected

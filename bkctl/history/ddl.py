@@ -24,7 +24,7 @@ class Ddl(Struct, frozen=True, order=True):
     statement: str
 
 
-class _Job(DdlJob, frozen=True):
+class _JobWithQuery(DdlJob, frozen=True):
     schema_name: str = ""
     table_name: str = ""
     query: str = ""
@@ -56,9 +56,9 @@ def list_ddl(
     return sorted(found)
 
 
-def _decode(value: bytes) -> _Job:
+def _decode(value: bytes) -> _JobWithQuery:
     try:
-        return msgspec.json.decode(value, type=_Job)
+        return msgspec.json.decode(value, type=_JobWithQuery)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
         raise CorruptionError(f"cannot read TiDB's DDL history: invalid DDL job ({e})") from None
 

@@ -87,7 +87,7 @@ class HasGaps(Protocol):
 
 
 @runtime_checkable
-class Searching(Protocol):
+class SearchesAhead(Protocol):
     """A history that can search many key ranges for changes at the cost of a few."""
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:

@@ -18,7 +18,7 @@ import rocksdict
 
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.raft.raft_apply import rocks_kv
-from bkctl.raft.raft_apply.apply_process import Applying, ApplyLog, Finish, PinLog, ReadLog
+from bkctl.raft.raft_apply.apply_process import ApplyHandler, ApplyLog, Finish, PinLog, ReadLog
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.raft_log.locate import EnginePlace
 from bkctl.raft.regions import ClusterRegions, cluster_regions
@@ -143,7 +143,7 @@ class Led:
         self.kv = MemoryKv(left.records)
         self.ident = StoreIdent(CLUSTER_ID, left.store.id)
         self._folder = left.folder
-        self._applying = Applying()
+        self._applying = ApplyHandler()
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         place = EnginePlace((self._folder / "raft-engine",))

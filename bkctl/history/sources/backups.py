@@ -67,7 +67,7 @@ def backup_history(
     )
     _check_comparable(storage.url, old, new)
     with contextlib.closing(ChainValues(storage, old)) as old_values:
-        yield _NetHistory(_Side(old), _Side(new), old_values)
+        yield _NetHistory(_ComparedChain(old), _ComparedChain(new), old_values)
 
 
 def _check_comparable(url: str, old: ChainReader, new: ChainReader) -> None:
@@ -93,7 +93,7 @@ def _describe(chain: ChainReader) -> str:
     return f"backup {chain.backups[-1]} ({format_ts(chain.end_ts)})"
 
 
-class _Side:
+class _ComparedChain:
     """The older or the newer of the two compared backup chains, with its table schemas."""
 
     def __init__(self, chain: ChainReader) -> None:
@@ -128,7 +128,7 @@ def _json(document: Document | None) -> bytes | None:
 class _NetHistory:
     is_net = True
 
-    def __init__(self, old: _Side, new: _Side, old_values: ChainValues) -> None:
+    def __init__(self, old: _ComparedChain, new: _ComparedChain, old_values: ChainValues) -> None:
         self._old, self._new, self._old_values = old, new, old_values
         self.start_ts, self.end_ts = old.chain.end_ts, new.chain.end_ts
         self._dropped = keys_of_ids(old.by_id.keys() - new.by_id.keys())
@@ -178,10 +178,10 @@ class _NetHistory:
                     yield KeyHistory(key, before, [Version(self.end_ts, 0, after)])
 
     @property
-    def _sides(self) -> tuple[_Side, _Side]:
+    def _sides(self) -> tuple[_ComparedChain, _ComparedChain]:
         return self._old, self._new
 
-    def _check_covered(self, side: _Side, keys: KeySet) -> None:
+    def _check_covered(self, side: _ComparedChain, keys: KeySet) -> None:
         missing = keys - side.chain.coverage.complete_keys
         if not missing:
             return

@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
-from bkctl.clients.changed_ranges import ChangeFinder, Span
+from bkctl.clients.changed_ranges import ChangedRange, ChangeFinder
 from bkctl.clients.reading import Page, Pages, last_raw_key, raw_pages
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import decode, encode
@@ -48,8 +48,8 @@ class ClusterScan:
         self._start_ts = start_ts
         self._finder = ChangeFinder(raw, start_ts, end_ts, locks.clear, self._show_progress)
         self._expected: set[KeyRange] = set()
-        self._spans: dict[KeyRange, list[Span]] = {}
-        self._unread: set[Span] = set()
+        self._spans: dict[KeyRange, list[ChangedRange]] = {}
+        self._unread: set[ChangedRange] = set()
         self._found = self._records = 0
         self._is_searching = self._has_warned = False
         self._shown_at = time.monotonic()
@@ -58,14 +58,14 @@ class ClusterScan:
         """Register disjoint key ranges, so that a `search` for one searches all of them at once."""
         self._expected = set(ranges) - self._spans.keys()
 
-    def search(self, keys: KeyRange) -> list[Span]:
+    def search(self, keys: KeyRange) -> list[ChangedRange]:
         """Return the parts of a range that may have changed, which are at most a Region each."""
         if keys not in self._spans:
             ranges = self._expected if keys in self._expected else [keys]
             self._search(sorted(ranges, key=attrgetter("start_key")))
         return self._spans[keys]
 
-    def changed_pages(self, spans: Sequence[Span]) -> Pages:
+    def changed_pages(self, spans: Sequence[ChangedRange]) -> Pages:
         """Yield pages of write CF records with the history of each changed key in `spans`."""
         for whole in spans:
             pending = [whole]
@@ -100,7 +100,9 @@ class ClusterScan:
         if (keys := sum(span.keys or 0 for span in spans)) >= _MANY_KEYS:
             self._notify(Routine(f"reading {keys:,} changed rows in {len(spans):,} Regions"))
 
-    def _read_front(self, span: Span, changed: int) -> Generator[Page, None, list[Span]]:
+    def _read_front(
+        self, span: ChangedRange, changed: int
+    ) -> Generator[Page, None, list[ChangedRange]]:
         """Yield the records of a span's first keys, and return the spans that remain to be read."""
         upper, last, read = encode(span.end), b"", 0
         for keys, values in self.pages("write", encode(span.start), upper):
@@ -118,7 +120,7 @@ class ClusterScan:
                         return list(self._finder.find(parts))
                 elif self._ends_history(final, values[len(keys) - 1]):
                     yield keys, values
-                    rest = Span(current + b"\0", span.end, changed)
+                    rest = ChangedRange(current + b"\0", span.end, changed)
                     return [rest] if rest.start < rest.end else []
             yield keys, values
         return []

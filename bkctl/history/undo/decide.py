@@ -73,7 +73,7 @@ class RowDecision(Struct, frozen=True):
     kept: Sequence[int] = ()
 
 
-class _Entry(Struct, frozen=True, gc=False):
+class _StackEntry(Struct, frozen=True, gc=False):
     """A write on a history stack. `previous` is the row before it, or () for merged writes."""
 
     ts: int
@@ -101,10 +101,10 @@ class RowHistory:
         self.current: Row | None = None
         self.since = 0
         self._automatic = automatic
-        self._columns: dict[int, list[_Entry]] = defaultdict(list)
-        self._whole: list[_Entry] = []
+        self._columns: dict[int, list[_StackEntry]] = defaultdict(list)
+        self._whole: list[_StackEntry] = []
         # Updates that changed only ON UPDATE columns have set others to the values that they had.
-        self._touches: list[_Entry] = []
+        self._touches: list[_StackEntry] = []
         self._locked_at = 0
         self._doubt = ""
         self._reversal: Write | None = None
@@ -169,7 +169,7 @@ class RowHistory:
 
     def _push(self, write: Write, *, is_selected: bool) -> None:
         old, new = write.before, write.after
-        entry = _Entry(write.ts, is_selected, old, write.is_uncertain, new is None)
+        entry = _StackEntry(write.ts, is_selected, old, write.is_uncertain, new is None)
         if old is None or new is None or write.is_uncertain:
             if old or new:
                 _append(self._whole, entry)
@@ -215,9 +215,9 @@ class RowHistory:
                 _pop_from(self._columns[n], entry.ts)
                 self._touches = [each for each in self._touches if each.ts != entry.ts]
             if entry is None or entry.ts < replaced_at:
-                _append(self._columns[n], _Entry(write.ts, False, old))
+                _append(self._columns[n], _StackEntry(write.ts, False, old))
 
-    def _entry_with(self, n: int, value: str, until: int) -> _Entry | None:
+    def _entry_with(self, n: int, value: str, until: int) -> _StackEntry | None:
         """Return the last write before `until` that overwrote `value` in column `n`, or None."""
         stack = (each for each in reversed(self._columns.get(n, ())) if each.ts < until)
         return next((each for each in stack if each.previous and each.previous[n] == value), None)
@@ -241,7 +241,7 @@ class RowHistory:
             if current and old and old[n] == current[n]:
                 _pop_from(stack, run[0].ts)
 
-    def _decide_replaced(self, first: _Entry, overwrites: bool) -> RowDecision:
+    def _decide_replaced(self, first: _StackEntry, overwrites: bool) -> RowDecision:
         """Decide how to revert a row that the write `first` inserted, deleted or maybe replaced."""
         current, reverted = self.current, self._decide_columns(first.previous, first.ts, overwrites)
         is_uncertain = any(each.is_uncertain for each in self._whole if each.ts >= first.ts)
@@ -299,7 +299,7 @@ class RowHistory:
         return RowDecision(tuple(wanted), reason, conflicting, kept=kept)
 
 
-def _append(stack: list[_Entry], entry: _Entry) -> None:
+def _append(stack: list[_StackEntry], entry: _StackEntry) -> None:
     """Push a write onto a history stack, and compact the stack if it exceeds `_MOST_ENTRIES`.
 
     Of the older entries, the first write to revert is kept, and later writes are merged into one.
@@ -307,33 +307,33 @@ def _append(stack: list[_Entry], entry: _Entry) -> None:
     stack.append(entry)
     if len(stack) <= _MOST_ENTRIES:
         return
-    old, summary = stack[:-_RECENT_ENTRIES], list[_Entry]()
+    old, summary = stack[:-_RECENT_ENTRIES], list[_StackEntry]()
     if first := _first_selected(old):
         later = [each for each in old if each.ts > first.ts]
         summary.append(first)
         if later:
             is_selected = all(each.is_selected for each in later)
             is_uncertain = any(each.is_uncertain for each in later)
-            summary.append(_Entry(later[-1].ts, is_selected, (), is_uncertain))
+            summary.append(_StackEntry(later[-1].ts, is_selected, (), is_uncertain))
     else:
-        summary.append(_Entry(old[-1].ts, False, (), any(each.is_uncertain for each in old)))
+        summary.append(_StackEntry(old[-1].ts, False, (), any(each.is_uncertain for each in old)))
     stack[:-_RECENT_ENTRIES] = summary
 
 
-def _pop_from(stack: list[_Entry], ts: int) -> None:
+def _pop_from(stack: list[_StackEntry], ts: int) -> None:
     while stack and stack[-1].ts >= ts:
         stack.pop()
 
 
-def _first_selected(stack: Sequence[_Entry]) -> _Entry | None:
+def _first_selected(stack: Sequence[_StackEntry]) -> _StackEntry | None:
     return next((each for each in stack if each.is_selected), None)
 
 
-def _has_other_after(stack: Sequence[_Entry], ts: int) -> bool:
+def _has_other_after(stack: Sequence[_StackEntry], ts: int) -> bool:
     return any(each.ts > ts and not each.is_selected for each in stack)
 
 
-def _selected_run(stack: Sequence[_Entry]) -> Sequence[_Entry]:
+def _selected_run(stack: Sequence[_StackEntry]) -> Sequence[_StackEntry]:
     """Return the consecutive writes at the top of a history stack that are to be reverted."""
     start = len(stack)
     while start and stack[start - 1].is_selected:

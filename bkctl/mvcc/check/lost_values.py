@@ -45,7 +45,7 @@ class LostValues(Struct, frozen=True):
     - `db_dir`: the store snapshot to search.
     - `source`: the store's own directory, for messages.
     - `spans`: the ranges of data keys to search. They must not split the versions of a user key.
-    - `gone`: the data keys of the default CF that are known to be lost.
+    - `known_lost`: the data keys of the default CF that are known to be lost.
     - `is_raw`: whether the store holds RawKV data.
     - `has_plain_keys`: whether the keys are stored without memcomparable encoding.
     """
@@ -53,7 +53,7 @@ class LostValues(Struct, frozen=True):
     db_dir: Path
     source: Path
     spans: KeySet
-    gone: KeySet
+    known_lost: KeySet
     end_ts: int
     is_raw: bool = False
     has_plain_keys: bool = False
@@ -134,7 +134,7 @@ def _scan_visible_keys(
     database: Database, lower: bytes, upper: bytes, request: LostValues
 ) -> _KeyStatuses:
     scanner = EntryScanner(database, lower, upper, 0, request.end_ts)
-    values = ValueCheck(database, upper, request.gone)
+    values = ValueCheck(database, upper, request.known_lost)
     while (batch := scanner.scan_entries()) is not None:
         for segment in batch.segments:
             lost, row = values.lost(segment.default_keys.tolist()), 0
@@ -146,7 +146,7 @@ def _scan_visible_keys(
 def _locked_keys(
     database: Database, lower: bytes, upper: bytes, request: LostValues
 ) -> _KeyStatuses:
-    values = ValueCheck(database, upper, request.gone)
+    values = ValueCheck(database, upper, request.known_lost)
     locks = database.scan("lock", lower, upper)
     while records := locks.take(_BATCH):
         asked: dict[bytes, bytes] = {}
@@ -180,8 +180,8 @@ def _data_key(raw_key: bytes) -> bytes:
 class ValueCheck:
     """Checks which default CF keys have no readable value. Keys must be queried in order."""
 
-    def __init__(self, database: Database, upper: bytes, gone: KeySet) -> None:
-        self._database, self._upper, self._gone = database, upper, gone
+    def __init__(self, database: Database, upper: bytes, known_lost: KeySet) -> None:
+        self._database, self._upper, self._known_lost = database, upper, known_lost
         self._scan: ColumnScan | None = None
         # The last batch that was read: its last key, the row of each key, and its content.
         self._last = b""
@@ -192,7 +192,11 @@ class ValueCheck:
         """Return the positions in `keys` of the default CF keys whose values are missing or
         unreadable.
         """
-        left = [row for row, key in enumerate(keys) if not self._gone or key not in self._gone]
+        left = [
+            row
+            for row, key in enumerate(keys)
+            if not self._known_lost or key not in self._known_lost
+        ]
         lost = set(range(len(keys))).difference(left)
         at = 0
         while at < len(left):

@@ -161,14 +161,14 @@ def add_digests(digests: Iterable[bytes]) -> bytes:
     return bytes(halves.sum(axis=0, dtype=np.uint64).astype(">u8").tobytes())
 
 
-class _Part(Struct):
+class _SegmentSum(Struct):
     start: bytes
     count: int
     digest: bytes
 
-    def extended(self, following: _Part) -> _Part:
+    def extended(self, following: _SegmentSum) -> _SegmentSum:
         digest = add_digests((self.digest, following.digest))
-        return _Part(self.start, self.count + following.count, digest)
+        return _SegmentSum(self.start, self.count + following.count, digest)
 
 
 class SegmentBudget(Struct, frozen=True):
@@ -196,7 +196,7 @@ class SegmentSums(KeySum):
         super().__init__(secret)
         self._most, self._limit = min(budget.share, budget.limit), budget.limit
         self._step = SEGMENT_KEYS
-        self._parts: list[_Part] = []
+        self._parts: list[_SegmentSum] = []
         self._start, self._count = lower, 0
 
     def add_selected(self, keys: ByteStrings, numbers: U64, selected: Mask | None = None) -> None:
@@ -213,13 +213,13 @@ class SegmentSums(KeySum):
 
     def segments(self) -> list[tuple[bytes, bytes]]:
         """Return the first data key, without a timestamp, and the digest of each segment."""
-        parts = [*self._parts, _Part(self._start, self._count, self.digest())]
+        parts = [*self._parts, _SegmentSum(self._start, self._count, self.digest())]
         if len(parts) > self._most or (self._parts and 2 * self._count < self._step):
             parts[-2:] = [parts[-2].extended(parts[-1])]
         return [(part.start, part.digest) for part in parts]
 
     def _cut(self, start: bytes) -> None:
-        parts = [*self._parts, _Part(self._start, self._count, self.digest())]
+        parts = [*self._parts, _SegmentSum(self._start, self._count, self.digest())]
         if self._step >= _LARGE_SEGMENT_KEYS:
             self._most = self._limit
         if len(parts) > self._most:

@@ -121,7 +121,7 @@ def parse_lock(value: bytes) -> Lock:
     start_ts, pos = decode_uvarint(value, pos)
     # Locks in TiKV's oldest format end here.
     ttl, pos = decode_uvarint(value, pos) if pos < len(value) else (0, pos)
-    fields = _Fields()
+    fields = _LockFields()
     while pos < len(value):
         next_pos = fields.read(value, value[pos], pos + 1)
         if next_pos is None:
@@ -139,7 +139,7 @@ def parse_lock(value: bytes) -> Lock:
     )
 
 
-class _Fields:
+class _LockFields:
     """A parser for the optional fields of a transaction lock record, which
     keeps those bkctl uses.
     """

@@ -46,8 +46,8 @@ class ApplyProgress(Struct):
       None if there was no log to apply.
     - `entries`, `size`: the number and the total bytes of the entries applied so far.
     - `trouble`: the error that stopped the log from being applied further, if any.
-    - `agreed`: used if this Region is merged into another. The CommitMerge command carries copies
-      of this Region's last entries, and `agreed` is the index of the last copy that was applied.
+    - `merge_index`: used if this Region is merged into another. The CommitMerge command carries
+      copies of this Region's last entries; this is the index of the last copy that was applied.
     - `through`: a timestamp such that the entries left unapplied write only later versions. It is
       0 if unknown, and None if those entries contain no writes.
     - `unapplied_id`: the highest Region, peer or store ID that those entries add, or 0.
@@ -59,7 +59,7 @@ class ApplyProgress(Struct):
     entries: int = 0
     size: int = 0
     trouble: CorruptionError | None = None
-    agreed: int = 0
+    merge_index: int = 0
     through: int | None = None
     unapplied_id: int = 0
     needs_compacted: bool = False
@@ -371,7 +371,7 @@ class Applier:
                 needed = self._apply_entry(progress, entry)
                 if needed is not None:
                     yield from self._merge(progress, needed, entry)
-                progress.agreed = replica.applied
+                progress.merge_index = replica.applied
         yield from self._apply_up_to(
             progress, log_position, min(log_position.last_index, merge.commit)
         )
@@ -397,7 +397,7 @@ class Applier:
         Region's last entries. An applied entry must have the same Raft term as its copy.
         """
         replica = progress.replica
-        known = max(log_position.commit, log_position.applied, progress.agreed)
+        known = max(log_position.commit, log_position.applied, progress.merge_index)
         for entry in merge.entries:
             if known < entry.index <= replica.applied and (
                 self._log.term_of(replica.region.id, entry.index) != entry.term

@@ -102,7 +102,7 @@ class _PinnedLog(Struct, frozen=True):
         return salvage_log(self.files, keep_from, self.path)
 
 
-class Applying:
+class ApplyHandler:
     """The request handler of the subprocess that applies the Raft log."""
 
     def __init__(self) -> None:
@@ -139,7 +139,7 @@ class Applying:
             if self._read is None:
                 self._read = _OpenLog(request, kv, self._pinned, self._before_gap)
             self._read.borrow(list(self._borrowed.values()))
-            if request.tells:
+            if request.reports_replicas:
                 yield self._read.ident
                 yield from _in_batches(self._read.survey())
         elif isinstance(request, TellDamage):

@@ -45,7 +45,7 @@ from bkctl.store.snapshot.wal_copies import WalGap
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 if TYPE_CHECKING:
-    from bkctl.raft.raft_apply.apply_process import Applying
+    from bkctl.raft.raft_apply.apply_process import ApplyHandler
     from bkctl.raft.raft_apply.replica_status import ReplicaStatus
     from bkctl.raft.raft_log.excerpt import Excerpt, LogEnd
     from bkctl.store.datadir.owner import Proof
@@ -158,7 +158,7 @@ class RaftReplayer(Replayer):
 
         Call this before `read`, and then `lend` and `borrow` (`bkctl.raft.lending`).
         """
-        self._read(tells=False)
+        self._read(reports_replicas=False)
         store_id, ends = self._ask(TellEnds())
         return store_id, ends
 
@@ -186,7 +186,7 @@ class RaftReplayer(Replayer):
             return True
         if self._may_be_lost:
             self._ask(LoseLog(self._data_dir, self._at_rest))
-            if self._ask(NeedsLog(self._read_request(tells=False))) == [True]:
+            if self._ask(NeedsLog(self._read_request(reports_replicas=False))) == [True]:
                 return True
             self.finish()
         elif has_wal:
@@ -199,7 +199,7 @@ class RaftReplayer(Replayer):
     def replay(self, folder: Path, source: Path) -> None:
         if self.begin(folder, has_wal=True):
             if self._proof is None:
-                self._read(tells=False)
+                self._read(reports_replicas=False)
             self.apply()
             self.finish()
 
@@ -210,14 +210,16 @@ class RaftReplayer(Replayer):
         """
         if self._proof is not None:
             return self._read_proved(self._proof)
-        ident, *batches = self._read(tells=True)
+        ident, *batches = self._read(reports_replicas=True)
         return ident, tuple(chain.from_iterable(batches))
 
     def _read_proved(self, proof: Proof) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         from bkctl.raft.raft_apply.proved import mark_proved
 
         if self._proved_ident is None:
-            ident, *batches = self._ask(ReadRecords(self._read_request(tells=True), self._at_rest))
+            ident, *batches = self._ask(
+                ReadRecords(self._read_request(reports_replicas=True), self._at_rest)
+            )
             if (ident.cluster_id, ident.store_id) != (proof.cluster_id, proof.owner.store_id):
                 proof = replace(proof, replicas=())
             self.replica_statuses = tuple(mark_proved(chain.from_iterable(batches), proof))
@@ -257,8 +259,8 @@ class RaftReplayer(Replayer):
     def close(self) -> None:
         self._helper.close()
 
-    def _read(self, *, tells: bool) -> list[Any]:
-        replies = self._ask(self._read_request(tells=tells))
+    def _read(self, *, reports_replicas: bool) -> list[Any]:
+        replies = self._ask(self._read_request(reports_replicas=reports_replicas))
         if self._options.salvages:
             self._log_damage, unfilled = self._ask(TellDamage())
             if self._gap is not None and unfilled is not None:
@@ -266,11 +268,17 @@ class RaftReplayer(Replayer):
                 self._gap = None
         return replies
 
-    def _read_request(self, *, tells: bool) -> ReadLog:
+    def _read_request(self, *, reports_replicas: bool) -> ReadLog:
         imports, options = self._data_dir / "import", self._options
         salvages, store_id = options.salvages, options.store_id
         return ReadLog(
-            self.folder, self._source, imports, tells, salvages, store_id, options.borrows
+            self.folder,
+            self._source,
+            imports,
+            reports_replicas,
+            salvages,
+            store_id,
+            options.borrows,
         )
 
     def _narrow_gap(self, gap: WalGap, unfilled: KeySet) -> None:
@@ -305,8 +313,8 @@ def data_dir_of(db_dir: Path) -> Path:
     return db_dir.parent if db_dir.name == "db" else db_dir
 
 
-def _make() -> Applying:
-    from bkctl.raft.raft_apply.apply_process import Applying
+def _make() -> ApplyHandler:
+    from bkctl.raft.raft_apply.apply_process import ApplyHandler
 
     keep_memory()
-    return Applying()
+    return ApplyHandler()

@@ -120,7 +120,7 @@ class ReadLog(Struct, frozen=True):
     - `folder`: the directory of the store snapshot.
     - `source`: the store's own directory, for messages.
     - `imports`: the store's directory of SST files to ingest.
-    - `tells`: whether to reply with the store's identity and the status of each replica.
+    - `reports_replicas`: whether to reply with the store's identity and the status of each replica.
     - `salvages`: whether to use what is valid of a damaged Raft log, and to rebuild the store's
       identity record (StoreIdent) if it was lost.
     - `store_id`: the store ID for the rebuilt record, or None to infer it from the Regions.
@@ -130,7 +130,7 @@ class ReadLog(Struct, frozen=True):
     folder: Path
     source: Path
     imports: Path
-    tells: bool
+    reports_replicas: bool
     salvages: bool = False
     store_id: int | None = None
     borrows: bool = False

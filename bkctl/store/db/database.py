@@ -24,7 +24,7 @@ from bkctl.store.titan.merge_rewrite import is_merge_failure, merge_rewrite_erro
 if TYPE_CHECKING:
     # Imported only for batch scans: they load NumPy, which inspecting a store does not need.
     from bkctl.sst.read.key_expansion import Suffixes
-    from bkctl.store.scan.batch_scan import ColumnScan, Ways
+    from bkctl.store.scan.batch_scan import ColumnScan, ScanReaders
     from bkctl.store.scan.excluded_keys import HiddenKeys
     from bkctl.store.scan.table_cache import Tables
     from bkctl.store.titan.blobs import Blobs
@@ -173,15 +173,15 @@ class Database:
         from bkctl.store.scan.batch_scan import ColumnScan
 
         hidden = self._hidden_in(family)
-        return ColumnScan(family, lower, upper, self._ways(family, upper), suffixes, hidden)
+        return ColumnScan(family, lower, upper, self._readers(family, upper), suffixes, hidden)
 
     def _hidden_in(self, family: str) -> HiddenKeys | None:
         return self.hidden if self.hidden is not None and self.hidden.applies_to(family) else None
 
-    def _ways(self, family: str, upper: bytes) -> Ways:
-        from bkctl.store.scan.batch_scan import Ways
+    def _readers(self, family: str, upper: bytes) -> ScanReaders:
+        from bkctl.store.scan.batch_scan import ScanReaders
 
-        return Ways(
+        return ScanReaders(
             tables=lambda: self.tables(family),
             reused_codec=self.reused_codec,
             plain=lambda start, why: self._rocksdb_scan(family, start, upper, None),

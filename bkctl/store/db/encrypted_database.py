@@ -17,7 +17,7 @@ from bkctl.process.host_errors import read_failure
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.db.database import Database
 from bkctl.store.db.encrypted_fallback_scan import MemoryScan
-from bkctl.store.scan.batch_scan import ColumnScan, Ways
+from bkctl.store.scan.batch_scan import ColumnScan, ScanReaders
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.merging_scan import SEEK_CHUNK, MergedScan
 from bkctl.store.scan.rocksdb_scan import RecordScan
@@ -91,15 +91,17 @@ class EncryptedDatabase(Database):
         self, family: str, lower: bytes, upper: bytes, suffixes: Suffixes | None = None
     ) -> ColumnScan:
         hidden = self._hidden_in(family)
-        return ColumnScan(family, lower, upper, self._ways(family, upper), suffixes, hidden)
+        return ColumnScan(family, lower, upper, self._readers(family, upper), suffixes, hidden)
 
-    def _ways(self, family: str, upper: bytes) -> Ways:
+    def _readers(self, family: str, upper: bytes) -> ScanReaders:
         def fall_back(start: bytes, why: BkctlError | OSError) -> RecordScan:
             if isinstance(why, UnreadableError):
                 return self._in_memory(family, start, upper)
             raise self._store_error(why) from None
 
-        return Ways(lambda: self.tables(family), fall_back, self._blob_files(), self.reused_codec)
+        return ScanReaders(
+            lambda: self.tables(family), fall_back, self._blob_files(), self.reused_codec
+        )
 
     def _blob_files(self) -> Blobs:
         if self._blobs is None:

@@ -78,7 +78,7 @@ class _Rows:
 
 def decode_edits(chunk: RecordChunk) -> EditColumns:
     """Decode the records of a chunk of a MANIFEST."""
-    fields = _Fields(chunk)
+    fields = _EditFields(chunk)
     is_usual, numbers, count = fields.decode(), fields.numbers, len(chunk.starts)
     deletions = np.bincount(fields.deleted.of(is_usual)[0], minlength=count)
     additions = np.bincount(fields.added.of(is_usual)[0], minlength=count)
@@ -112,7 +112,7 @@ def decode_edits(chunk: RecordChunk) -> EditColumns:
     )
 
 
-class _Fields:
+class _EditFields:
     """Collects the fields of a chunk's edits; `numbers` has -1 where an edit lacks a number.
 
     The methods take the indexes of some edits and a position in each, and return the positions

@@ -33,7 +33,7 @@ _LEFT_TO_ROCKSDB = (UnreadableError, CorruptionError, StorageError, OSError)
 Stored = tuple[ByteStrings, StoredValues]
 
 
-class Ways(Struct, frozen=True):
+class ScanReaders(Struct, frozen=True):
     """The readers with which a scan can read one column family of a store.
 
     - `tables`: a function that returns the SST files for bkctl's own reader. The function raises
@@ -59,20 +59,20 @@ class ColumnScan:
         family: str,
         lower: bytes,
         upper: bytes,
-        ways: Ways,
+        readers: ScanReaders,
         suffixes: Suffixes | None = None,
         hidden: HiddenKeys | None = None,
     ) -> None:
         """Start a scan of the key range `[lower, upper)` in a column family.
 
-        - `ways`: the SST files, blob files and RocksDB fallback to read from.
+        - `readers`: the SST files, blob files and RocksDB fallback to read from.
         - `suffixes`: a filter on MVCC timestamps. Keys that do not match may be skipped.
         - `hidden`: key ranges that are always skipped, because corrupt files affect them.
         """
         self._hidden = hidden
-        self._family, self._ways, self._suffixes = family, ways, suffixes
+        self._family, self._readers, self._suffixes = family, readers, suffixes
         self._lower, self._upper = lower, upper
-        self._may_have_blobs = family == BLOB_FAMILY and ways.blobs.has_titandb
+        self._may_have_blobs = family == BLOB_FAMILY and readers.blobs.has_titandb
         self._ours: MergedScan | RowScan | None = None
         self._plain: RecordScan | None = None
         self._lookup: Lookup | None = None
@@ -140,7 +140,7 @@ class ColumnScan:
 
         To bound memory, the result may cover only the first few keys, but always at least one.
         """
-        return self._ways.blobs.resolve(keys, stored)
+        return self._readers.blobs.resolve(keys, stored)
 
     def seek(self, key: bytes) -> None:
         """Continue at the first key at or after `key`, which must follow all keys already taken."""
@@ -157,7 +157,9 @@ class ColumnScan:
         """
         try:
             if self._lookup is None:
-                self._lookup = Lookup(self._ways.tables(), self._family, self._lower, self._upper)
+                self._lookup = Lookup(
+                    self._readers.tables(), self._family, self._lower, self._upper
+                )
             return self._lookup.find(keys, plain_bytes)
         except _LEFT_TO_ROCKSDB:
             return None
@@ -171,13 +173,13 @@ class ColumnScan:
         else:
             try:
                 self._ours = MergedScan(
-                    self._ways.tables(),
+                    self._readers.tables(),
                     self._family,
                     key,
                     self._upper,
                     first_chunk,
                     self._suffixes,
-                    self._ways.reused_codec,
+                    self._readers.reused_codec,
                 )
             except _LEFT_TO_ROCKSDB as e:
                 self._fall_back(key, e)
@@ -193,13 +195,13 @@ class ColumnScan:
 
     def _open_rows(self, key: bytes) -> None:
         try:
-            self._ours = RowScan(self._ways.tables(), self._family, key, self._upper)
+            self._ours = RowScan(self._readers.tables(), self._family, key, self._upper)
         except _LEFT_TO_ROCKSDB as e:
             self._ours = None
             self._open_plain(key, e)
 
     def _open_plain(self, key: bytes, why: BkctlError | OSError) -> None:
-        self._plain = self._ways.plain(key, why)
+        self._plain = self._readers.plain(key, why)
         if self._may_have_blobs and isinstance(why, BkctlError):
             self._why = why
 

@@ -47,7 +47,7 @@ class RecordScan(Protocol):
         ...
 
 
-class Takes(Protocol):
+class PairScan(Protocol):
     """A scan whose `take(count)` returns the next (key, value) pairs in key order, or [] at the
     end.
     """
@@ -64,7 +64,7 @@ class RecordReader(Protocol):
 
     def scan(
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
-    ) -> Takes:
+    ) -> PairScan:
         """Return a scan of the records of a column family in `[lower, upper)`, in key order."""
         ...
 

@@ -67,7 +67,7 @@ def lost_values(blobs: Mapping[BlobFileMeta, str]) -> Iterator[LostKeys]:
         yield LostKeys(BLOB_FAMILY, file.smallest_key or DATA_START, upper, why, only_values=True)
 
 
-class Tolerant:
+class TolerantReader:
     """At most the first `size` bytes of a file, with zeros for the pages that have I/O errors.
 
     The records in those pages are detected later, when their checksums do not match.
@@ -103,7 +103,7 @@ def _heal_blob(snapshot: StoreSnapshot, blob: BlobFileMeta) -> Iterator[LostKeys
     name = f"{FOLDER}/{blob.name}"
     display_path = str(snapshot.source / name)
     with snapshot.open_copy(snapshot.db_dir / name) as reader:
-        tolerant, why = Tolerant(reader, blob.size), ""
+        tolerant, why = TolerantReader(reader, blob.size), ""
         try:
             if reader.size != blob.size:
                 raise CorruptionError(describe_size(display_path, reader.size, blob.size))
@@ -188,12 +188,14 @@ def _heal_file(
             why = describe_size(display_path, reader.size, file.size)
         try:
             if reader.size >= file.size:
-                return _patch(snapshot, file, Tolerant(reader, file.size) if why else reader, why)
+                return _patch(
+                    snapshot, file, TolerantReader(reader, file.size) if why else reader, why
+                )
         except (CorruptionError, StorageError) as e:
             why = why or str(e).replace(str(path), display_path)
         if reader.size != file.size and is_magic(_readable(reader, max(0, reader.size - 8), 8)):
             raise CorruptionError(f"{why}; the file ends with the footer of another SST file")
-        lost = _keep_remains(snapshot, file, Tolerant(reader, file.size), why)
+        lost = _keep_remains(snapshot, file, TolerantReader(reader, file.size), why)
     sizes[file] = path.stat().st_size
     return lost
 
@@ -225,7 +227,7 @@ def _patch(
 
 
 def _keep_remains(
-    snapshot: StoreSnapshot, file: LiveFile, reader: Tolerant, why: str
+    snapshot: StoreSnapshot, file: LiveFile, reader: TolerantReader, why: str
 ) -> list[LostKeys]:
     """Replace a file that has no usable index with its valid blocks, and return the lost ranges."""
     from bkctl.store.rescue.remains import ListedSst, Remains

@@ -20,7 +20,7 @@ from bkctl.process.temp_space import require_temp_space
 from bkctl.store.datadir.damage import DATA_END, DATA_START, LOST, UncertainKeys
 from bkctl.store.datadir.open_and_link import reading
 from bkctl.store.format.manifest import LiveFile
-from bkctl.store.snapshot.damaged_files import Tolerant, copy_of
+from bkctl.store.snapshot.damaged_files import TolerantReader, copy_of
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 
 if TYPE_CHECKING:
@@ -142,5 +142,5 @@ def copy_into(
     except (CorruptionError, StorageError):
         return None
     with reader:
-        snapshot.replace_file(file.name, copy_of(Tolerant(reader, file.size)))
+        snapshot.replace_file(file.name, copy_of(TolerantReader(reader, file.size)))
     return replace(file, level=0, family_id=ids[file.family])

@@ -66,7 +66,7 @@ class LogFilter(Struct, frozen=True):
         return (with_marked_indexes(batch) if self.has_titan else None) or batch
 
 
-class _Request(Struct, frozen=True):
+class _FilterRequest(Struct, frozen=True):
     """A request to filter the first `size` bytes of the file `path`, which is open as `link`."""
 
     log_filter: LogFilter
@@ -125,18 +125,18 @@ class ParallelFilters:
         while self._idle and self._waiting:
             helper, (log_filter, file) = self._idle.pop(), self._waiting.popleft()
             link = f"/proc/{os.getpid()}/fd/{file.descriptor}"
-            request = _Request(log_filter, file.path, link, file.size, file.key, self._reads)
+            request = _FilterRequest(log_filter, file.path, link, file.size, file.key, self._reads)
             answers = helper.ask(request)
             next(answers)  # This sends the request; the first answer is empty.
             self._running.append((helper, answers))
 
 
-def _make() -> Callable[[_Request], Iterator[_Answer]]:
+def _make() -> Callable[[_FilterRequest], Iterator[_Answer]]:
     keep_memory()
     return _filter_file
 
 
-def _filter_file(request: _Request) -> Iterator[_Answer]:
+def _filter_file(request: _FilterRequest) -> Iterator[_Answer]:
     held: list[bytes] = []
     size, progress = 0, WalProgress()
     yield []

@@ -49,7 +49,7 @@ class _Result(Struct, frozen=True):
     table: TableHead | None = field(name="TableInfo", default=None)
 
 
-class _Job(Struct, frozen=True):
+class _AttributesJob(Struct, frozen=True):
     type: int
     state: int
     table_id: int
@@ -72,7 +72,7 @@ def read_attributes(records: Records, report: Callable[[str], None]) -> dict[int
         if kind not in (_SET_ON_TABLE, _SET_ON_PARTITION) and not changes_ids:
             continue
         try:
-            job = msgspec.json.decode(value, type=_Job)
+            job = msgspec.json.decode(value, type=_AttributesJob)
         except (ValueError, msgspec.MsgspecError, RecursionError) as e:
             report(f"cannot read a DDL job that may have changed table attributes: {e}")
             continue
@@ -90,7 +90,7 @@ def _physical_ids(table: TableHead) -> dict[str, int]:
     return {"": table.id} | {each.name.lower(): each.id for each in table.partitions}
 
 
-def _apply_statement(found: dict[int, Attributes], job: _Job, table: TableHead) -> bool:
+def _apply_statement(found: dict[int, Attributes], job: _AttributesJob, table: TableHead) -> bool:
     """Replay the `ALTER TABLE … ATTRIBUTES` statement of a DDL job.
 
     `found` maps table and partition IDs to their attributes so far, and is updated in place. Return
@@ -112,7 +112,7 @@ def _apply_statement(found: dict[int, Attributes], job: _Job, table: TableHead) 
     return True
 
 
-def _follow_new_ids(found: dict[int, Attributes], job: _Job, table: TableHead) -> None:
+def _follow_new_ids(found: dict[int, Attributes], job: _AttributesJob, table: TableHead) -> None:
     """Move table attributes to the new IDs that a TRUNCATE or EXCHANGE PARTITION job assigned.
 
     `found` maps table and partition IDs to their attributes, and is updated in place. `table` is

@@ -9,7 +9,7 @@ import pytest
 from rocksdict import Rdict
 
 from bkctl.codec.proto import raft_serverpb_pb2
-from bkctl.raft.raft_apply.apply_process import Applying, ApplyLog, Finish, PinLog, ReadLog
+from bkctl.raft.raft_apply.apply_process import ApplyHandler, ApplyLog, Finish, PinLog, ReadLog
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.raft_log.locate import find_raft_log
 from bkctl.raft.replayed_store import RaftSource
@@ -93,9 +93,9 @@ def read(path: Path) -> dict[str, dict[bytes, bytes]]:
     return found
 
 
-def apply_log(applying: Applying, store: Path, mode: RaftLogMode) -> list[ReplicaStatus]:
+def apply_log(applying: ApplyHandler, store: Path, mode: RaftLogMode) -> list[ReplicaStatus]:
     """Apply the pinned log to its end; what is told of the regions."""
-    reading = ReadLog(store / "db", store / "db", store / "import", tells=False)
+    reading = ReadLog(store / "db", store / "db", store / "import", reports_replicas=False)
     assert not [*applying(reading)]
     told = [each for batch in applying(ApplyLog(mode)) for each in batch]
     assert not [*applying(Finish())]
@@ -117,7 +117,7 @@ def test_logs_are_applied_as_a_model_applies_them(tmp_path: Path) -> None:
         local = make(seed, mode, folder)
         place = find_raft_log(folder)
         assert place is not None
-        applying = Applying()
+        applying = ApplyHandler()
         assert [*applying(PinLog(place, folder, seed % 5 == 0, False))] == []
         told = apply_log(applying, folder, RaftLogMode(mode))
         expected = local.expected(mode)

@@ -124,7 +124,7 @@ def test_borrowed_entries_do_not_hide_a_raft_snapshot_in_the_gap(tmp_path: Path)
     def pinned(log: Any) -> Any:
         return SimpleNamespace(salvage=lambda keep_from: SalvagedLog(log))
 
-    request = ReadLog(tmp_path, tmp_path, tmp_path, tells=False, salvages=True)
+    request = ReadLog(tmp_path, tmp_path, tmp_path, reports_replicas=False, salvages=True)
     opened = _OpenLog(request, store.kv, pinned(store.log), before)
     opened.borrow([other.log])
     assert opened.unfilled == KeySet.of([KeyRange(b"zm", b"{")])

@@ -11,7 +11,7 @@ import pytest
 from rocksdict import Options, SstFileWriter
 
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
-from bkctl.raft.raft_apply.apply_process import Applying, ApplyLog, Finish, PinLog, ReadLog
+from bkctl.raft.raft_apply.apply_process import ApplyHandler, ApplyLog, Finish, PinLog, ReadLog
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.raft_log.locate import EnginePlace
 from bkctl.raft.replayed_store import RaftSource
@@ -62,9 +62,11 @@ def make_store(folder: Path, regions: list[Region], **logs: list[Command | bytes
 
 def apply(store: Path, mode: str = "committed") -> dict[int, ReplicaStatus]:
     """Apply its log in this process; what is told of each region."""
-    applying = Applying()
+    applying = ApplyHandler()
     assert not [*applying(PinLog(EnginePlace((store / "raft-engine",)), store, False, False))]
-    assert not [*applying(ReadLog(store / "db", store / "db", store / "import", tells=False))]
+    assert not [
+        *applying(ReadLog(store / "db", store / "db", store / "import", reports_replicas=False))
+    ]
     told = {each.region_id: each for each in chain(*applying(ApplyLog(RaftLogMode(mode))))}
     assert not [*applying(Finish())]
     return told
