@@ -25,8 +25,7 @@ from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.blocks import TRAILER_SIZE
 from bkctl.sst.format.checksums import ChecksumType
-from bkctl.sst.format.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD
-from bkctl.sst.format.compressors import compressor
+from bkctl.sst.format.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD, compressor
 from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE, BlockHandle, encode_footer, encode_handle
 from bkctl.sst.format.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
 from bkctl.sst.write.block_encoder import encode_blocks, encode_index
