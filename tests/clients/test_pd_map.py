@@ -25,7 +25,7 @@ REGIONS = [
 
 
 def listing(found: list[FakePd], told: Callable[[bytes], list[Region]]) -> Behaviour:
-    """Answers as `told` has it of the key that is asked for."""
+    """Return a fake PD handler that answers with `told`'s response for the requested key."""
 
     def answer(connection: socket.socket, ended: threading.Event) -> None:
         query = urlsplit(found[0].paths[-1]).query

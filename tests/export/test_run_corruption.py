@@ -18,7 +18,7 @@ from tests.tidb.stores import START_TS
 
 @pytest.fixture(scope="module")
 def hurt(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A store with three rows that TiDB would not have written, among others."""
+    """Return a store with three corrupt rows among valid rows."""
     path = tmp_path_factory.mktemp("hurt") / "store"
     with TikvStore(path) as store:
         tidb = MadeTidb(store, START_TS)

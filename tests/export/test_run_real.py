@@ -21,7 +21,7 @@ AS_STORED = ("--format", "parquet", "--key-format", "raw")
 
 
 def pairs_in(folder: Path) -> dict[bytes, bytes]:
-    """Keys and values of no table."""
+    """Return the exported key-value pairs that belong to no table."""
     found: dict[bytes, bytes] = {}
     for path in folder.glob("tikv.pairs.*.parquet"):
         keys, values = (pq.read_table(path).column(each).to_pylist() for each in ("key", "value"))
@@ -91,7 +91,7 @@ def test_an_encrypted_store_is_uploaded_as_plaintext(tmp_path: Path, endpoints: 
 
 
 def lines_in(url: str) -> list[bytes]:
-    """All lines of all files with rows, in order."""
+    """Return the lines of all exported data files, in order."""
     from bkctl.storage.url import open_storage, parse_storage
 
     with open_storage(parse_storage(url)) as storage:

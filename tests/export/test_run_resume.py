@@ -128,7 +128,7 @@ def test_a_concurrent_export_to_the_same_directory_is_refused(chain: Path, begun
 
 @pytest.fixture(scope="module")
 def begun(chain: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An export that was killed before it was whole."""
+    """Return the directory of an export that was killed before it finished."""
     out = tmp_path_factory.mktemp("begun") / "out"
     export_until(30, "--to", out, "--storage", chain, *SMALL)
     assert not (out / "metadata").exists()

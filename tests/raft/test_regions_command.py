@@ -26,7 +26,7 @@ def regions(lefts: list[Left] | list[Path], *given: object) -> Outcome:
 
 
 def two_of_five(folder: Path) -> list[Left]:
-    """Stores 1 and 3 of a region that three others, of which one is here, had voted on last."""
+    """Return stores 1 and 3 of a Region whose Raft logs promote the learner on store 4."""
     region = region_of(*VOTERS, Peer(4, 4, "learner"))
     return [
         left_of(folder, 1, region, [(6, None), (6, promote(Peer(4, 4)))]),

@@ -11,7 +11,7 @@ THREE = (1, 2, 3)
 
 
 def replica_status(log: tuple[int, int] = (6, 10), **facts: Any) -> ReplicaStatus:
-    """A voter's standing; peers have their store's number as an id unless they are given."""
+    """Return a voter's replica status. By default, each peer's ID is its store's ID."""
     voters = facts.pop("voters", THREE)
     values: dict[str, Any] = {
         "region_id": 2,
@@ -39,7 +39,7 @@ def replica_status(log: tuple[int, int] = (6, 10), **facts: Any) -> ReplicaStatu
 
 
 def gone(**facts: Any) -> ReplicaStatus:
-    """What is left of a replica that was removed."""
+    """Return the status of a removed replica (a tombstone)."""
     return replica_status((0, 5), state="tombstone", **facts)
 
 

@@ -36,14 +36,14 @@ _Records = dict[tuple[str, bytes], bytes]
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """A cluster without power, and the stores of it that are at hand."""
+    """A simulated cluster after a power failure, and those of its stores that are available."""
 
     cluster: Cluster
     lefts: list[Left]
 
 
 def play(seed: int, folder: Path) -> Round:
-    """A cluster's life, and what is left of it."""
+    """Simulate a random cluster history that ends in a power failure."""
     cluster = Cluster(seed)
     rng = cluster.rng
     cluster.run(rng.randint(200, 1000))
@@ -85,7 +85,7 @@ def test_selected_replicas_have_all_committed_writes(tmp_path: Path, part: int) 
 
 
 def _check_minority(played: Round, sure: Sequence[Taken]) -> None:
-    """What is at hand may be taken, if asked for; each key once."""
+    """Assert that replica selection with `allow_minority` reads no key twice."""
     _, regions, views = elect(played.lefts, allow_minority=True)
     taken = taken_of(regions, views)
     assert not regions.refused or all(r.kind == "corruption" for r in regions.refused.values())
@@ -142,7 +142,7 @@ def test_backup_has_the_latest_values_or_fails(tmp_path: Path, seed: int) -> Non
 
 
 def _last_values(records: _Records) -> dict[bytes, bytes]:
-    """What each key had last, of what was decided."""
+    """Return the newest value of each user key in the write CF `records`."""
     found: dict[bytes, bytes] = {}
     for (family, key), record in sorted(records.items(), reverse=True):
         if family == "write":

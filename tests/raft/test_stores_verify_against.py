@@ -44,7 +44,7 @@ def verify(repository: Path, paths: list[Path], *, allow_minority: bool = False)
 
 @pytest.mark.parametrize("seed", some(8, soak=(0, 1, 10)))
 def test_backup_of_several_stores_matches_the_stores(tmp_path: Path, seed: int) -> None:
-    """And of fewer of them, none differs that a majority of voters is available of."""
+    """With a subset of the stores, each Region that still has a quorum must match too."""
     played = play(seed, tmp_path)
     first, *others = paths = [write_rocksdb(left) for left in played.lefts]
     report = backup(

@@ -24,7 +24,7 @@ from tests.storage.servers import Clock
 
 
 class Flaky(LocalStorage):
-    """Fails with what stands in `errors` before it does its work; `lose` loses answers instead."""
+    """A storage that raises `errors` before an operation, or `lost` errors after it."""
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)

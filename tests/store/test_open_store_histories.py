@@ -26,7 +26,7 @@ ROUNDS = rounds(3, soak=3000)
 
 
 def taken(path: Path, *, point_in_time: bool = False) -> State | str:
-    """All that a view of a store shows, or what is said of its damage."""
+    """Return all records in a snapshot of the store, or the message of its CorruptionError."""
     try:
         with StoreSnapshot(locate(path), point_in_time=point_in_time) as view:
             if view.has_wal:
@@ -38,7 +38,7 @@ def taken(path: Path, *, point_in_time: bool = False) -> State | str:
 
 
 def shown(path: Path) -> State | None:
-    """What RocksDB shows of a copy of a store, opened as TiKV does; None if it does not open it."""
+    """Open a copy of a store as TiKV does; return its records, or None if RocksDB refuses."""
     copy = path.with_name("opened")
     shutil.copytree(path, copy)
     with contextlib.suppress(Exception), opened(copy) as db:  # rocksdict raises nothing narrower

@@ -93,7 +93,7 @@ def _finding_document(finding: OpenFinding) -> dict[str, object]:
 
 
 def status_gauges(status: RepositoryStatus) -> dict[str, float]:
-    """Return the metrics; each time is that of the worst chain that is still continued."""
+    """Return the repository's metrics; times are those of the active chain furthest behind."""
     active = [each for each in status.chains if each.condition is not Condition.ARCHIVED]
     ends = (0 if each.age is None else status.now - each.age for each in active)
     checks = (each.verified.at if each.verified else 0 for each in active)
@@ -108,7 +108,7 @@ def status_gauges(status: RepositoryStatus) -> dict[str, float]:
 
 
 def status_warnings(status: RepositoryStatus) -> Iterator[str]:
-    """Yield a message for each problem that needs a person."""
+    """Yield a warning for each repository problem that needs an operator's attention."""
     if not status.chains:
         yield f"{status.url}: there is no published backup; check the URL and the schedule"
     for chain in status.chains:
@@ -154,9 +154,9 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
         yield "restorable", f"{count}, as of {' to '.join(ends)}" if ends else count
         yield "newest", f"{last.name}, {format_duration(chain.age or 0)} old"
         if last.facts.is_lacking:
-            yield "", "it may be missing keys or writes; bkctl show has the details"
+            yield "", "the backup may be missing keys or writes; bkctl show has the details"
         elif last.facts.reach < (last.facts.end_ts or 0):
-            yield "", f"it is known to have all writes up to {_time(last.facts.reach)}"
+            yield "", f"the backup is known to have all writes up to {_time(last.facts.reach)}"
         yield (
             "restore",
             f"{format_size(chain.size)} from {format_count(len(chain.chain), 'backup')}",

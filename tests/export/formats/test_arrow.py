@@ -15,7 +15,7 @@ from bkctl.tidb.values.table_decoder import ColumnCells
 
 
 def cells_of(*values: bytes) -> ColumnCells:
-    """Values as they lie in a row, with other bytes around them; empty ones are NULL."""
+    """Return a column's cells, with other bytes between the values; empty values are NULL."""
     strings = ByteStrings.of([bytes(SLACK), *values, bytes(SLACK)])
     return ColumnCells(strings.slice(1, len(values) + 1), np.array([not each for each in values]))
 

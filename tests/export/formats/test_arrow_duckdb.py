@@ -39,7 +39,7 @@ def test_duckdb_reads_the_same_values_as_tidb_for_every_type(
 
 
 class Single(float):
-    """A number as FLOAT has it, so that one compares with any that is shown for it."""
+    """A float rounded to 32 bits, so that all texts of one FLOAT value compare equal."""
 
     def __new__(cls, value: Any) -> Single:
         with np.errstate(over="ignore"):
@@ -47,7 +47,7 @@ class Single(float):
 
 
 def plain(value: Any) -> Any:
-    """A value as it is compared; times are without their zone, which is UTC."""
+    """Normalize a value for comparison: round floats to 32 bits, and drop time zones."""
     if isinstance(value, float):
         return Single(value)
     return value.replace(tzinfo=None) if isinstance(value, datetime) else value
@@ -58,7 +58,7 @@ def type_in(value: Any) -> type | None:
 
 
 def of_type(kind: type, value: Any) -> Any:
-    """What SQL said, as DuckDB is to have it."""
+    """Convert a recorded SQL result to the Python type in which DuckDB returns it."""
     if value is None:
         return None
     if isinstance(value, dict):

@@ -17,7 +17,7 @@ FEW = ("--filter", "shop.came")
 
 
 def refused(to: object, *args: object) -> str:
-    """What an export says that is not begun."""
+    """Assert that an export is refused with exit code 2, and return its one-line error."""
     outcome: Outcome = bkctl("export", "--to", to, *FEW, *args, *QUIET)
     assert outcome.code == 2, outcome.stderr
     assert outcome.stderr.count("\n") == 1

@@ -21,7 +21,7 @@ PAIRS = ("tikv", "pairs")
 
 @pytest.fixture
 def repository(chain: Path, tmp_path: Path) -> Path:
-    """The chain, to be changed."""
+    """Return a copy of the backup chain that the test may modify."""
     return shutil.copytree(chain, tmp_path / "repository")
 
 

@@ -55,7 +55,7 @@ class BusyWorld(World):
                 own.end = self.now
 
     def lock(self, text, *, until=float("inf"), is_brief=False):
-        """Lock the row with this text. If it `is_brief`, a client that queues gets its turn."""
+        """Simulate a lock on the row that `text` selects; with `is_brief`, waiting gets it."""
 
         def refuse(statement):
             if text not in statement or "FOR UPDATE" not in statement or self.now >= until:

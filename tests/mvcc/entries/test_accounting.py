@@ -38,7 +38,7 @@ def test_crc64_matches_the_standard_check_value() -> None:
 @pytest.mark.parametrize("most", [0, 3, 9, 300, 2000, 40_000])
 @pytest.mark.parametrize("count", [1, 2, 301])
 def test_batch_checksum_equals_the_xor_of_record_checksums(most, count):
-    """Messages shorter than the register, of every step of lengths, and too long for all that."""
+    """Cover records shorter than the CRC register, of each length step, and very long ones."""
     random = Random(most + count)
     heads = [random.randbytes(random.randint(0, min(most, 24))) for _ in range(count)]
     tails = [random.randbytes(random.randint(0, most)) for _ in range(count)]
@@ -141,7 +141,7 @@ def test_entries_of_any_length_match_per_record_totals(records: list[tuple[bytes
 
 @given(st.lists(st.binary(max_size=20).map(encode), min_size=1, max_size=9), st.data())
 def test_a_key_that_cannot_be_decoded_is_corruption(keys: list[bytes], data: st.DataObject) -> None:
-    """One byte of one key is changed: it counts as it decodes, or not at all."""
+    """With one byte changed, a key is either counted as it decodes, or rejected."""
     row = data.draw(st.integers(0, len(keys) - 1))
     changed = bytearray(keys[row])
     changed[data.draw(st.integers(0, len(changed) - 1))] = data.draw(st.integers(0, 255))

@@ -22,7 +22,7 @@ key_sets = st.sets(
 
 
 def sum_of(keys: list[bytes], cuts: tuple[int, ...] = (), secret: bytes = b"") -> bytes:
-    """Counted in batches that end at `cuts`."""
+    """Return the digest of `keys`, added in batches that end at the positions `cuts`."""
     total = KeySum(secret)
     bounds = [0, *sorted(cuts), len(keys)]
     for start, stop in pairwise(bounds):
@@ -69,7 +69,7 @@ def test_changing_one_key_byte_changes_the_digest(keys: set[bytes], data: st.Dat
 
 
 def test_swapping_timestamps_between_keys_changes_the_digest() -> None:
-    """Each of both is there as before, only not with the same key."""
+    """The sets of keys and of timestamps stay the same; only their pairing changes."""
     before = [versioned_key(b"a", 5), versioned_key(b"b", 9)]
     after = [versioned_key(b"a", 9), versioned_key(b"b", 5)]
     assert sum_of(before) != sum_of(after)

@@ -35,7 +35,7 @@ def raw_record(ts: int, is_put: bool) -> bytes:
 
 
 class Batches:
-    """Records in batches cut anywhere."""
+    """A fake scan that returns records in batches with arbitrary boundaries."""
 
     def __init__(self, records: Sequence[Record], cuts: Iterable[int]) -> None:
         bounds = sorted({0, *cuts, len(records)})
@@ -60,7 +60,7 @@ def changed(
 
 
 def expected(store: dict[bytes, tuple[int, bool]], chain: dict[bytes, Versions]) -> list[Record]:
-    """Key by key; a KeyError tells of one that is older than the chain has it."""
+    """Compute the changed records key by key; raise KeyError if the chain's version is newer."""
     found = []
     for key in store.keys() | chain.keys():
         ts, is_put = max(chain.get(key, {0: False}).items())

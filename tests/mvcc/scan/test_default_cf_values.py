@@ -23,7 +23,7 @@ from tests.support.soak import some
 
 @pytest.fixture
 def answers(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
-    """Whether each lookup was answered; they begin with the second chunk, which comes soon."""
+    """Make point lookups start early, and return a list that records whether each succeeds."""
     told: list[bool] = []
     lookup = ColumnScan.lookup
 

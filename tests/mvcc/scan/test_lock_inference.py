@@ -29,7 +29,7 @@ def lock(
 
 
 class Locks:
-    """The lock family of a store."""
+    """A fake of a store's lock CF."""
 
     def __init__(self, locks: dict[bytes, bytes]) -> None:
         self._locks = {versioned_key(key, 0)[:-TS_SIZE]: value for key, value in locks.items()}

@@ -27,7 +27,7 @@ UNDECIDED = -1
 
 
 def scan(source: Source, start_ts: int, end_ts: int) -> Scanned:
-    """(raw key, commit_ts) of what is emitted, how many long values, and the locks decided."""
+    """Scan a store; return its (raw key, commit_ts) pairs, long value count and resolved locks."""
     database = Database(source.db_dir, source.path)
     try:
         scanner = EntryScanner(database, DATA_PREFIX, DATA_END, start_ts, end_ts)

@@ -33,7 +33,7 @@ from tests.support.soak import rounds
 def scan(
     source: Source, start_ts: int, end_ts: int
 ) -> tuple[list[tuple[bytes, int]], Accounting, int]:
-    """(raw key, commit_ts) of what is emitted, its accounting, and how many are in `default`."""
+    """Scan a store; return its (raw key, commit_ts) pairs, totals and default CF value count."""
     database = open_database(source.db_dir, source.path)
     scanner = EntryScanner(database, DATA_PREFIX, DATA_END, start_ts, end_ts)
     writes, defaults = Accounting(), Accounting()
@@ -81,7 +81,7 @@ def test_scan_matches_the_model(history: History, data: st.DataObject) -> None:
 
 
 class Sliced:
-    """A scan by columns, given out in pieces of at most so many records."""
+    """Wraps a batch scan, and limits the number of records in each batch."""
 
     def __init__(self, scan: ColumnScan, limit: int) -> None:
         self._scan, self._limit = scan, limit

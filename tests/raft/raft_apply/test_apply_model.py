@@ -37,7 +37,7 @@ def make(seed: int, mode: str, folder: Path) -> Local:
 
 
 def check(found: dict[str, dict[bytes, bytes]], expected: Store) -> None:
-    """All records of all families, and the regions."""
+    """Assert that the records of all CFs and the Region metadata match the model."""
     for family in FAMILIES:
         pairs = {key[1:]: value for key, value in found[family].items() if key[:1] == b"z"}
         assert pairs == expected.kv[family], family
@@ -69,7 +69,7 @@ def check_region(
 
 
 def check_replica_statuses(found: list[ReplicaStatus], expected: Store, local: Local) -> None:
-    """Each region once, as it is; complete only where nobody else can know more."""
+    """Assert that each Region has exactly one status, and that the status matches the model."""
     replica_statuses = {replica_status.region_id: replica_status for replica_status in found}
     assert replica_statuses.keys() == expected.regions.keys()
     assert len(replica_statuses) == len(found)
@@ -94,7 +94,7 @@ def read(path: Path) -> dict[str, dict[bytes, bytes]]:
 
 
 def apply_log(applying: ApplyHandler, store: Path, mode: RaftLogMode) -> list[ReplicaStatus]:
-    """Apply the pinned log to its end; what is told of the regions."""
+    """Apply the store's Raft log in `mode`, and return the replica statuses."""
     reading = ReadLog(store / "db", store / "db", store / "import", reports_replicas=False)
     assert not [*applying(reading)]
     told = [each for batch in applying(ApplyLog(mode)) for each in batch]

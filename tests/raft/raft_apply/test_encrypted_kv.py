@@ -32,7 +32,7 @@ SECRET = b"applied-and-never-plain"
 
 
 def operate(kv: RocksKv | EncryptedKv, sst: Path, seed: int) -> list[object]:
-    """Random reads and writes; what was read."""
+    """Run random reads and writes on a KV store, and return the results of the reads."""
     rng, seen = random.Random(seed), list[object]()
 
     def key() -> bytes:
@@ -95,7 +95,7 @@ def test_writes_are_read_and_persisted_as_with_rocksdb(
 
 @pytest.fixture
 def cut_store(tmp_path: Path) -> Path:
-    """A real store as a loss of power left it: what was acknowledged is in its raft log alone."""
+    """Return a real store after a power failure, with acknowledged writes only in its Raft log."""
     (store,) = unpack("one", tmp_path)
     os.truncate(store / "db" / "000043.log", 1_677_594)
     return store

@@ -55,7 +55,7 @@ def acknowledged(store: Path) -> int:
 
 
 def back_up(store: Path, storage: object, *options: object) -> Any:
-    """The report of a backup, which is whole."""
+    """Take a backup that must be complete, and return its report."""
     done = bkctl(
         "backup",
         "--db",

@@ -30,7 +30,7 @@ def lock(start_ts: int, kind: bytes = b"P") -> tuple[Any, ...]:
 
 
 def through(*left: Any, applied: int = 1) -> int | None:
-    """What is told of a log whose first entries were applied, and those `left` were not."""
+    """Return the recovery point of a Region whose Raft entries `left` are unapplied."""
     store = Logged()
     store.region(region(1, b"", b""))
     store.entries(1, *[command(commit(10))] * applied, *left, commit=5 + applied)

@@ -25,7 +25,7 @@ def opened(files: LogFiles) -> list[str]:
 
 
 class Opening:
-    """Opens files, and has `between` done when the one of a number is to be opened."""
+    """A file opener that calls `between` before it first opens the log file `number`."""
 
     def __init__(self, number: int, between: Callable[[], None]) -> None:
         self.number, self.between = number, between

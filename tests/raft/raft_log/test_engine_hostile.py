@@ -29,7 +29,7 @@ INGEST = f"{UUID}_1_1_1_default_2.sst"
 
 
 def make_store(folder: Path, regions: list[Region], **logs: list[Command | bytes | None]) -> Path:
-    """A store that has applied nothing; `logs` are commands, by `r` and the region's id."""
+    """Create a store with unapplied Raft commands; `logs` has them as `r1`, `r2` and so on."""
     folder.mkdir()
     db, families = open_kv(folder / "db")
     ident = raft_serverpb_pb2.StoreIdent(cluster_id=7, store_id=1)
@@ -61,7 +61,7 @@ def make_store(folder: Path, regions: list[Region], **logs: list[Command | bytes
 
 
 def apply(store: Path, mode: str = "committed") -> dict[int, ReplicaStatus]:
-    """Apply its log in this process; what is told of each region."""
+    """Apply a store's Raft log in this process, and return each Region's replica status."""
     applying = ApplyHandler()
     assert not [*applying(PinLog(EnginePlace((store / "raft-engine",)), store, False, False))]
     assert not [

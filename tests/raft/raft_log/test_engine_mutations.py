@@ -25,7 +25,7 @@ MUTATIONS = 25
 
 
 def content(folder: Path) -> Content:
-    """All that a log answers."""
+    """Read the entire contents of the Raft log in `folder`, by Region ID."""
     with PinnedRaftEngine([folder]) as pinned:
         log = pinned.read({})
         found: Content = {}
@@ -41,7 +41,7 @@ def content(folder: Path) -> Content:
 
 
 def content_or_error(folder: Path) -> Content | BkctlError:
-    """All that a log answers, or the one line that says why it does not."""
+    """Return the contents of a Raft log, or the one-line error from reading it."""
     try:
         return content(folder)
     except BkctlError as e:
@@ -60,13 +60,13 @@ def make_log(folder: Path, seed: int) -> Simulator:
 
 
 def ends(simulator: Simulator) -> dict[Path, int]:
-    """Where the last batch of each newest file begins: damage from there on may be a torn end."""
+    """Return the offset of each newest file's last batch, where damage can be a torn write."""
     newest = simulator.append[-1], simulator.rewrite[-1]
     return {file.path: ([len(file.content), *file.places])[-1] for file in newest}
 
 
 def flipped(folder: Path, rng: random.Random) -> Iterator[tuple[Path, int]]:
-    """Have one byte of a file wrong, and put it right again afterwards."""
+    """Corrupt one byte at a time, yield its file and offset, and then restore it."""
     counting = [*files(folder, "rewrite"), *files(folder, "raftlog")]
     for _ in range(MUTATIONS):
         path = rng.choice(counting)
@@ -80,7 +80,7 @@ def flipped(folder: Path, rng: random.Random) -> Iterator[tuple[Path, int]]:
 
 
 def check_flips(folder: Path, seed: int) -> tuple[int, int, int]:
-    """How many flipped bytes are told, are without effect, are taken for a torn end."""
+    """Flip bytes in a log; count those reported, without effect, and taken for a torn write."""
     simulator = make_log(folder, seed)
     torn_from = ends(simulator)
     expected = content(folder)
@@ -98,7 +98,7 @@ def check_flips(folder: Path, seed: int) -> tuple[int, int, int]:
 
 
 def mutate(data: bytearray, rng: random.Random) -> None:
-    """Do something to a file."""
+    """Damage a file in a random way."""
     if not data:
         return
     place = rng.randrange(len(data))
@@ -120,7 +120,7 @@ def mutate(data: bytearray, rng: random.Random) -> None:
 
 
 def check_mutations(folder: Path, seed: int) -> None:
-    """Read what several mutations at once make of a log."""
+    """Read a Raft log after applying several random mutations to it."""
     make_log(folder, seed)
     rng = random.Random(seed)
     wholes = {path: path.read_bytes() for path in folder.iterdir()}
@@ -137,7 +137,7 @@ def check_mutations(folder: Path, seed: int) -> None:
 
 
 def hostile_batch(rng: random.Random) -> Batch:
-    """Items with any numbers in them, which fit their checksum."""
+    """Return a log batch with arbitrary numbers in its items, and a valid checksum."""
 
     def number() -> bytes:
         return varint(rng.choice((0, 1, 2, 5, 300, (1 << 32) - 1, (1 << 64) - 1, 1 << 63)))

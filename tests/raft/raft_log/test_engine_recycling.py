@@ -15,7 +15,7 @@ from tests.raft.raft_log.writer import Batch, FileWriter
 
 
 def recycle(folder: Path, old: int, new: int) -> None:
-    """Make the newest file of an old one, and write a batch over what it held."""
+    """Recycle an old log file as the newest one, and overwrite its start with a batch."""
     path = folder / f"{old:016}.raftlog"
     path.rename(folder / f"{new:016}.raftlog")
     file = FileWriter(folder, new)
@@ -24,7 +24,7 @@ def recycle(folder: Path, old: int, new: int) -> None:
 
 
 class During:
-    """Opens files; has `act` done after so many reads of the file of a number."""
+    """A file opener that calls `act` after `reads` reads of the log file `number`."""
 
     def __init__(self, number: int, reads: int, act: Callable[[], None]) -> None:
         self.number, self.reads, self.act = number, reads, act

@@ -39,7 +39,7 @@ def held(log: RaftEngineLog, region_id: int) -> dict[int, bytes]:
 
 
 def tables_of(folder: Path) -> dict[int, RegionTable]:
-    """What is added up of a folder's files, values included."""
+    """Replay the Raft Engine files in `folder`, and return each Region's index and values."""
     replay = BatchReplay({})
     found = [*files(folder, "rewrite"), *files(folder, "raftlog")]
     newest = {files(folder, suffix)[-1] for suffix in ("rewrite", "raftlog")}
@@ -55,7 +55,7 @@ def tables_of(folder: Path) -> dict[int, RegionTable]:
 
 
 def counting(region: Region) -> dict[int, bytes]:
-    """The entries that are not behind the state's last index."""
+    """Return a Region's entries up to the last index in its Raft state."""
     state = raft_serverpb_pb2.RaftLocalState()
     state.ParseFromString(region.values.get(b"R", b""))
     return {
@@ -86,7 +86,7 @@ def test_random_histories_match_the_reference_reader(tmp_path: Path, seed: int) 
 
 
 def check_memory(simulator: Simulator, expected: State) -> None:
-    """Nothing is lost of what the engine had; compactions alone may be forgotten."""
+    """Assert that the files hold all of the simulator's data; compacted entries may reappear."""
     for region_id, region in simulator.regions.items():
         found = expected.get(region_id, Region())
         assert found.values == {key: kept.data for key, kept in region.values.items()}

@@ -272,7 +272,7 @@ def seeming_batches(items_of: Callable[[int], bytes]) -> bytes:
 
 
 def one_value(size: int) -> bytes:
-    """The begin of items that are one value of so many bytes in all."""
+    """Return the start of a batch's items: a single put that makes them `size` bytes long."""
     length = size - 9
     number = bytes([length & 0x7F | 0x80, length >> 7 & 0x7F | 0x80, length >> 14])
     return b"\x01\x05\x03\x01\x01R" + number
@@ -281,7 +281,7 @@ def one_value(size: int) -> bytes:
 def test_search_stops_after_too_many_batch_candidates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each costs a checksum of all that follows."""
+    """Each candidate costs a checksum of the rest of the file."""
     monkeypatch.setattr(search, "_SPARE_WORK", 0)
     file = file_of(tmp_path)
     path = file.write(b"\xff" * 16 + seeming_batches(one_value))
@@ -327,7 +327,7 @@ def test_growing_file_is_read_up_to_its_size_at_opening(tmp_path: Path) -> None:
 
 
 def test_batch_being_written_is_read_once_it_is_complete(tmp_path: Path) -> None:
-    """The reader saw half of it, and then one behind it: it is whole by then."""
+    """The reader sees half a batch and then a later batch, so it reads the first again."""
     file = file_of(tmp_path)
     half = len(file.content) - 20
     content = bytes(file.add(make(6)).content)

@@ -18,7 +18,7 @@ def table(keep: int | None = None) -> RegionTable:
 
 
 def held(made: RegionTable) -> dict[int, int]:
-    """The place of each entry."""
+    """Map each Raft index in a Region's table to the position of its log batch."""
     return {
         index: place
         for start, behind, place in made.runs(made.first, made.end)
@@ -109,7 +109,7 @@ def test_rewritten_entries_are_compacted_even_if_needed() -> None:
 
 
 def test_compaction_beyond_the_last_entry_empties_the_log() -> None:
-    """A snapshot came: what is before it does not lead up to what is behind."""
+    """This happens after a Raft snapshot, which leaves a gap before the next entries."""
     made = table(keep=13)
     made.compact(30)
     assert held(made) == {}

@@ -28,7 +28,7 @@ RECORDS = records(3000)
 
 
 def salvaged(data: bytes) -> tuple[CorruptBlocks, bytes]:
-    """What was lost, and the file with that written over."""
+    """Return an SST file's corrupt blocks, and a copy of the file with those blocks replaced."""
     reader = BytesReader(data)
     damage = find_damage(reader, "x.sst", RECORDS[0][0])
     return damage, b"".join(Patch(reader, "x.sst").pieces(damage))

@@ -49,7 +49,7 @@ def flipped(data: bytes, bit: int) -> bytes:
 
 
 def bits(data: bytes) -> range:
-    """Every bit in a soak, else about one of every four bytes, of all eight places."""
+    """Return the bit positions to flip: all in a soak test, and otherwise every 31st."""
     return range(0, 8 * len(data), rounds(31, 1))
 
 
@@ -338,7 +338,7 @@ def test_the_number_of_reported_problems_is_limited() -> None:
 
 
 def bomb() -> bytes:
-    """A small file of blocks that unfold to 64 MiB each."""
+    """Return a small SST file whose blocks decompress to 64 MiB each."""
     value = bytes((64 << 20) - 100)
     block = encode_block([(internal(b"a"), value)])
     payload = varints(len(block)) + zstandard.ZstdCompressor().compress(block)
@@ -363,7 +363,7 @@ def test_memory_stays_bounded_however_far_blocks_expand() -> None:
 
 
 def touch_everything(data: bytes) -> None:
-    """Use every way into a file; only CorruptionError may come out."""
+    """Call every reading method on an SST file; only CorruptionError may be raised."""
     damages = verify(data)
     try:
         sst = SstReader(BytesReader(data), "f", ingested=True)

@@ -170,7 +170,7 @@ def all_at_once(contents, limit):
 
 
 def one_of_many(codec, payload):
-    """What becomes of a payload between two sound blocks: its plain bytes, or None if refused."""
+    """Decompress a payload between two valid blocks; return None if it is rejected."""
     sound = memoryview(compressed(compression.LZ4, PLAIN, len(PLAIN)) + bytes([4, 0, 0, 0, 0]))
     stored = [sound, memoryview(bytes(payload) + bytes([codec, 0, 0, 0, 0])), sound]
     try:

@@ -26,7 +26,7 @@ REQUESTS = {"gcs": 2, "s3": 1, "azblob": 1}
 
 
 class GcsBatches(FaultProxy):
-    """fake-gcs-server does nothing of what a batch has; this does one after the other."""
+    """A proxy that runs the requests of a batch one by one, as fake-gcs-server ignores them."""
 
     def forward(self, request: Request) -> Answer:
         if not request.target.startswith("/batch/"):
@@ -49,7 +49,7 @@ def before(endpoint: str, kind: str) -> FaultProxy:
 
 @contextmanager
 def asked(proxy: FaultProxy, kind: str) -> Iterator[tuple[FaultProxy, Storage]]:
-    """A storage behind a proxy; its waits between tries are over at once."""
+    """Yield a proxy and a storage that uses it, with retries that do not sleep."""
     with ExitStack() as stack:
         url = url_of(kind, stack.enter_context(proxy.running()).endpoint, uuid4().hex)
         storage = stack.enter_context(open_storage(parse_storage(url)))

@@ -50,7 +50,7 @@ def failure_of(call: Callable[[], None]) -> StorageError | None:
 
 @dataclass(slots=True)
 class Model:
-    """What each object may hold; None for no object.
+    """The contents that each object may have after failed calls; None means that it is absent.
 
     `unfinished` are names for which parts of a file may wait. Azurite takes them for taken, which
     Azure itself does not.
@@ -66,7 +66,7 @@ class Model:
     unfinished: set[str] = field(default_factory=set)
 
     def step(self, storage: Storage, large: int) -> None:
-        """Make one call and hold its outcome against what is known."""
+        """Make one storage call, and check its result against the model."""
         name = self.random.choice(NAMES)
         action = self.random.choice(
             (self.put, self.put, self.save, self.create, self.swap, self.remove)

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.xdist_group("object-stores")
 
 @pytest.fixture
 def aws(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
-    """A home without credentials; gives the file where a profile's belong."""
+    """Set up a home directory without AWS credentials, and return the credentials file's path."""
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -43,7 +43,7 @@ def keys(token: str) -> str:
 
 
 def expiring(proxy: FaultProxy) -> list[str]:
-    """Take no token but the one in the list it gives."""
+    """Make the proxy reject all session tokens as expired, except those in the returned list."""
     plain, valid = proxy.forward, ["first"]
 
     def forward(request: Request) -> Answer:
@@ -184,7 +184,7 @@ def list_of(storage: Storage) -> list[str]:
 
 
 def account(folder: Path, token_uri: str) -> Path:
-    """The file of a service account that gets its tokens there."""
+    """Write a service account key file that names a test's token endpoint."""
     key = rsa.generate_private_key(65537, 2048).private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,

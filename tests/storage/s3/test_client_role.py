@@ -59,7 +59,7 @@ def test_objects_are_requested_with_the_role_credentials(proxy: FaultProxy) -> N
 
 
 def expiring(proxy: FaultProxy, after: timedelta) -> list[Request]:
-    """Have credentials end so soon; gives the requests for them as they come."""
+    """Make role credentials expire after `after`, and return a growing list of their requests."""
     asked: list[Request] = []
     plain = proxy.forward
 

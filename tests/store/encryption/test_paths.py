@@ -20,7 +20,7 @@ def data_dir(tmp_path: Path) -> Path:
 
 
 def found(finder: PathFinder, path: Path, names: list[str]) -> list[str]:
-    """What of the paths to look under is in the dictionary."""
+    """Return the candidate paths for a file that the file dictionary `names` lists."""
     return [name for name in finder.find(path, iter(names)) if name in names]
 
 

@@ -66,7 +66,7 @@ def test_an_ingested_file_is_reported(nights: Nights) -> None:
 
 
 def test_files_dropped_without_replacement_are_reported(nights: Nights) -> None:
-    """As those in a range that is dropped at once."""
+    """This happens when TiKV drops all files in a key range at once."""
     nights.store.compact()
     then = pinned(nights.store.path)
     nights.drop(b"", b"zz")
@@ -84,7 +84,7 @@ def test_changes_are_unknown_after_a_restart(nights: Nights) -> None:
 
 
 def test_changes_are_unknown_after_reverting_to_an_older_copy(nights: Nights) -> None:
-    """Started again, it writes a MANIFEST of the same name, with other edits."""
+    """After a restart, the copy writes a MANIFEST with the same name but different edits."""
     path = nights.store.path
     nights.store.close()
     copy = shutil.copytree(path, path.with_name("copy"))

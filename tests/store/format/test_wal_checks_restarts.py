@@ -26,7 +26,7 @@ from tests.store.logged import FAMILIES, State
 
 
 def opened(path: Path, manifest_size: int = 1 << 20) -> Rdict:
-    """A store that does nothing by itself; it begins a new MANIFEST at this size."""
+    """Open a store without automatic compactions, and with a size limit for its MANIFEST."""
     options = {name: Options(raw_mode=True) for name in FAMILIES}
     for each in options.values():
         each.set_disable_auto_compactions(True)
@@ -39,7 +39,7 @@ def opened(path: Path, manifest_size: int = 1 << 20) -> Rdict:
 
 
 def put(db: Rdict, family: str, *keys: bytes) -> None:
-    """One batch; the value is the key."""
+    """Write the keys in one batch, each with itself as its value."""
     batch = WriteBatch(raw_mode=True)
     for key in keys:
         batch.put(key, key, db.get_column_family_handle(family))
@@ -47,7 +47,7 @@ def put(db: Rdict, family: str, *keys: bytes) -> None:
 
 
 def ingest(db: Rdict, folder: Path, key: bytes) -> None:
-    """A file for the default family; its value is `new`."""
+    """Ingest an SST file with the value `new` into the default CF."""
     writer = SstFileWriter(Options(raw_mode=True))
     writer.open(str(folder / "new.sst"))
     writer[key] = b"new"
@@ -56,7 +56,7 @@ def ingest(db: Rdict, folder: Path, key: bytes) -> None:
 
 
 def killed(db: Rdict, path: Path) -> Path:
-    """Copy what a kill would leave beside the store at `path`, and close that."""
+    """Copy the open store at `path` as a kill would leave it, and then close the original."""
     copy = path.with_name(f"{path.name}-killed")
     shutil.copytree(path, copy)
     db.close()
@@ -64,7 +64,7 @@ def killed(db: Rdict, path: Path) -> Path:
 
 
 def pairs(family: str, *keys: bytes) -> State:
-    """What `put` puts."""
+    """Return the records that `put` writes for these keys."""
     return {(family, key): key for key in keys}
 
 

@@ -58,7 +58,7 @@ def test_the_wal_is_read_only_as_far_as_one_chunk_needs() -> None:
 def test_writes_that_a_column_family_has_flushed_are_not_replayed(
     tmp_path: Path, size: int
 ) -> None:
-    """The family `write` has in files what logs before number 5 hold of it."""
+    """The write CF has flushed its writes from the WAL files numbered below 5."""
     logs = [(4, [put(11, 0, b"a", b"1"), put(12, 6, b"b", b"2")]), (5, [put(13, 6, b"c", b"3")])]
     found = []
     for number, piece in enumerate(log_pieces(logs, size)):

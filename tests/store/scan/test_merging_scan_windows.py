@@ -28,7 +28,7 @@ Record = tuple[bytes, int, int, bytes]
 
 
 class MadeTables(Tables):
-    """Files of one family, as they are told."""
+    """A set of write CF SST files that the test builds with `add`, without a MANIFEST."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -131,7 +131,7 @@ def scanned(tables: Tables, lower: bytes, upper: bytes, first: int) -> list[tupl
 
 
 def choose_windows(rng: random.Random, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Set how much is read at a time, from single blocks to all; returns the first window's."""
+    """Set random read sizes, from one block to all blocks; return the first read's size."""
     size = rng.choice([1, 50, 400, 3000, 1 << 20])
     for name in ("_MAX_CHUNK", "_MAX_RECORDS"):
         monkeypatch.setattr(merge, name, max(1, size // rng.choice([1, 1, 4])))
@@ -219,7 +219,7 @@ def test_a_batch_stays_bounded_when_records_become_small(runs, tmp_path, monkeyp
 
 
 def test_one_long_key_among_many_makes_a_batch_smaller(tmp_path, monkeypatch):
-    """All keys of a window are unfolded to the longest; too much of that is no damage."""
+    """A batch's keys are padded to the longest key; exceeding the limit is not corruption."""
     keys = [b"row%04d" % i + bytes(900 * (i == 700)) for i in range(2000)]
     tables, rng = MadeTables(tmp_path), random.Random(1)
     tables.add(1, cut([(key, 1, VALUE, b"v") for key in keys], 20, rng), rng)

@@ -23,7 +23,7 @@ def blob_file(records: bytes) -> bytes:
 
 
 class OneBlob:
-    """A view with nothing but a blob file."""
+    """A fake store snapshot that has only one blob file."""
 
     def __init__(self, db_dir: Path, content: bytes) -> None:
         self.source = self.db_dir = db_dir

@@ -242,7 +242,7 @@ def test_any_file_of_the_store_can_be_opened(plain_store: Path) -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(rounds(1, soak=40)))
 def test_flipped_and_truncated_bytes_are_never_read_wrong(killed_store: Path, seed: int) -> None:
-    """What is read of a damaged store is what the plain one reads with the same damage, or none."""
+    """A corrupt encrypted store fails, or reads like an unencrypted one with the same damage."""
     rng = random.Random(seed)
     expected = read(SourceOptions(killed_store))
     plain = shutil.copytree(killed_store, killed_store.parent / "damaged")

@@ -136,7 +136,7 @@ def packed(plain: bytes) -> bytes:
 
 
 def claims(codec: int) -> bytes:
-    """A payload that says it has 8 GiB."""
+    """Return a compressed payload that declares a size of 8 GiB."""
     if codec == ZSTD:
         return varint(8 << 30) + zstandard.ZstdCompressor().compress(bytes(1 << 20))
     if codec == LZ4:
@@ -145,7 +145,7 @@ def claims(codec: int) -> bytes:
 
 
 def more_than_it_says(codec: int) -> bytes:
-    """A payload that has more than it says."""
+    """Return a compressed payload that is larger than its declared size."""
     if codec == ZSTD:
         return varint(20) + zstandard.ZstdCompressor().compress(bytes(512 << 20))
     return varint(20) + packed(bytes(64 << 20))

@@ -44,7 +44,7 @@ def fill(store: TikvStore, count: int) -> None:
 
 
 def scanned(path: Path) -> tuple[float, Accounting]:
-    """How many seconds of the processor's time it takes to scan a store, and what is in it."""
+    """Scan a store, and return the CPU seconds and a summary of its contents."""
     counted = Accounting()
     with StoreSnapshot(locate(path)) as view:
         begun = time.process_time()
@@ -62,7 +62,7 @@ def scanned(path: Path) -> tuple[float, Accounting]:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Has the same in `plain`, and in `titan` with blob files."""
+    """Return a directory with the same data in the stores `plain` and `titan` (blob files)."""
     path = tmp_path_factory.mktemp("speed")
     fill(TikvStore(path / "plain"), VALUES)
     fill(TitanStore(path / "titan", per_file=20_000, forms=({"codec": LZ4},)), VALUES)

@@ -55,7 +55,7 @@ EXAMPLES = rounds(3, soak=100)
 
 
 class NotAsColumns:
-    """What columns are read with, where they are not to be."""
+    """A stand-in for the vectorized readers that always fails, to force the fallback readers."""
 
     def __init__(self, *_: object) -> None:
         raise UnreadableError("not as columns")
@@ -63,7 +63,7 @@ class NotAsColumns:
 
 @pytest.fixture(params=["columns", "lookups", "rows"])
 def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """How values are come by."""
+    """Force the method of reading values that the fixture's parameter names."""
     if request.param == "rows":
         monkeypatch.setattr(column_scan, "MergedScan", NotAsColumns)
         monkeypatch.setattr(column_scan, "Lookup", NotAsColumns)
@@ -80,7 +80,7 @@ def figures(counted: Accounting) -> tuple[int, int, int]:
 
 @contextmanager
 def opened(store: Path) -> Iterator[Any]:
-    """A view of a store with empty logs, without the processes that a source has."""
+    """Open a snapshot of a store whose WAL is empty, without starting subprocesses."""
     with StoreSnapshot(locate(store)) as view:
         yield SimpleNamespace(db_dir=view.db_dir, path=view.source)
 
@@ -338,7 +338,7 @@ def test_no_changed_byte_produces_a_wrong_backup(tmp_path: Path) -> None:
 
 
 def read(store: Path) -> tuple[int, int, int] | str:
-    """What is there, or the error that says why not."""
+    """Scan a store, and return its totals or the error message."""
     try:
         with opened(store) as view:
             return figures(scan(view, 0, 30)[1])

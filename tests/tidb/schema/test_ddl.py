@@ -29,7 +29,7 @@ def created(**more: Any) -> str:
 
 
 def kind(number: int, **more: Any) -> Json:
-    """A type; the names are those of a TableInfo."""
+    """Return a column type; the arguments have the names of TableInfo's fields."""
     info = {"Tp": number, "Flag": 0, "Flen": -1, "Decimal": -1, "Charset": "binary"}
     return info | {"Collate": "binary", "Elems": None} | more
 

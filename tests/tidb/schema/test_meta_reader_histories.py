@@ -22,7 +22,7 @@ MOMENTS, STEPS = 3, 12
 
 
 class Life:
-    """Does something to tables, again and again."""
+    """Applies a random operation to a fake TiDB's tables at each `step`."""
 
     def __init__(self, tidb: MadeTidb, rng: random.Random) -> None:
         self.tidb, self.rng = tidb, rng

@@ -36,7 +36,7 @@ INT, BINARY = 3, {"Charset": "binary"}
 
 
 def shown(kind: int, default: str, length: int = -1, decimals: int = -1, **more: Any) -> object:
-    """The text of a row that lacks the column."""
+    """Return the text of a column's value in a row that does not store the column."""
     column = made.column(2, "v", kind=kind)
     column["type"] |= {"Flen": length, "Decimal": decimals, **more}
     column["origin_default"] = default

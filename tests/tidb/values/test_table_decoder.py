@@ -51,7 +51,7 @@ def test_a_corrupt_row_is_identified_and_does_not_affect_other_rows(seed: int) -
 
 
 def others(table: MadeTable, rows: list[MadeRow], place: int) -> object:
-    """What is shown of all rows but one, or which one is damaged if it is another."""
+    """Decode the rows except that at `place`, or report which row is corrupt."""
     try:
         found = read(table, rows)
     except DamagedRowError as e:
@@ -60,7 +60,7 @@ def others(table: MadeTable, rows: list[MadeRow], place: int) -> object:
 
 
 def change(rng: random.Random, row: MadeRow) -> MadeRow:
-    """The row with some bytes less, or others, in its key or its value."""
+    """Return a row whose key or value is randomly truncated or changed."""
     parts = [row.handle, row.stored]
     which = rng.random() < 0.8
     data = bytearray(parts[which])

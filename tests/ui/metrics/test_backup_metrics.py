@@ -49,7 +49,7 @@ def a_report(status: str = "ok", *kinds: str, end_ts: int = END_TS) -> Report:
 
 
 def a_run(path: Path, report: Report, code: int, now: float, *, is_raw: bool = False) -> Samples:
-    """A run of one range with two files; the file afterwards."""
+    """Record a backup of one range with two files, and return the resulting metric samples."""
     metrics = RunMetrics(is_raw=is_raw)
     metrics.started(1, None, 2)
     files = (a_file("default", 10, 5000), a_file("write", 20, 4096))
@@ -118,7 +118,7 @@ def test_a_successful_run_is_recorded(path: Path) -> None:
 
 
 def test_the_data_timestamp_is_the_recovery_point(path: Path) -> None:
-    """An older copy of a store has none of today, whatever its backup's end is called."""
+    """An old copy of a store has no recent data, whatever the backup's end timestamp is."""
     a_run(path, structs.replace(a_report(), complete_through=5 << 18), 0, 1000)
     for through, told in ((9000 << 18, 9), (0, 9)):
         samples = a_run(path, structs.replace(a_report(), complete_through=through), 0, 2000)

@@ -15,7 +15,7 @@ MODES = ["rich", "plain", "none"]
 
 
 class Broken(io.StringIO):
-    """A stream nobody reads any more."""
+    """An output stream whose reader has gone, like a broken pipe."""
 
     def write(self, text: str) -> int:
         raise BrokenPipeError(32, "Broken pipe")
