@@ -42,7 +42,7 @@ from bkctl.source.model.range_progress import finished_span
 from bkctl.source.scan.chain import PlannedChain
 from bkctl.storage.base import map_concurrently
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
-from bkctl.tidb.tablecodec import META, META_END, TablePart, table_of
+from bkctl.tidb.tablecodec import META_KEYS, TablePart, table_of
 from bkctl.tidb.values.decode_column import INTEGER_TYPES, MOMENTS
 from bkctl.tidb.values.encode_default import describe_read_time, with_read_time
 
@@ -81,7 +81,7 @@ def plan_export(request: ExportRequest, contents: Contents) -> ExportReport:
 def _without_schemas(brange: BackupRange) -> Iterator[BackupRange]:
     """Remove TiDB's meta keys from a key range, and yield the ranges that remain to be exported."""
     keys = KeySet.of([KeyRange(brange.raw_start_key, brange.raw_end_key)])
-    for each in (keys - KeySet.of([KeyRange(META, META_END)])).ranges:
+    for each in (keys - META_KEYS).ranges:
         start, end = (key and encode(key) for key in (each.start_key, each.end_key))
         yield replace(brange, start_key=start, end_key=end)
 

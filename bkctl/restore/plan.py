@@ -24,7 +24,7 @@ from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_damage import ChainDamage, chain_damage, keys_to_take
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.repository.read.chain_salvage import SCHEMA_KEYS, ChainSalvage
+from bkctl.repository.read.chain_salvage import ChainSalvage
 from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss, losses_within
 from bkctl.repository.read.repaired_chain import Repairs, Replacement
 from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end, tables_named_in
@@ -33,7 +33,7 @@ from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import META, META_END
+from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS
 from bkctl.verify.files.chain import load_checked_chain
 from bkctl.verify.files.file import DEFAULT, WRITE, Finding
 
@@ -204,7 +204,7 @@ def make_restore_plan(
         unreadable = list(lost)
         if request.target == Path() and not loaded.backups[-1].meta.is_raw_kv:
             # A restore into a cluster reads the meta keys even if it does not restore them.
-            salvage.examine(KeySet((KeyRange(META, META_END),)) - requested)
+            salvage.examine(META_KEYS - requested)
             schemas = salvage.schema_reader()[0].chain
         report = loaded.backups[-1].report if len(chain) > 1 else None
         lost += losses_within(() if report is None else report.uncertain, requested)

@@ -19,12 +19,15 @@ from msgspec import Struct
 
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange, KeySet
 
 TABLE = b"t"
 META = b"m"
 META_END = b"n"
 SCHEMAS, SCHEMAS_END = b"mDB:", b"mDBt"
 """The key range of the database and table hashes; the other meta keys can be much larger."""
+META_KEYS = KeySet((KeyRange(META, META_END),))
+SCHEMA_KEYS = KeySet((KeyRange(SCHEMAS, SCHEMAS_END),))
 MAX_TABLE_ID = 1 << 48
 """IDs are allocated sequentially, so a larger one indicates a text key that starts with t."""
 RECORD_SIZE = 11

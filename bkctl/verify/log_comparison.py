@@ -19,7 +19,6 @@ from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
 from bkctl.pitr.log.schemas import has_meta_keys
-from bkctl.pitr.replay.backup import META_KEYS
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
@@ -34,6 +33,7 @@ from bkctl.source.plan.tidb_safe_point import latest_pairs, stored_safe_point
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.tablecodec import META_KEYS
 from bkctl.verify.against.comparison_plan import (
     Against,
     Comparable,

@@ -27,7 +27,7 @@ from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.register import Joined, Joining, noting_gc, was_taken_in_time
 from bkctl.backup.parts.replica_selection import Waiting
 from bkctl.backup.parts.state import AsOf, PartState
-from bkctl.backup.parts.table_keys import META_KEYS, record_table_keys
+from bkctl.backup.parts.table_keys import record_table_keys
 from bkctl.backup.pipeline import run_plan, summarize_run
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
@@ -66,6 +66,7 @@ from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.tidb.tablecodec import META_KEYS
 
 
 class PartOutcome(Struct, frozen=True):

@@ -32,7 +32,6 @@ from bkctl.backup.parts.quorum import Quorum, earlier_quorums
 from bkctl.backup.parts.register import was_taken_in_time
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
-from bkctl.backup.parts.table_keys import META_KEYS
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS, KeySet
@@ -58,6 +57,7 @@ from bkctl.source.scan.outcome import uncovered_to_errors
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import META_KEYS
 
 _LOCK_ADVICE = (
     "; run bkctl backup --part for that store again after the lock's transaction has ended; if "

@@ -19,9 +19,7 @@ from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.model.range_progress import keys_span
 from bkctl.tidb.schema.meta_reader import SchemaReader
-from bkctl.tidb.tablecodec import META, META_END
-
-META_KEYS = KeySet((KeyRange(META, META_END),))
+from bkctl.tidb.tablecodec import META_KEYS
 
 
 def record_table_keys(

@@ -11,12 +11,11 @@ from bkctl.export.model.schemas import BorrowedSchemas, Schemas, read_schemas, s
 from bkctl.export.sources.schema_choice import describe_damaged_schemas
 from bkctl.process.events import Listener
 from bkctl.repository.read.chain_reader import open_chain
-from bkctl.repository.read.chain_salvage import SCHEMA_KEYS
 from bkctl.repository.read.lost_keys import Loss, losses_within
 from bkctl.source.model.context import RunContext
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.tidb.tablecodec import POLICIES
+from bkctl.tidb.tablecodec import POLICIES, SCHEMA_KEYS
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -20,12 +20,12 @@ from bkctl.export.sources.source import Contents, tables_to_export
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
-from bkctl.repository.read.chain_salvage import SCHEMA_KEYS, ChainSalvage, salvaging
+from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
 from bkctl.repository.read.lost_keys import Loss, TablesByKey, advising_skip_damaged
 from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.source.scan.chain import plan_chain
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.tidb.tablecodec import TablePart, table_of
+from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, table_of
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

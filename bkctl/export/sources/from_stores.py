@@ -17,7 +17,7 @@ from bkctl.export.model.schemas import Schemas, read_schemas
 from bkctl.export.output.check_destination import check_apart_from_stores
 from bkctl.export.sources.schema_choice import choose_schemas
 from bkctl.export.sources.source import Contents, tables_to_export
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.raft.stores import Stores
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
@@ -38,7 +38,7 @@ from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import POLICIES, SCHEMAS, SCHEMAS_END, table_of
+from bkctl.tidb.tablecodec import POLICIES, SCHEMA_KEYS, table_of
 
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
 _RAW_KEYS = DATA_PREFIX + b"r"
@@ -173,7 +173,7 @@ def _damaged_schemas(regions: Regions, stores: Stores, scope: Scope) -> Iterator
     if found is None or not regions.skips_damaged or scope.is_raw:
         return
     if may_have_schemas_in(stores) or scope.keys is not None:
-        unreported = KeySet((KeyRange(SCHEMAS, SCHEMAS_END),))
+        unreported = SCHEMA_KEYS
         for what, ranges in (("keys", found.lost), ("uncertain keys", found.uncertain)):
             for each in disjoint_lost_keys(ranges, unreported):
                 yield (

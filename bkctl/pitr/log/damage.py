@@ -27,13 +27,12 @@ from bkctl.pitr.log.versions import OnMissing, sortable
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.read.lost_keys import Loss
-from bkctl.tidb.tablecodec import META, META_END, TABLE, table_of
+from bkctl.tidb.tablecodec import META, META_END, META_KEYS, TABLE, table_of
 
 Entries = Iterable[list[bytes]]
 """Batches of records, in the form of `bkctl.pitr.log.versions.sortable`."""
 
 _LENGTH_SIZE = 4
-_META_KEYS = KeySet((KeyRange(META, META_END),))
 _UNLISTED = "is not listed in any .meta file, and"
 
 
@@ -296,8 +295,8 @@ class LogSalvage:
 
     def uncertain(self, selected: KeySet) -> Iterator[UncoveredKeys]:
         """Yield the `selected` keys that may be wrong. A loss of meta keys concerns them all."""
-        meta = [each for each in self.losses if _META_KEYS.within(each.keys)]
-        losses = [each for each in self.losses if not _META_KEYS.within(each.keys)]
+        meta = [each for each in self.losses if META_KEYS.within(each.keys)]
+        losses = [each for each in self.losses if not META_KEYS.within(each.keys)]
         if meta:
             more = f" (and {len(meta) - 1:,} more)" if meta[1:] else ""
             reason = f"TiDB's schemas or ID counters are uncertain: {meta[0].reason}{more}"

@@ -37,7 +37,6 @@ from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.backupmeta.table_meta import TableNotes
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
-from bkctl.repository.read.chain_salvage import SCHEMA_KEYS
 from bkctl.repository.read.table_key_ranges import keys_of_tables
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
@@ -46,12 +45,11 @@ from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.named_keys import NamedKeys
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import META, META_END, TABLE, table_prefix
+from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TABLE, table_prefix
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-META_KEYS = KeySet((KeyRange(META, META_END),))
 # A log backup task observes only TiDB's keys.
 LOGGED_KEYS = META_KEYS | KeySet((KeyRange(TABLE, b"u"),))
 NAME_PREFIX = "log-"

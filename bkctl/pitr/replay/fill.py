@@ -47,12 +47,11 @@ from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import NOT_NULL, read_model
-from bkctl.tidb.tablecodec import META, META_END, hash_range, string_key
+from bkctl.tidb.tablecodec import META_KEYS, hash_range, string_key
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-_META_KEYS = KeySet((KeyRange(META, META_END),))
 NAME_PREFIX = "filled-"
 # TiDB takes the IDs of tables and DDL jobs from this counter, and has taken more since the older
 # backup. If it took one again, a new table would have the rows of another.
@@ -288,7 +287,7 @@ class _Filler:
     def write(self, folder: Path) -> Filled:
         """Create the backup in the new directory `folder`, unless there is nothing to fill."""
         request, base, older = self._request, self._base, self._older
-        meta_holes = self._holes(_META_KEYS)
+        meta_holes = self._holes(META_KEYS)
         tables = self._tables(meta_holes & self._in_older)
         holes = meta_holes | self._holes(request.select(tables))
         match = match_tables(tables, older.tables() if tables and holes else (), holes)

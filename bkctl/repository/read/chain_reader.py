@@ -57,7 +57,7 @@ from bkctl.repository.read.table_lookup import ChainTables
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+from bkctl.tidb.tablecodec import SCHEMA_KEYS
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -225,12 +225,11 @@ class ChainReader:
         return ChainTables(backup_dir, meta.tables, self._schemas)
 
     def _schemas(self) -> SchemaReader:
-        keys = KeySet((KeyRange(SCHEMAS, SCHEMAS_END),))
         layers: list[tuple[VersionReader, KeySet]] = []
         # Computing the coverage takes storage requests, so skip it if there are no meta keys.
-        if not self.newest[1].is_raw_kv and any(keys.meets(each.keys) for each in self.files):
+        if not self.newest[1].is_raw_kv and any(SCHEMA_KEYS.meets(f.keys) for f in self.files):
             is_lone = len(self._layers) == 1 and not isinstance(self.chain, RepairedChain)
-            layers = [(self._contents[0], keys)] if is_lone else self._usable_layers()
+            layers = [(self._contents[0], SCHEMA_KEYS)] if is_lone else self._usable_layers()
         return SchemaReader(partial(pairs_of_chain, layers))
 
     def not_covered(self, start: bytes, end: bytes) -> KeySet:

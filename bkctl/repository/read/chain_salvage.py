@@ -30,9 +30,8 @@ from bkctl.repository.read.lost_keys import Loss
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
 from bkctl.storage.base import map_concurrently
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+from bkctl.tidb.tablecodec import SCHEMA_KEYS
 
-SCHEMA_KEYS = KeySet((KeyRange(SCHEMAS, SCHEMAS_END),))
 # A lost range is listed in pieces around at most this many keys that newer backups have.
 _MAX_CUTS = 1000
 

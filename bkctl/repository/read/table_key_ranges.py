@@ -25,7 +25,7 @@ from bkctl.tidb.schema.meta_reader import (
     read_table,
 )
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import META, META_END, table_prefix
+from bkctl.tidb.tablecodec import META_KEYS, table_prefix
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -102,7 +102,7 @@ def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
     found = (
         each for each in schemas.all_tables(Needed.for_filter(settings)) if each.matches(settings)
     )
-    return keys | keys_of_ids(each.id for each in found) | KeySet((KeyRange(META, META_END),))
+    return keys | keys_of_ids(each.id for each in found) | META_KEYS
 
 
 def is_excluded(table: TableInfo, excluded: KeySet) -> bool:

@@ -25,7 +25,7 @@ from bkctl.errors import CorruptionError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.tidb.schema.counters import KINDS
-from bkctl.tidb.tablecodec import META, META_END, part_of, split_hash_key
+from bkctl.tidb.tablecodec import META, META_KEYS, part_of, split_hash_key
 from bkctl.verify.files.file import Advance
 
 MAX_EXAMPLES = 5
@@ -194,7 +194,7 @@ def _count(
     counts = ~is_undecided
     if certainty.meta_since:
         is_older = (ours.commit_ts == 0) & (theirs.commit_ts <= certainty.meta_since)
-        counts &= ~(is_older & _within(keys, KeySet((KeyRange(META, META_END),))))
+        counts &= ~(is_older & _within(keys, META_KEYS))
     found.ahead_ts = max(found.ahead_ts, int(ours.commit_ts[is_ahead & counts].max(initial=0)))
     _tally(found.groups, keys, np.flatnonzero(counts), ours, theirs)
     _tally(found.undecided, keys, np.flatnonzero(is_undecided), ours, theirs)

@@ -13,7 +13,7 @@ from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.schemas import has_meta_keys
-from bkctl.pitr.replay.backup import LOGGED_KEYS, META_KEYS, check_base
+from bkctl.pitr.replay.backup import LOGGED_KEYS, check_base
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
 from bkctl.pitr.replay.schemas import schemas_after
 from bkctl.pitr.replay.versions import LogWindow
@@ -26,6 +26,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.tablecodec import META_KEYS
 from bkctl.verify.against.segments import ComparedRange
 
 if TYPE_CHECKING:

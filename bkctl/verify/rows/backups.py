@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.repository.read.chain_salvage import SCHEMA_KEYS
 from bkctl.source.scan.chain import plan_chain
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.tablecodec import SCHEMA_KEYS
 from bkctl.verify.rows.compare import TABLE_KEYS, combined, judge, summed
 from bkctl.verify.rows.locate import located
 from bkctl.verify.rows.report import DAMAGED_SCHEMAS, NO_SCHEMAS, RowReport
