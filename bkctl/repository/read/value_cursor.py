@@ -17,9 +17,9 @@ from bkctl.keys import ALL_KEYS
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, encode_ts
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.chain_records import ChainRecords, ChainScan
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 

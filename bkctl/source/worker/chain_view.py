@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.mvcc.format.keys import TS_SIZE
-from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
+from bkctl.repository.read.chain_records import ChainRecords, ChainScan
 from bkctl.storage.base import NotFoundError
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys

@@ -17,7 +17,7 @@ from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.mvcc.scan.changed_scan import ChangedRawScanner
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.read.batch_reader import ChainRecords
+from bkctl.repository.read.chain_records import ChainRecords
 from bkctl.source.worker.messages import ScanTask
 from bkctl.source.worker.sst_pair_writer import RawWriter
 from bkctl.source.worker.uploader import PendingFile, Saver

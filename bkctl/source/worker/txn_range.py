@@ -21,8 +21,8 @@ from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
+from bkctl.repository.read.chain_records import ChainRecords
 from bkctl.source.worker import raw_range as raw_ranges
 from bkctl.source.worker.consumer import (
     AllVersionsConsumer,

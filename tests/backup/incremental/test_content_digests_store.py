@@ -2,7 +2,7 @@
 
 import pytest
 
-from bkctl.repository.read.batch_reader import ChainRecords
+from bkctl.repository.read.chain_records import ChainRecords
 from tests.support.backup_schedule import LONG, Nights, at
 from tests.support.handmade_backups import write_record
 from tests.support.inline_execution import inline

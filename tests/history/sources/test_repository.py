@@ -17,7 +17,7 @@ from bkctl.history.sources.log import log_history
 from bkctl.history.undo.marks import marked_transactions
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.pitr.log.backup import open_log
-from bkctl.repository.read import batch_reader
+from bkctl.repository.read import chain_records
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart, hash_range, table_prefix
 from tests.support.br.archives import BrArchive, schema
@@ -91,7 +91,7 @@ def test_before_images_come_from_the_log_or_else_from_the_newest_chain(tmp_path)
 
 @pytest.mark.parametrize("count", [5, 2000])
 def test_sparse_and_dense_changes_find_their_before_images(tmp_path, monkeypatch, count):
-    monkeypatch.setattr(batch_reader, "SCAN_CHUNK", 4096)
+    monkeypatch.setattr(chain_records, "SCAN_CHUNK", 4096)
     rng = random.Random(count)
     rows = {n: rng.randbytes(rng.choice([0, 200, 200, 256])) for n in rng.sample(range(3000), 2500)}
     backup(tmp_path / "repo/a", 10, {5: rows})

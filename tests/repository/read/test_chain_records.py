@@ -15,9 +15,9 @@ from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_ts
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.listing import read_catalog
-from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import open_chain
+from bkctl.repository.read.chain_records import ChainRecords
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.support.backup_schedule import LONG, Nights
