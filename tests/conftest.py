@@ -34,6 +34,8 @@ from tests.support import forked
 from tests.support.br.rules import problems_of
 from tests.support.br.table_rules import TablesArchive
 from tests.support.inline_execution import one_process
+from tests.support.oracles import SESSION_DIR
+from tests.support.skip_summary import SkipSummary
 from tests.support.soak import rounds
 
 if TYPE_CHECKING:
@@ -60,6 +62,10 @@ forked.install()
 
 # Building a command's options takes longer than many of the runs that tests make in this process.
 cli._command = cache(cli._command)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(SkipSummary())
 
 
 @pytest.hookimpl(wrapper=True)
@@ -101,8 +107,9 @@ def archives_are_fit_for_br() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _state_of_shared_fixtures(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Keep the commands of module and session fixtures out of the home directory."""
+    """Keep what module and session fixtures write in pytest's temporary directory."""
     with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(SESSION_DIR, str(tmp_path_factory.getbasetemp()))
         patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.getbasetemp() / "state" / "shared"))
         yield
 

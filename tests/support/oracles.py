@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
+SESSION_DIR = "TESTS_SESSION_DIR"
+"""The variable in which `tests/conftest.py` names pytest's temporary directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +33,11 @@ class OracleLine:
     default_kvs: int
 
 
+def session_folder(name: str) -> Path:
+    """Create a temporary directory for data that a helper makes once for all tests."""
+    return Path(tempfile.mkdtemp(prefix=name, dir=os.environ.get(SESSION_DIR)))
+
+
 def shared_dir() -> Path | None:
     """The folder of shared stores: beside the project, or where BKCTL_SHARED says."""
     path = Path(os.environ.get("BKCTL_SHARED", ROOT.parent / "shared"))
@@ -41,7 +48,7 @@ def require_shared() -> Path:
     """The folder of shared stores; skips the test without it."""
     path = shared_dir()
     if path is None:
-        pytest.skip("the shared stores are not here (set BKCTL_SHARED)")
+        pytest.skip("needs data that is not in the repository (BKCTL_SHARED)")
     return path
 
 
