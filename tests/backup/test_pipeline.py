@@ -21,6 +21,7 @@ from bkctl.sst.write.writer import Compression
 from examples.tikv_store import TikvStore
 from tests.support.backup_model import History
 from tests.support.forked import started
+from tests.support.generated_stores import generated_stores
 from tests.support.oracles import OracleLine, bench_tool, read_oracle, require_shared, require_tool
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup, cut_short, files_of, request
@@ -34,12 +35,12 @@ USUAL = (
 
 
 def copy(name: str, tmp_path: Path) -> Path:
-    shared = require_shared() / "stores"
+    stores = generated_stores()
     target = tmp_path / name
-    shutil.copytree(shared / name, target)
+    shutil.copytree(stores / name, target)
     for path in (target, *target.iterdir()):
         path.chmod(0o755 if path.is_dir() else 0o644)
-    shutil.copy(shared / f"{name}.regions.json", tmp_path)
+    shutil.copy(stores / f"{name}.regions.json", tmp_path)
     return target
 
 
@@ -87,7 +88,7 @@ def test_every_oracle_line_is_reproduced(name: str, codec: str, jobs: int, tmp_p
 @pytest.mark.parametrize("codec", ["zstd", "lz4", "snappy", "none"])
 def test_older_rocksdb_reads_and_ingests_the_files(codec: str, tmp_path: Path) -> None:
     sst_dump, ldb = require_tool("sst_dump"), require_tool("ldb")
-    stores = require_shared() / "stores"
+    stores = generated_stores()
     line = read_oracle(stores / "mvcc-long.oracle")[3]
     repository = tmp_path / "repo"
     backup(stores / "mvcc-long", repository, end_ts=line.end_ts, compression=Compression(codec))
@@ -116,7 +117,7 @@ def test_older_rocksdb_reads_and_ingests_the_files(codec: str, tmp_path: Path) -
 
 @pytest.mark.parametrize("name", STORES)
 def test_small_files_cover_their_ranges_exactly(name: str, tmp_path: Path) -> None:
-    stores = require_shared() / "stores"
+    stores = generated_stores()
     line = read_oracle(stores / f"{name}.oracle")[3]
     repository = tmp_path / "repo"
     report = backup(
@@ -141,7 +142,7 @@ def test_small_files_cover_their_ranges_exactly(name: str, tmp_path: Path) -> No
 
 
 def test_files_are_split_only_between_batches(tmp_path: Path) -> None:
-    stores = require_shared() / "stores"
+    stores = generated_stores()
     line = read_oracle(stores / "mvcc-short.oracle")[3]
     repository = tmp_path / "repo"
     backup(stores / "mvcc-short", repository, end_ts=line.end_ts, name="b", sst_max_size=1)
@@ -182,7 +183,7 @@ def _regions(store: Path) -> list[dict[str, str]]:
 
 
 def test_complementary_key_ranges_add_up_to_the_full_backup(tmp_path: Path) -> None:
-    stores = require_shared() / "stores"
+    stores = generated_stores()
     line = read_oracle(stores / "mvcc-short.oracle")[3]
     cut = b"t\x80\x00\x00\x00\x00\x00\x00\x67"
     low = backup(stores / "mvcc-short", tmp_path / "r", end_ts=line.end_ts, end_key=cut, name="a")
@@ -239,7 +240,7 @@ def test_corrupt_block_fails_its_range_and_the_backup(name: str, tmp_path: Path)
 
 
 def test_existing_backup_name_is_rejected(tmp_path: Path) -> None:
-    store = require_shared() / "stores" / "mvcc-long"
+    store = generated_stores() / "mvcc-long"
     first = backup(store, tmp_path / "repo", end_ts=440000000001000000, name="b")
     files = {path: path.stat().st_mtime_ns for path in (tmp_path / "repo" / "b").iterdir()}
     with pytest.raises(UsageError, match="b already exists"):
@@ -249,7 +250,7 @@ def test_existing_backup_name_is_rejected(tmp_path: Path) -> None:
 
 
 def test_a_worker_killed_in_its_range_fails_that_range_only(tmp_path: Path) -> None:
-    store = require_shared() / "stores" / "mvcc-short"
+    store = generated_stores() / "mvcc-short"
     killed: list[int] = []
 
     def kill_one(event: str) -> None:
@@ -271,7 +272,7 @@ def test_a_worker_killed_in_its_range_fails_that_range_only(tmp_path: Path) -> N
 
 
 def test_cancelled_backup_is_not_published(tmp_path: Path) -> None:
-    store = require_shared() / "stores" / "mvcc-short"
+    store = generated_stores() / "mvcc-short"
     report = cut_short(store, tmp_path / "repo", end_ts=440000000001000000, name="b", batch_size=1)
     assert report.status == "cancelled"
     assert 0 < report.ranges.done < report.ranges.total
@@ -279,7 +280,7 @@ def test_cancelled_backup_is_not_published(tmp_path: Path) -> None:
 
 
 def test_store_without_visible_data_gives_an_empty_backup(tmp_path: Path) -> None:
-    store = require_shared() / "stores" / "mvcc-short"
+    store = generated_stores() / "mvcc-short"
     report = backup(store, tmp_path / "repo", end_ts=1, name="b")
     assert (report.status, report.files, report.total_kvs) == ("ok", 0, 0)
     assert report.ranges.done == 8
@@ -302,7 +303,7 @@ def test_store_is_not_modified(tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 def test_rate_limit_applies_across_all_workers(tmp_path: Path) -> None:
-    store = require_shared() / "stores" / "mvcc-long"
+    store = generated_stores() / "mvcc-long"
     rate = 2 << 20
     report = backup(store, tmp_path / "repo", end_ts=440000000001000000, jobs=2, rate_limit=rate)
     assert report.status == "ok"

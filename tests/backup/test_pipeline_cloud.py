@@ -14,7 +14,8 @@ from bkctl.storage.url import open_storage, parse_storage
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions
 from tests.storage.servers import Fault, FaultProxy, one_in
-from tests.support.oracles import OracleLine, read_oracle, require_shared
+from tests.support.generated_stores import generated_stores
+from tests.support.oracles import OracleLine, read_oracle
 from tests.support.soak import some
 from tests.support.take_backup import backup, whole
 
@@ -24,7 +25,7 @@ FAULTS = (Fault.STATUS_503, Fault.STATUS_429, Fault.CUT_REQUEST, Fault.CUT_ANSWE
 
 
 def oracle(index: int) -> OracleLine:
-    return read_oracle(require_shared() / "stores" / "mvcc-long.oracle")[index]
+    return read_oracle(generated_stores() / "mvcc-long.oracle")[index]
 
 
 def assert_exact_and_stored(report: Report, line: OracleLine, url: str) -> None:
@@ -54,7 +55,7 @@ def test_a_backup_to_a_cloud_is_exact(
     """Of one range: each file is many requests, and all are stored alike."""
     line = oracle(index)
     url = url_of(kind, endpoints[kind], tmp_path.name)
-    store = require_shared() / "stores" / "mvcc-long"
+    store = generated_stores() / "mvcc-long"
     window = {"start_ts": line.start_ts, "end_ts": line.end_ts}
     report = backup(store, url, load_regions=whole, **window)  # type: ignore[arg-type]
     assert_exact_and_stored(report, line, url)
@@ -65,7 +66,7 @@ def test_faults_on_one_request_in_ten_never_give_a_wrong_backup(
     kind: str, endpoints: Endpoints, tmp_path: Path
 ) -> None:
     line = oracle(3)
-    store = require_shared() / "stores" / "mvcc-long"
+    store = generated_stores() / "mvcc-long"
     sessions = GcsSessions() if kind == "gcs" else None
     proxy = FaultProxy(endpoints[kind], sessions=sessions, checks=True)
     plain = url_of(kind, endpoints[kind], tmp_path.name)

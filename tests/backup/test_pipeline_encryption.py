@@ -22,7 +22,8 @@ from bkctl.verify.result import Verification
 from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
-from tests.support.oracles import OracleLine, read_oracle, require_shared
+from tests.support.generated_stores import generated_stores
+from tests.support.oracles import OracleLine, read_oracle
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup, files_of, request, whole
 
@@ -62,7 +63,7 @@ def restored(repository: Path, target: Path, cipher: Cipher | None, **options: A
     ),
 )
 def test_encrypted_chain_is_restored_exactly(name: str, method: str, tmp_path: Path) -> None:
-    store = require_shared() / "stores" / name
+    store = generated_stores() / name
     lines = read_oracle(store.parent / f"{name}.oracle")
     first, last = lines[1], lines[3]
     cipher, repository = KEYS[method], tmp_path / "r"

@@ -13,9 +13,8 @@ from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from tests.regions.maps import REGION_LISTS
+from tests.support.generated_stores import generated_stores
 from tests.support.soak import rounds
-
-STORES = Path(__file__).parents[3] / "shared" / "stores"
 
 FULL = {
     "id": 2,
@@ -432,9 +431,7 @@ def test_a_file_that_cannot_be_read_is_an_error(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["mvcc-short", "mvcc-long"])
 def test_the_sample_stores_maps_plan_without_gaps(name: str) -> None:
-    path = STORES / f"{name}.regions.json"
-    if not path.exists():
-        pytest.skip("the shared sample stores are not here")
+    path = generated_stores() / f"{name}.regions.json"
     region_map = RegionMap.build(pd.load(path))
     plan = make_plan(1, b"", b"", region_map, False)
     assert len(plan.ranges) == json.loads(path.read_text())["count"]

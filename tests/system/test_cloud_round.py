@@ -27,7 +27,8 @@ from tests.storage.servers import (
 )
 from tests.support.console import Outcome, bkctl
 from tests.support.fast_retries import hurrying
-from tests.support.oracles import OracleLine, read_oracle, require_shared
+from tests.support.generated_stores import generated_stores
+from tests.support.oracles import OracleLine, read_oracle
 from tests.support.soak import rounds, some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
@@ -178,7 +179,7 @@ def test_reading_one_key_takes_few_requests(
 def test_the_backup_and_restore_cycle_is_exact(
     kind: str, name: str, endpoints: Endpoints, tmp_path: Path
 ) -> None:
-    store = require_shared() / "stores" / name
+    store = generated_stores() / name
     url = url_of(kind, endpoints[kind], tmp_path.name)
     Round(store, url, url, tmp_path).run()
 
@@ -194,7 +195,7 @@ def faulty_round(kind: str, endpoint: str, seed: int, folder: Path) -> tuple[Fau
     """A round with faults on one request in ten, two stalls, and a wrong checksum either way."""
     sessions = GcsSessions() if kind == "gcs" else None
     proxy = FaultProxy(endpoint, sessions=sessions, checks=True, stall_seconds=rounds(1, soak=5))
-    store = require_shared() / "stores" / "mvcc-long"
+    store = generated_stores() / "mvcc-long"
     plain = url_of(kind, endpoint, folder.name)
     with proxy.running(), hurrying():
         proxy.plan = all_of(

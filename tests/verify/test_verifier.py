@@ -26,6 +26,7 @@ from examples.make_store import END_TS, MID_TS
 from examples.tikv_store import TikvStore
 from tests.conftest import SampleStore
 from tests.support.forked import started
+from tests.support.generated_stores import generated_stores
 from tests.support.handmade_backups import MadeBackup
 from tests.support.oracles import read_oracle, require_shared
 from tests.support.soak import some
@@ -62,8 +63,8 @@ def test_a_real_cluster_backup_is_valid() -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", some("mvcc-long", soak=("mvcc-short",)))
-def test_backups_of_real_stores_are_valid_and_match_the_store(name: str, tmp_path: Path) -> None:
-    stores = require_shared() / "stores"
+def test_backups_of_stores_are_valid_and_match_the_store(name: str, tmp_path: Path) -> None:
+    stores = generated_stores()
     region_map = stores / f"{name}.regions.json"
     lines = read_oracle(stores / f"{name}.oracle")
     for number, line in enumerate(some(*lines[3:5], soak=tuple(lines))):

@@ -15,7 +15,8 @@ from bkctl.ui.terminal.output import exact
 from examples.tikv_store import TikvStore
 from tests.store.test_open_store import largest_sst, listing
 from tests.support.console import Outcome, bkctl
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.generated_stores import generated_stores
+from tests.support.oracles import read_oracle
 
 pytestmark = pytest.mark.thorough
 
@@ -255,11 +256,11 @@ def test_a_wrong_mode_region_map_error_names_file_region_and_field(
 
 def test_options_from_a_file_are_enough(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    shared = require_shared() / "stores"
-    line = read_oracle(shared / "mvcc-long.oracle")[4]
+    stores = generated_stores()
+    line = read_oracle(stores / "mvcc-long.oracle")[4]
     (tmp_path / "bkctl.toml").write_text(
-        f'db = "{shared / "mvcc-long"}"\n'
-        f'region-map = "{shared / "mvcc-long"}.regions.json"\nstorage = "{tmp_path / "repo"}"\n'
+        f'db = "{stores / "mvcc-long"}"\n'
+        f'region-map = "{stores / "mvcc-long"}.regions.json"\nstorage = "{tmp_path / "repo"}"\n'
     )
     window = ("--start-ts", line.start_ts, "--end-ts", line.end_ts)
     report = bkctl("backup", *window, "--json").document

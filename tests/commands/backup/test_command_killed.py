@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.generated_stores import generated_stores
+from tests.support.oracles import read_oracle
 from tests.support.soak import rounds, some
 
 pytestmark = pytest.mark.thorough
@@ -25,7 +26,7 @@ END_TS = 440000000001000000
 
 
 def start(repository: Path, name: str, work: Path) -> subprocess.Popen[str]:
-    store = require_shared() / "stores" / "mvcc-short"
+    store = generated_stores() / "mvcc-short"
     return subprocess.Popen(
         [
             *(sys.executable, "-m", "bkctl", "backup"),
@@ -94,7 +95,7 @@ def await_end(pid: int, seconds: float) -> None:
 
 
 def assert_next_run_succeeds(repository: Path, work: Path) -> None:
-    line = read_oracle(require_shared() / "stores" / "mvcc-short.oracle")[3]
+    line = read_oracle(generated_stores() / "mvcc-short.oracle")[3]
     process = start(repository, "next", work)
     out, err = process.communicate()
     assert process.returncode == 0, err
@@ -201,7 +202,7 @@ main()
     "script", [_SIGNALLED_WHEN_STARTED, _SIGNALLED_IN_FORK, _SIGNALLED_IN_SPAWN]
 )
 def test_a_signal_during_worker_startup_leaves_no_worker(script: str, tmp_path: Path) -> None:
-    store = require_shared() / "stores" / "mvcc-short"
+    store = generated_stores() / "mvcc-short"
     process = subprocess.Popen(
         [
             *(sys.executable, "-c", script, "backup", "--jobs", "1"),
@@ -223,7 +224,7 @@ def test_a_signal_during_worker_startup_leaves_no_worker(script: str, tmp_path: 
 
 @pytest.mark.parametrize("signum", some(signal.SIGTERM, soak=(signal.SIGINT,)))
 def test_a_signal_after_publishing_changes_nothing(signum: signal.Signals, tmp_path: Path) -> None:
-    store = require_shared() / "stores" / "mvcc-short"
+    store = generated_stores() / "mvcc-short"
     done = subprocess.run(
         [
             *(sys.executable, "-c", _SIGNALLED_WHEN_DONE, "backup", "--json"),

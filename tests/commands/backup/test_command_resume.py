@@ -15,14 +15,15 @@ import pytest
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from tests.commands.backup.test_command_killed import END_TS, let_run, wait_until_gone
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.generated_stores import generated_stores
+from tests.support.oracles import read_oracle
 from tests.support.soak import rounds, some
 
 pytestmark = pytest.mark.thorough
 
 
 def start(repository: Path, resume: bool, work: Path) -> subprocess.Popen[str]:
-    store = require_shared() / "stores" / "mvcc-short"
+    store = generated_stores() / "mvcc-short"
     return subprocess.Popen(
         [
             *(sys.executable, "-m", "bkctl", "backup"),
@@ -49,7 +50,7 @@ def finished(repository: Path) -> dict[str, int]:
 @pytest.mark.parametrize("seed", some(1, soak=(2, 3, 4)))
 def test_kills_and_resumes(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
-    line = read_oracle(require_shared() / "stores" / "mvcc-short.oracle")[3]
+    line = read_oracle(generated_stores() / "mvcc-short.oracle")[3]
     repository, work = tmp_path / "repo", tmp_path / "work"
     work.mkdir()
     before: dict[str, int] = {}

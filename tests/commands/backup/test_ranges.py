@@ -12,7 +12,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from tests.conftest import SampleStore
 from tests.support.console import bkctl, process, write_map
-from tests.support.oracles import require_shared
+from tests.support.generated_stores import generated_stores
 
 HERE, THERE = Peer(1, 1), Peer(2, 4)
 END_TS = 440000000001000000
@@ -202,8 +202,8 @@ def test_the_store_is_not_touched(sample_store: SampleStore) -> None:
     assert listing() == before
 
 
-def test_a_shared_store_is_planned_by_a_process_of_its_own() -> None:
-    store = require_shared() / "stores" / "mvcc-short"
+def test_a_store_is_planned_by_a_process_of_its_own() -> None:
+    store = generated_stores() / "mvcc-short"
     done = process("ranges", "--db", store, "--region-map", f"{store}.regions.json", "--json")
     assert (done.returncode, done.stderr) == (0, "")
     document = json.loads(done.stdout)

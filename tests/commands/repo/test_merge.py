@@ -19,9 +19,10 @@ from bkctl.maintain.merge.merge import MergeRequest, MergeResult, plan_merge
 from bkctl.repository.backup_dir.report import RangeError
 from bkctl.ui.terminal.output import exact
 from tests.commands.backup.test_command_killed import let_run, wait_until_gone
-from tests.maintain.merge.chains import END, WEEK, shared_chain
+from tests.maintain.merge.chains import END, WEEK, generated_chain
 from tests.support.console import bkctl
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.generated_stores import generated_stores
+from tests.support.oracles import read_oracle
 from tests.support.plain_readers import decode_report
 from tests.support.soak import rounds, some
 
@@ -31,7 +32,7 @@ FULL = "20230310T164636.878Z-full"
 @pytest.fixture(scope="module")
 def made_week(tmp_path_factory: pytest.TempPathFactory) -> Path:
     repository = tmp_path_factory.mktemp("week") / "repo"
-    shared_chain("mvcc-short", repository)
+    generated_chain("mvcc-short", repository)
     return repository
 
 
@@ -42,7 +43,7 @@ def week(made_week: Path, tmp_path: Path) -> Path:
 
 
 def assert_exact(report: dict[str, object]) -> None:
-    line = read_oracle(require_shared() / "stores" / "mvcc-short.oracle")[3]
+    line = read_oracle(generated_stores() / "mvcc-short.oracle")[3]
     assert report["status"] == "ok"
     assert (report["total_kvs"], report["total_bytes"]) == (line.kvs, line.bytes)
     assert int(str(report["crc64xor"]), 16) == line.crc64xor
@@ -54,7 +55,7 @@ def test_a_merge_reports_the_new_backup(week: Path) -> None:
     assert done.code == 0, done.stderr
     assert f"{FULL}: published" in done.stdout
     assert "b0 → b1 → b2 → b3 → b4 → b5 → b6" in done.stdout
-    assert "17,389 keys" in done.stdout
+    assert "17,073 keys" in done.stdout
     assert done.stderr == ""
     assert_exact(json.loads((week / FULL / "report.json").read_text()))
     shown = bkctl("show", FULL, "--storage", week)
@@ -245,7 +246,7 @@ def test_interrupting_cleans_up_and_publishes_nothing(
 
 
 def test_a_full_backup_at_the_same_end_ts_does_not_conflict(week: Path) -> None:
-    store = require_shared() / "stores" / "mvcc-short"
+    store = generated_stores() / "mvcc-short"
     taken = bkctl(
         "backup",
         "--db",

@@ -11,12 +11,11 @@ from bkctl.maintain.merge.merge import MergeRequest, MergeResult, merge
 from bkctl.repository.backup_dir.report import Report
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.storage.url import parse_storage
-from tests.support.oracles import require_shared
 from tests.support.take_backup import Quiet, backup, files_of, with_sst_format
+from tests.support.generated_stores import END, FIRST, generated_stores
 
-FIRST, END = 440000000000000000, 440000000001000000
 WEEK = [0, *(FIRST + day * (END - FIRST) // 7 for day in range(1, 7)), END]
-"""The time window of the shared stores cut into seven: a full backup and six incrementals."""
+"""The time window of the generated stores cut into seven: a full backup and six incrementals."""
 
 Record = tuple[str, bytes, bytes]
 
@@ -40,8 +39,8 @@ def take_chain(
     return names
 
 
-def shared_chain(name: str, repository: Path | str, **options: Any) -> list[str]:
-    return take_chain(require_shared() / "stores" / name, repository, **options)
+def generated_chain(name: str, repository: Path | str, **options: Any) -> list[str]:
+    return take_chain(generated_stores() / name, repository, **options)
 
 
 def merged(repository: Path | str, **options: Any) -> MergeResult:

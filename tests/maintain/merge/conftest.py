@@ -1,4 +1,4 @@
-"""Fixtures with backup chains of the shared stores, each created once for all merge tests."""
+"""Fixtures with backup chains of the generated stores, each created once for all merge tests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.maintain.merge.chains import WEEK, shared_chain
+from tests.maintain.merge.chains import WEEK, generated_chain
 
 CUTS = [0, *WEEK[4:]]
 Chain = tuple[Path, list[str]]
@@ -17,7 +17,7 @@ Chain = tuple[Path, list[str]]
 
 @pytest.fixture(scope="session")
 def taken_week(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Chain]:
-    """Takes a shared store's backups of a week, when first asked for; nobody may change them.
+    """Takes a generated store's backups of a week, when first asked for; nobody may change them.
 
     The first one has the first days together.
     """
@@ -25,14 +25,14 @@ def taken_week(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Chai
     @cache
     def take(name: str) -> Chain:
         repository = tmp_path_factory.mktemp("week") / "repo"
-        return repository, shared_chain(name, repository, cuts=CUTS)
+        return repository, generated_chain(name, repository, cuts=CUTS)
 
     return take
 
 
 @pytest.fixture
 def week(taken_week: Callable[[str], Chain], tmp_path: Path) -> Callable[..., list[str]]:
-    """Puts the first backups of a shared store's week into `repo`; gives their names."""
+    """Puts the first backups of a generated store's week into `repo`; gives their names."""
 
     def put(name: str, count: int = len(CUTS) - 1) -> list[str]:
         taken, names = taken_week(name)

@@ -27,8 +27,9 @@ from tests.maintain.merge.chains import (
 from tests.regions.maps import txn_region
 from tests.restore.directory.test_run import assert_as_of, fingerprint, restored
 from tests.support.backup_model import History
+from tests.support.generated_stores import generated_stores
 from tests.support.handmade_backups import check_all
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.oracles import read_oracle
 from tests.support.soak import rounds, some
 from tests.support.take_backup import backup, files_of
 
@@ -52,10 +53,10 @@ def test_a_merged_week_equals_a_full_backup_at_its_end(
     names = week(name)
     before = fingerprint(tmp_path / "repo")
     report = report_of(merged(tmp_path / "repo", name="m", jobs=jobs))
-    shared = require_shared() / "stores"
-    line = read_oracle(shared / f"{name}.oracle")[3]
+    stores = generated_stores()
+    line = read_oracle(stores / f"{name}.oracle")[3]
     assert sums(report) == (line.kvs, line.bytes, line.crc64xor)
-    full = backup(shared / name, tmp_path / "full", end_ts=END, name="f")
+    full = backup(stores / name, tmp_path / "full", end_ts=END, name="f")
     assert sums(report) == sums(full)
     assert (report.mode, report.start_ts, report.end_ts) == ("txn", 0, END)
     assert (report.store_id, report.cluster_id) == (full.store_id, full.cluster_id)
@@ -84,13 +85,13 @@ def test_the_merged_backup_is_used_for_restores_and_as_a_base(
     week(name, 3)
     report_of(merged(repository, name="m"))
     assert merged_in_order(repository) == ("m",)
-    shared = require_shared() / "stores"
-    backup(shared / name, repository, start_ts=WEEK[-2], end_ts=END, name="next")
+    stores = generated_stores()
+    backup(stores / name, repository, start_ts=WEEK[-2], end_ts=END, name="next")
     assert merged_in_order(repository) == ("m", "next")
     restored(repository, tmp_path / "db")
     assert_as_of(name, tmp_path / "db", END)
     # And it can be merged again.
-    line = read_oracle(shared / f"{name}.oracle")[3]
+    line = read_oracle(stores / f"{name}.oracle")[3]
     assert sums(report_of(merged(repository))) == (line.kvs, line.bytes, line.crc64xor)
 
 
@@ -98,9 +99,7 @@ def test_an_older_chain_is_merged_by_its_last_backups_name(tmp_path: Path, week:
     repository = tmp_path / "repo"
     names = week("mvcc-long")
     report = report_of(merged(repository, chain=names[2], name="m"))
-    full = backup(
-        require_shared() / "stores" / "mvcc-long", tmp_path / "f", end_ts=WEEK[-2], name="f"
-    )
+    full = backup(generated_stores() / "mvcc-long", tmp_path / "f", end_ts=WEEK[-2], name="f")
     assert sums(report) == sums(full)
     assert report.end_ts == WEEK[-2]
     assert report.merged_from == tuple(names[:3])
@@ -112,8 +111,8 @@ def test_sst_file_options_are_applied(tmp_path: Path, week: Week) -> None:
         merged(tmp_path / "repo", name="m", compression=Compression("lz4"), sst_max_size=50_000)
     )
     assert report.codec == "lz4"
-    assert report.ranges.total == 4
-    assert report.files > 2 * 4
+    assert report.ranges.total == 8
+    assert report.files > 2 * 8
     assert check_all(tmp_path / "repo", "m") == []
 
 

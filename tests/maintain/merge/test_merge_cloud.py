@@ -12,7 +12,7 @@ from bkctl.errors import StorageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.test_pipeline_cloud import FAULTS, assert_exact_and_stored, oracle
-from tests.maintain.merge.chains import WEEK, merged, report_of, shared_chain, sums
+from tests.maintain.merge.chains import WEEK, generated_chain, merged, report_of, sums
 from tests.storage.clouds import Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions
 from tests.storage.servers import FaultProxy, one_in
@@ -34,7 +34,7 @@ def prefix(endpoints: Endpoints, tmp_path_factory: pytest.TempPathFactory) -> st
     prefix = tmp_path_factory.mktemp("chain").name
     url = url_of("gcs", endpoints["gcs"], prefix)
     few: dict[str, Any] = {"load_regions": whole, "sst_max_size": 500_000}
-    assert shared_chain("mvcc-long", url, cuts=[0, *WEEK[6:]], **few) == NAMES
+    assert generated_chain("mvcc-long", url, cuts=[0, *WEEK[6:]], **few) == NAMES
     return prefix
 
 

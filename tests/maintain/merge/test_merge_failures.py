@@ -25,14 +25,15 @@ from examples.tikv_store import TikvStore
 from tests.maintain.merge.chains import (
     END,
     WEEK,
+    generated_chain,
     merged,
     report_of,
-    shared_chain,
     sums,
 )
 from tests.regions.maps import ON_STORE_4, txn_region
 from tests.restore.directory.test_run import fingerprint
 from tests.sst.mutations import without_properties
+from tests.support.generated_stores import generated_stores
 from tests.support.handmade_backups import check_all, existing
 from tests.support.oracles import read_oracle, require_shared
 from tests.support.soak import some
@@ -42,7 +43,7 @@ from tests.support.take_backup import Quiet, backup, files_of
 @pytest.fixture(scope="module")
 def made_chain(tmp_path_factory: pytest.TempPathFactory) -> Path:
     repository = tmp_path_factory.mktemp("chain") / "repo"
-    shared_chain("mvcc-short", repository, cuts=[0, *WEEK[5:]])
+    generated_chain("mvcc-short", repository, cuts=[0, *WEEK[5:]])
     return repository
 
 
@@ -125,7 +126,7 @@ def test_a_merge_resumes_after_a_corrupt_file_is_repaired(repository: Path) -> N
     assert merged(repository, name="m").report is not None
     path.write_bytes(data)
     report = report_of(merged(repository, name="m", resume=True))
-    line = read_oracle(require_shared() / "stores" / "mvcc-short.oracle")[3]
+    line = read_oracle(generated_stores() / "mvcc-short.oracle")[3]
     assert sums(report) == (line.kvs, line.bytes, line.crc64xor)
     assert check_all(repository, "m") == []
 
@@ -175,7 +176,7 @@ def test_a_merge_resumes_automatically_only_if_its_process_is_known_to_be_dead(
 def test_a_merge_does_not_resume_after_a_source_backup_was_replaced(repository: Path) -> None:
     merge(MergeRequest(parse_storage(str(repository)), name="m"), Quiet(), lambda: True)
     shutil.rmtree(repository / "b2")
-    store = require_shared() / "stores" / "mvcc-short"
+    store = generated_stores() / "mvcc-short"
     backup(store, repository, start_ts=WEEK[-2], end_ts=END, name="b2")
     with pytest.raises(UsageError, match="a source backup was replaced"):
         merged(repository, name="m", resume=True)
@@ -193,7 +194,7 @@ def test_a_merge_that_died_on_this_machine_is_resumed(repository: Path) -> None:
 
 
 def test_a_chain_of_one_backup_needs_no_merge(tmp_path: Path) -> None:
-    shared_chain("mvcc-short", tmp_path / "repo", cuts=[0, END])
+    generated_chain("mvcc-short", tmp_path / "repo", cuts=[0, END])
     result = merged(tmp_path / "repo", name="m")
     assert (result.report, result.chain.findings) == (None, ())
     assert not (tmp_path / "repo" / "m").exists()

@@ -19,7 +19,7 @@ from bkctl.storage.url import open_storage, parse_storage
 from examples.make_store import END_TS
 from tests.backup.test_pipeline_encryption import KEY, OTHER
 from tests.conftest import SampleStore
-from tests.maintain.merge.chains import END, WEEK, shared_chain
+from tests.maintain.merge.chains import END, WEEK, generated_chain
 from tests.restore.rows import rows_of
 from tests.source.model import test_key_coverage as clusters
 from tests.source.worker.test_raw_range_api_v2 import RawHistory, take
@@ -47,7 +47,7 @@ def value_of(answer: Answer) -> bytes | None:
 def test_reading_a_chain_returns_the_keys_of_a_restore(name: str, tmp_path: Path) -> None:
     repository = tmp_path / "repo"
     rng = random.Random(name)
-    names = shared_chain(name, repository, cuts=[0, WEEK[3], WEEK[5], END])
+    names = generated_chain(name, repository, cuts=[0, WEEK[3], WEEK[5], END])
     for each_name in names[1:]:
         target = tmp_path / each_name
         restore(RestoreRequest(parse_storage(str(repository)), target, name=each_name))

@@ -26,6 +26,7 @@ from bkctl.storage.url import parse_storage
 from bkctl.store.db.database import Database
 from examples.make_store import END_TS
 from tests.conftest import SampleStore
+from tests.support.generated_stores import generated_stores
 from tests.support.inline_execution import inline
 from tests.support.oracles import OracleLine, bench_tool, read_oracle, require_shared, require_tool
 from tests.support.take_backup import backup, regions_from
@@ -42,7 +43,7 @@ def restored(repository: Path, target: Path, **options: Any) -> RestoreResult:
 def chain(name: str, repository: Path) -> None:
     for start_ts, end_ts in itertools.pairwise(CUTS):
         report = backup(
-            require_shared() / "stores" / name,
+            generated_stores() / name,
             repository,
             start_ts=start_ts,
             end_ts=end_ts,
@@ -67,12 +68,12 @@ def chain_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
 
 
 def full(repository: Path, name: str = "mvcc-short", **options: Any) -> None:
-    backup(require_shared() / "stores" / name, repository, end_ts=END, name="b", **options)
+    backup(generated_stores() / name, repository, end_ts=END, name="b", **options)
 
 
 def reference_sums(store: str, target: Path, end_ts: int) -> list[int]:
     """What the native scan of a store counts as of a timestamp."""
-    shutil.copy(require_shared() / "stores" / f"{store}.regions.json", f"{target}.regions.json")
+    shutil.copy(generated_stores() / f"{store}.regions.json", f"{target}.regions.json")
     out = target.parent / f"{target.name}.scan"
     told = subprocess.run(
         [bench_tool("refscan"), target, out, "0", str(end_ts), "1", "none"],
@@ -83,7 +84,7 @@ def reference_sums(store: str, target: Path, end_ts: int) -> list[int]:
 
 
 def probe(name: str, end_ts: int) -> OracleLine:
-    lines = read_oracle(require_shared() / "stores" / f"{name}.oracle")
+    lines = read_oracle(generated_stores() / f"{name}.oracle")
     return next(line for line in lines if (line.start_ts, line.end_ts) == (0, end_ts))
 
 

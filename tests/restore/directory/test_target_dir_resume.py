@@ -23,7 +23,7 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.limit import TokenBucket
 from bkctl.storage.local import LocalReader
 from bkctl.storage.url import parse_storage
-from tests.maintain.merge.chains import shared_chain
+from tests.maintain.merge.chains import generated_chain
 from tests.restore.directory.test_run import CUTS, chain, full, restored
 from tests.storage.clouds import url_of
 from tests.storage.servers import gcs_server
@@ -215,7 +215,7 @@ def test_a_restore_from_a_bucket_can_be_resumed_and_updated(
     with gcs_server() as endpoint:
         url = url_of("gcs", endpoint, "repo")
         with inline():
-            shared_chain("mvcc-short", url, cuts=[0, *CUTS[2:]])
+            generated_chain("mvcc-short", url, cuts=[0, *CUTS[2:]])
         storage = parse_storage(url)
         first = RestoreRequest(storage, tmp_path / "db", at=CUTS[2], jobs=1)
 

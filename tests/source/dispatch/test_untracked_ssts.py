@@ -13,7 +13,8 @@ from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.format.manifest import read_manifest
 from tests.backup.test_pipeline import copy
 from tests.store.format.test_manifest import manifest_of
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.generated_stores import generated_stores
+from tests.support.oracles import read_oracle
 from tests.support.soak import some
 from tests.support.take_backup import backup
 
@@ -36,7 +37,7 @@ def boundaries(manifest: Path) -> list[int]:
 def test_manifest_truncated_between_records_is_rejected_or_harmless(
     name: str, tmp_path: Path
 ) -> None:
-    line = read_oracle(require_shared() / "stores" / f"{name}.oracle")[3]
+    line = read_oracle(generated_stores() / f"{name}.oracle")[3]
     store = copy(name, tmp_path)
     manifest = manifest_of(store)
     whole = manifest.read_bytes()
@@ -57,7 +58,7 @@ def test_manifest_truncated_between_records_is_rejected_or_harmless(
 
 
 def test_half_written_sst_file_is_ignored(tmp_path: Path) -> None:
-    line = read_oracle(require_shared() / "stores" / "mvcc-long.oracle")[3]
+    line = read_oracle(generated_stores() / "mvcc-long.oracle")[3]
     store = copy("mvcc-long", tmp_path)
     largest = max(store.glob("*.sst"), key=lambda path: path.stat().st_size)
     shutil.copy(largest, store / "000999.sst")

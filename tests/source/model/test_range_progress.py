@@ -32,6 +32,7 @@ from bkctl.store.format.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta
 from bkctl.verify.level import Level
 from bkctl.verify.verifier import Verifier
+from tests.support.generated_stores import generated_stores
 from tests.support.oracles import OracleLine, read_oracle, require_shared
 from tests.support.soak import rounds, some
 from tests.support.take_backup import Quiet, backup, cut_short, files_of, whole
@@ -179,9 +180,9 @@ def in_parts(store: Path, repository: Path, **options: Any) -> Report:
 
 @pytest.fixture(scope="module", params=some("mvcc-long", soak=("mvcc-short",)))
 def at_rest(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A shared store's newest state with its files side by side, as compaction leaves them."""
+    """A generated store's newest state with its files side by side, as compaction leaves them."""
     base = tmp_path_factory.mktemp("at-rest")
-    stores = require_shared() / "stores"
+    stores = generated_stores()
     backup(stores / request.param, base / "repo", name="b", end_ts=END_TS)
     restore(RestoreRequest(parse_storage(str(base / "repo")), base / request.param, name="b"))
     shutil.copy(stores / f"{request.param}.oracle", base)
@@ -204,7 +205,7 @@ def test_split_region_is_backed_up_exactly(at_rest: Path, tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("store", STORES)
 def test_time_ranges_are_exact_with_split_regions(store: str, tmp_path: Path) -> None:
-    path = require_shared() / "stores" / store
+    path = generated_stores() / store
     lines = read_oracle(path.parent / f"{store}.oracle")
     for number, line in enumerate(some(*lines[3:5], soak=tuple(lines))):
         window = {"start_ts": line.start_ts, "end_ts": line.end_ts}

@@ -22,6 +22,7 @@ from tests.sst.table_builder import (
     internal,
     varints,
 )
+from tests.support.generated_stores import generated_stores
 from tests.support.oracles import require_shared
 from tests.support.soak import rounds
 
@@ -52,7 +53,7 @@ def test_the_files_of_a_real_backup_pass() -> None:
 
 
 def test_the_files_of_a_store_pass_the_metadata_check() -> None:
-    files = sorted((require_shared() / "stores" / "mvcc-long").glob("*.sst"))
+    files = sorted((generated_stores() / "mvcc-long").glob("*.sst"))
     assert files
     for path in files:
         with FileReader(path) as reader:

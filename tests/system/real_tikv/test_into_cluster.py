@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.maintain.merge.chains import END, shared_chain
+from tests.maintain.merge.chains import END, generated_chain
 from tests.restore.into_cluster import Archive, restore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.reading import checksum
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.generated_stores import generated_stores
+from tests.support.oracles import read_oracle
 from tests.support.real_stores import raw_pairs, truth
 from tests.support.soak import some
 from tests.system.real_tikv.conftest import Unpacked
@@ -54,8 +55,8 @@ def test_rawkv_data_is_restored(
 
 @pytest.mark.parametrize("name", some(soak=("mvcc-long",)))
 def test_a_chain_is_restored_as_of_its_end(name: str, tmp_path: Path) -> None:
-    shared_chain(name, tmp_path / "backups", cuts=(0, MIDDLE, END))
-    lines = read_oracle(require_shared() / "stores" / f"{name}.oracle")
+    generated_chain(name, tmp_path / "backups", cuts=(0, MIDDLE, END))
+    lines = read_oracle(generated_stores() / f"{name}.oracle")
     line = next(line for line in lines if (line.start_ts, line.end_ts) == (0, END))
     with Cluster(tmp_path) as cluster:
         _restored(cluster, tmp_path)

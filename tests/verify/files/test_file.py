@@ -20,6 +20,7 @@ from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.storage.local import LocalStorage
 from bkctl.verify.files.file import PairCheck, group_files_by_range
 from tests.support.backup_model import crc64
+from tests.support.generated_stores import generated_stores
 from tests.support.handmade_backups import (
     MadeBackup,
     Record,
@@ -308,7 +309,7 @@ def test_a_real_cluster_backup_is_valid() -> None:
 
 @pytest.mark.thorough
 def test_a_bit_flipped_anywhere_in_a_file_is_found_by_its_content_alone(tmp_path: Path) -> None:
-    store = require_shared() / "stores" / "mvcc-long"
+    store = generated_stores() / "mvcc-long"
     backup(store, tmp_path, end_ts=440000000001000000, name="b", sst_max_size=50_000)
     backup_dir = existing(tmp_path, "b")
     pairs = sorted(
