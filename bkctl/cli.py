@@ -32,9 +32,8 @@ from bkctl.commands.framework.option_groups import flattened
 from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
 from bkctl.commands.options.store_choice import overridden_options
 from bkctl.commands.parsing.scalars import enable_fast_parsing
-from bkctl.commands.runtime.doctor_advice import PARAMS
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
-from bkctl.commands.runtime.remedies import with_remedy
+from bkctl.commands.runtime.remedies import PARAMS, with_remedy
 from bkctl.errors import BkctlError
 from bkctl.process import interrupts, phases
 from bkctl.process.files.access import private_files

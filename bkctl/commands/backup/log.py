@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
-from bkctl.commands.runtime.doctor_advice import doctor_advice
+from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.ui.terminal import log

@@ -26,8 +26,8 @@ from bkctl.commands.restore.export_sources import (
 )
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
-from bkctl.commands.runtime.doctor_advice import doctor_advice
 from bkctl.commands.runtime.job_count import with_job_count_notice
+from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.errors import (
     CancelledError,

@@ -7,9 +7,10 @@ reads a store or a backup. The error's class and the command's input select the 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
-from bkctl.commands.runtime.doctor_advice import doctor_advice
+from typer.main import get_current_context  # type: ignore[attr-defined]
+
 from bkctl.errors import (
     BkctlError,
     ClusterError,
@@ -18,6 +19,7 @@ from bkctl.errors import (
     DamagedStoreError,
     WorkerDiedError,
 )
+from bkctl.ui.terminal.shell import shell_command
 
 CORRUPT_BACKUP = "Use another backup or copy; bkctl verify --all shows which backups are intact"
 CORRUPT_LOG = "Run bkctl verify with the same --log and --storage to see what is intact"
@@ -35,6 +37,9 @@ _ADVICE = re.compile(
     re.IGNORECASE,
 )
 """Matches the start of a clause that tells the user what to do."""
+
+PARAMS = "bkctl.params"
+"""The key in Typer's `Context.meta` of the running command's option values."""
 
 
 def with_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -> str:
@@ -68,3 +73,32 @@ def _general_remedy(error: BkctlError, command: str, params: Mapping[str, object
         return CORRUPT_LOG
     has_backups = command == "copy" or (command != "doctor" and params.get("storage"))
     return CORRUPT_BACKUP if has_backups or isinstance(error, DamagedBackupError) else CORRUPT_DATA
+
+
+def doctor_advice(params: Mapping[str, object] | None = None) -> str:
+    """Return a sentence that ends with the command; `params` default to the running command's."""
+    from bkctl.commands.framework.command_line import arguments_for
+    from bkctl.commands.options.doctor import DoctorOptions
+
+    if params is None:
+        ctx = get_current_context(silent=True)
+        params = {} if ctx is None else ctx.meta.get(PARAMS, {})
+    stores = [each for name in ("db", "more", "against") for each in _values(params.get(name))]
+    if not (stores or params.get("topology")):
+        return "To see what can be saved, run bkctl doctor with the stores' directories as --db"
+    # The doctor chooses a new repository, and finds out whether a quorum is missing.
+    unused = ["storage", "allow_minority"]
+    if stores:
+        unused += *DoctorOptions().hosts.values(), *DoctorOptions().tls.values()
+    else:
+        unused += "raft_dir", "wal_dir"
+    if not stores or params.get("against"):  # In verify, --store-id selects backups.
+        unused.append("store_id")
+    arguments = arguments_for(DoctorOptions, {**params, "db": stores, **dict.fromkeys(unused)})
+    return f"To see what can be saved, run: {shell_command(['doctor', *arguments])}"
+
+
+def _values(given: object) -> Iterator[str]:
+    for each in given if isinstance(given, list | tuple) else [given]:
+        if each and each is not True:
+            yield str(each)

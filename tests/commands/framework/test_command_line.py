@@ -23,7 +23,7 @@ from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.option_groups import OptionGroup, flattened
 from bkctl.commands.options.doctor import DoctorOptions
 from bkctl.commands.restore.export_options import ExportOptions
-from bkctl.commands.runtime.doctor_advice import doctor_advice
+from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.process.files.access import private_files
 from bkctl.storage.url import parse_storage
 from bkctl.ui.terminal.shell import shell_command
