@@ -17,7 +17,7 @@ from bkctl.process.folders import state_directory
 
 
 def check_destination(request: BackupRequest, notify: Callable[[str], None]) -> None:
-    """Warn if the backup is about to go to another place than the earlier ones."""
+    """Warn if the repository's directory has vanished or is no longer on the same mount."""
     if request.storage.scheme != "local":
         return
     path, mount = Path(request.storage.path), ""

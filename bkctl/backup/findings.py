@@ -43,7 +43,7 @@ def follow_replica_findings(request: BackupRequest, source: StoreSource, storage
 
 
 def warn_if_outvoted(storage: Storage, ident: StoreIdent, notify: Callable[[str], None]) -> None:
-    """Warn if a store that is read without the others is known to differ from them."""
+    """Warn if an earlier check found that this store's data differs from the other replicas."""
     findings = _replica_findings(storage, ident.cluster_id, notify)
     if own := [each for each in findings if ident.store_id in each.stores]:
         notify(

@@ -131,7 +131,7 @@ def _load_intact(
 def _first_of_chain(
     storage: Storage, catalog: Catalog, others: list[BackupSummary], subject: BackupIdentity
 ) -> BaseBackup:
-    """Return the full backup that starts a chain beside `others`, which are of other data."""
+    """Choose a full backup, because the existing backups (`others`) contain different data."""
     own = [each for each in others if each.facts.cluster_id in (None, subject.cluster_id)]
     if unfit := [each for each in own if not _is_of_other_store(each, subject)]:
         raise _no_base_error(storage, unfit, subject)

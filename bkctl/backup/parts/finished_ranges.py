@@ -68,7 +68,7 @@ class StoreCheckpoint(Struct, frozen=True):
 
 
 def as_final(state: AsOf, recovery_point: int, latest: int = MAX_TS) -> AsOf:
-    """Return the `as_of` of a final checkpoint of a replica that is in the Raft state `state`."""
+    """Mark a checkpoint's Raft `state` as valid whichever replica is selected later."""
     return (*state, _FINAL, latest, recovery_point)
 
 

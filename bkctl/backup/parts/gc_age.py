@@ -14,7 +14,7 @@ def may_be_collected(end_ts: int, now: float) -> bool:
 
 
 def describe_missing_ranges(end_ts: int) -> str:
-    """Return the note of `bkctl seal` that its remedies may come too late."""
+    """Return the note that GC may have removed the data that an unsealed backup still needs."""
     return (
         f"{_describe_age(end_ts)}. If GC has passed it, the missing key ranges can no longer be "
         "backed up; in that case, start a new backup by running bkctl backup --part without "

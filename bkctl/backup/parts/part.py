@@ -213,7 +213,7 @@ class _ShareRun:
             self._gate.close()
 
     def _take_with_renewals(self) -> PartOutcome:
-        """Back up the share, from a new snapshot whenever one has to release its files."""
+        """Back up the store's share, and restart from a new snapshot if disk space runs low."""
         while True:
             try:
                 outcome = self._take()
@@ -233,7 +233,7 @@ class _ShareRun:
             self._most_done = max(self._most_done, done)
 
     def _renew(self, reason: str, *, has_progressed: bool) -> None:
-        """Prepare for a new snapshot; raise ShortageError if it would be of no use."""
+        """Prepare for a new snapshot; raise ShortageError if the backup makes no progress."""
         if not self._renewals.begin(reason, has_progressed=has_progressed):
             raise ShortageError(f"{reason}; {STALLED}")
         self._attempt = structs.replace(self._attempt, split_factor=self._renewals.split_factor)
@@ -431,7 +431,7 @@ def _plan_cluster(job: Job, quorum: Quorum, keys: KeySet | None) -> Plan:
 
 
 def _own_share(job: Job, part: Joined, whole: Plan) -> Plan:
-    """Return the ranges whose selected replica is on this store, each with its `as_of`."""
+    """Return the ranges whose selected replica is on this store, each with its Raft state."""
     quorum, state = part.quorum, part.state
     chosen, number = quorum.regions, quorum.number_of(state.store_id)
     # Inferred transaction outcomes remain valid only while the same replicas are selected.

@@ -125,7 +125,7 @@ class _Member:
         self._own: PartOutcome | None = None
 
     def run(self) -> RoundOutcome:
-        """Back up the store's share and see the round through."""
+        """Back up the store's share, and wait until the backup is sealed or cannot be sealed."""
         # The extra second is for storage services, which report times in whole seconds.
         margin_ms = 1000 + (CLOCK_SKEW_MS if self._round.is_live else 0)
         self._pause((physical_ms(self._request.scope.end_ts) + margin_ms) / 1000 - time.time())

@@ -82,7 +82,7 @@ _FOUND_DAMAGE = 5
 
 
 class Hosts(Struct, frozen=True):
-    """A cluster, and the options with which the user has named it."""
+    """The TiUP cluster to examine, with the user's --topology, SSH and TLS options."""
 
     cluster: RemoteCluster
     options: TopologyOptions
@@ -107,7 +107,7 @@ class Hosts(Struct, frozen=True):
         ]
 
     def backup_options(self, rescue: Rescue, local: BackupOptions) -> BackupOptions:
-        """Return the options `local` of a rescue, with its stores named by the topology."""
+        """Return the backup options `local`, with --topology and --exclude-host for --db."""
         excluded = [*(self.options.exclude_host or ()), *self._left_out(rescue)]
         hosts = replace(self.options, exclude_host=excluded or None)
         return replace(local, db=None, executors=Executors(hosts=hosts), tls=self.tls)

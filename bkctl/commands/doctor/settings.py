@@ -32,7 +32,7 @@ _KEPT = {
 
 
 def with_settings(ctx: typer.Context, arguments: Sequence[str]) -> list[str]:
-    """Return the arguments of a command, with those that select and limit its settings."""
+    """Add --config and --ignore-setting, so that no configured option changes the rescue."""
     command = arguments[0]
     kept = _KEPT[command] - ctx.meta.get(UNUSABLE, set())
     ignored = [

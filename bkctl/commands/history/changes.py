@@ -98,7 +98,7 @@ def changes(
     sources: HistorySources,
     output: Output,
 ) -> None:
-    """Run `bkctl changes`."""
+    """Run `bkctl changes`: list the selected transactions, or write their row changes."""
     from bkctl.history.changes import select_tables
     from bkctl.history.ddl import list_ddl
     from bkctl.history.schemas import physical_tables
@@ -132,7 +132,7 @@ def changes(
 
 
 def _warn_of_gaps(history: History, tables: Sequence[PhysicalTable], *, is_read: bool) -> bool:
-    """Name the tables that are not observed or, once they are read, that have ingested rows."""
+    """Warn about tables whose changes the source does not record, such as imported rows."""
     from bkctl.history.model import HasGaps
 
     if not isinstance(history, HasGaps):

@@ -127,7 +127,7 @@ def reads_stores(sources: HistorySources) -> bool:
 
 @contextlib.contextmanager
 def open_remains(sources: HistorySources, start_ts: int, safe_point: int) -> Iterator[StoreHistory]:
-    """Yield what the stores have left since `start_ts`, although GC has reached `safe_point`."""
+    """Yield the history since `start_ts` that survives in the stores after GC to `safe_point`."""
     sources = _without_overridden(sources)
     with contextlib.ExitStack() as stack:
         while True:
@@ -158,7 +158,7 @@ def _before_source(missing: TransactionNotFoundError, start_ts: int, *, is_gc: b
 
 
 def _warn_near_safe_point(history: History) -> None:
-    """Say how to stop GC if it can pass the history before a failed command is repeated."""
+    """Tell the user how to stop GC if it may soon remove the versions that the command needs."""
     point = history.gc.safe_point if isinstance(history, Collected) else None
     if point and history.start_ts - point < _NEAR_SAFE_POINT:
         notify(f"{STOP_GC}. Its safe point {format_ts(point)} is close to the selected changes")

@@ -109,7 +109,7 @@ def undo(
     sources: HistorySources,
     output: Output,
 ) -> None:
-    """Run `bkctl undo`."""
+    """Run `bkctl undo`: print or apply the SQL that reverts the selected transactions."""
     from bkctl.history.scratch import scratch_database
     from bkctl.history.undo.locks import LOCK_SETTINGS
     from bkctl.history.undo.steps import SESSION_SETTINGS, UndoPlan

@@ -32,7 +32,7 @@ class UndoHold:
         self._hold: GcHold | None = None
 
     def take_over(self, history: History) -> None:
-        """Keep the versions of an open history, if it holds GC back itself."""
+        """Continue to hold back GC after the history closes, if the history holds it back now."""
         if not isinstance(history, Collected):
             return
         self._is_needed = True

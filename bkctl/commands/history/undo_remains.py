@@ -43,7 +43,10 @@ def plan_remains(
     hold: UndoHold,
     safe_point: int,
 ) -> str:
-    """Fill `plan`, and return its title. Raise GcPassedError if nothing remains of any --txn."""
+    """Fill the undo `plan` from the versions that survived GC, and return the plan's title.
+
+    Raise GcPassedError if nothing remains of any --txn.
+    """
     from bkctl.history.schemas import physical_tables
     from bkctl.history.undo.survey import UndoRequest
 
@@ -75,7 +78,7 @@ def plan_remains(
 def _list_rows_without_past(
     plan: UndoPlan, history: StoreHistory, tables: Sequence[PhysicalTable], request: UndoRequest
 ) -> None:
-    """Add the selected writes that the planner has not seen, as nothing shows what they changed."""
+    """Add to the plan the selected rows whose earlier versions are no longer in the stores."""
     from bkctl.history.undo.column_history import ColumnHistory
     from bkctl.history.undo.statements import TableStatements, condition_of
     from bkctl.history.undo.steps import Conflict
