@@ -23,8 +23,7 @@ from bkctl import __version__
 from bkctl.backup.finalize.br_schemas import is_for_tables, with_schemas
 from bkctl.backup.finalize.report import with_statistics
 from bkctl.backup.incremental.base_selection import BackupIdentity, find_base
-from bkctl.backup.parts.collect_ranges import Gathered, gather
-from bkctl.backup.parts.finished_ranges import StoreCheckpoint
+from bkctl.backup.parts.finished_ranges import Gathered, StoreCheckpoint, gather
 from bkctl.backup.parts.gc_age import describe_missing_ranges, may_be_collected
 from bkctl.backup.parts.incremental_notes import describe_incremental
 from bkctl.backup.parts.parts_dir import PartsFolder

@@ -18,8 +18,8 @@ from bkctl.commands.doctor.command_line import (
     backup_options,
     export_arguments,
     new_directory,
+    with_settings,
 )
-from bkctl.commands.doctor.settings import with_settings
 from bkctl.commands.framework.config_file import skip_unusable, value_origin
 from bkctl.commands.framework.declare import (
     Jobs,
