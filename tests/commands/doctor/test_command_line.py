@@ -51,3 +51,13 @@ def test_only_harmless_settings_apply(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_an_unknown_setting_cannot_be_ignored() -> None:
     done = bkctl("backup", "--ignore-setting", "pd,incremntal")
     assert (done.code, "did you mean incremental?" in done.stderr) == (2, True)
+
+
+@pytest.mark.usefixtures("one_process")
+def test_typed_credentials_are_not_printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    url = "s3://bucket?access-key=HIDDEN&endpoint=http://127.0.0.1:1&secret-access-key=HIDDEN"
+    done = bkctl("doctor", "--db", *replicas(1), "--storage", url, "--json")
+    assert url.replace("HIDDEN", "***") in done.document["arguments"]
+    assert "HIDDEN" not in done.stdout + done.stderr
+    assert "fill them in" in done.stderr
