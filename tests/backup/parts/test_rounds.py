@@ -137,7 +137,7 @@ def test_safe_point_from_pd_is_checked_again_if_gc_is_not_held(
     monkeypatch.setattr("bkctl.source.gc_hold.GcHold.begin", lambda *_, **__: False)
     done = fleet.part(0, "--pd", "127.0.0.1:0", "--gc-ttl", "25h", "--no-resolve-locks")
     assert (done.code, "GC may have removed" in done.stderr) == (2, True), done.stderr
-    assert "--gc-ttl 90000s" in shlex.join(state_of(fleet, 2).options)
+    assert "--gc-ttl 25h" in shlex.join(state_of(fleet, 2).options)
 
 
 def test_seal_says_once_that_gc_has_passed(
