@@ -35,13 +35,14 @@ from tests.support.br.rules import problems_of
 from tests.support.br.table_rules import TablesArchive
 from tests.support.inline_execution import one_process
 from tests.support.oracles import SESSION_DIR
+from tests.support.scheduling import pytest_xdist_make_scheduler
 from tests.support.skip_summary import SkipSummary
 from tests.support.soak import rounds
 
 if TYPE_CHECKING:
     from tests.storage.clouds import Endpoints
 
-__all__ = ["one_process"]
+__all__ = ["one_process", "pytest_xdist_make_scheduler"]
 
 SAMPLE_ROWS = 200
 SAMPLE_SEED = 7

@@ -81,7 +81,6 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
     return built
 
 
-@pytest.mark.xdist_group("single-file")
 def test_the_file_backs_up_verifies_and_restores(built: Built, sample_store: SampleStore) -> None:
     for arguments in there_and_back(sample_store.path, built.folder / "repo", "restored"):
         built.run(built.path, *arguments)
@@ -104,7 +103,6 @@ except BlockingIOError:
 """
 
 
-@pytest.mark.xdist_group("single-file")
 def test_the_file_has_all_that_bkctl_needs_except_glibc(built: Built) -> None:
     maps = built.run(built.home / "bin/python", "-c", INSPECTION)
     libraries = set(map(Path, re.findall(r" (/.*\.so[.\d]*)$", maps, re.MULTILINE)))

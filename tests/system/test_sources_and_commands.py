@@ -157,7 +157,6 @@ def test_the_manual_has_every_combination_and_a_reason_for_each_refusal() -> Non
 
 
 @pytest.mark.thorough
-@pytest.mark.xdist_group("sources")
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("source", SOURCES, indirect=True)
 def test_a_command_reads_a_source_or_refuses_it(command, source, history, tmp_path, copy_store):

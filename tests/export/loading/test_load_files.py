@@ -22,7 +22,7 @@ from tests.export.shop import Shop
 from tests.export.tidb_server import running_tidb
 from tests.support.real_stores import require_real, unpack
 
-pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("sql-servers")]
+pytestmark = pytest.mark.thorough
 
 RECIPES = pytest.mark.parametrize(
     ("server", "heading"),

@@ -33,7 +33,7 @@ from tests.support.oracles import read_oracle
 from tests.support.soak import rounds, some
 from tests.support.take_backup import backup, files_of
 
-pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("merged-weeks")]
+pytestmark = pytest.mark.thorough
 
 Week = Callable[..., list[str]]
 

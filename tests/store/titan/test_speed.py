@@ -23,7 +23,7 @@ from tests.store.titan.titan_store import TitanStore
 from tests.support.soak import IS_SOAK, rounds
 
 # One worker makes the stores for both.
-pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("blob-files")]
+pytestmark = pytest.mark.thorough
 
 VALUES = rounds(8_000, soak=200_000)
 _SIZE = 4096

@@ -139,7 +139,6 @@ def test_a_seed_always_gives_the_same_definition() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.xdist_group("real_tidb")
 def test_tidb_creates_the_same_tables_from_exported_definitions(
     request: pytest.FixtureRequest, server: RealServer
 ) -> None:
@@ -162,7 +161,6 @@ def test_tidb_creates_the_same_tables_from_exported_definitions(
 
 
 @pytest.mark.thorough
-@pytest.mark.xdist_group("real_tidb")
 def test_random_tables_survive_an_export(
     server: RealServer, source: Source, tmp_path: Path
 ) -> None:
@@ -183,7 +181,6 @@ def test_random_tables_survive_an_export(
 
 
 @pytest.mark.thorough
-@pytest.mark.xdist_group("real_tidb")
 def test_random_tables_survive_a_restore(server: RealServer, source: Source) -> None:
     server.run(f"DROP DATABASE IF EXISTS {COPY}")
     target = ("--pd", require("BKCTL_TEST_PD"), "--tidb", server.address)
