@@ -1,8 +1,8 @@
-"""What a backup must hold, worked out from a history of transactions and never from a scan.
+"""Compute a backup's expected content from a history of transactions, without scanning a store.
 
-`History` takes the operations of `examples.tikv_store.TikvStore` and keeps the versions and locks
-they leave in memory. It then answers by the snapshot rule and the lock rule, one key and one
-version at a time. `replay` drives a store through the same operations.
+`History` has the operations of `examples.tikv_store.TikvStore`, and keeps the resulting versions
+and locks in memory. It applies the MVCC visibility and lock rules to one key and version at a time.
+`replay` applies the same operations to a store.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _CRC64_TABLE = _crc64_table()
 
 
 def crc64(data: bytes) -> int:
-    """CRC-64/XZ, byte by byte."""
+    """Return the CRC-64/XZ of `data`, computed byte by byte."""
     crc = MAX_TS
     for byte in data:
         crc = crc >> 8 ^ _CRC64_TABLE[(crc ^ byte) & 0xFF]
@@ -40,7 +40,7 @@ def crc64(data: bytes) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One record of the write family; `kind` is one of P, D, L, R."""
+    """A write CF record; `kind` is P (put), D (delete), L (lock) or R (rollback)."""
 
     kind: str
     start_ts: int
@@ -64,7 +64,7 @@ class HeldLock:
 
 @dataclass(frozen=True, slots=True)
 class BlockingLock:
-    """A lock that fails a backup, as its error names it."""
+    """A transaction lock that fails a backup, with the fields that the error reports."""
 
     raw_key: bytes
     primary: bytes
@@ -78,7 +78,7 @@ Entry = tuple[bytes, int, str, bytes]
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """What a backup must hold and report; `entries` are in key order."""
+    """The expected totals and entries of a backup; `entries` are in key order."""
 
     kvs: int
     bytes: int
@@ -114,7 +114,7 @@ def _recorded(
 
 
 class History:
-    """Versions, long values, raw pairs and locks, as a sequence of operations leaves them."""
+    """The versions, default CF values, RawKV data and locks after a sequence of operations."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
@@ -127,7 +127,7 @@ class History:
         return "History:\n" + "\n".join(map(repr, self.operations))
 
     def replay(self, store: object) -> None:
-        """Do the same to a store (or another history)."""
+        """Apply the recorded operations to a store or to another history."""
         for operation in self.operations:
             method = getattr(store, operation.method)
             method(*operation.arguments, **dict(operation.options))
@@ -215,7 +215,7 @@ class History:
         self.long_values[raw_key, start_ts] = value
 
     def timestamps(self) -> list[int]:
-        """Every timestamp that means something here, ascending."""
+        """Return all nonzero timestamps of the versions, GC fences and locks, in order."""
         found = {ts for versions in self.versions.values() for ts in versions}
         found |= {v.start_ts for versions in self.versions.values() for v in versions.values()}
         found |= {v.gc_fence for versions in self.versions.values() for v in versions.values()}
@@ -226,9 +226,9 @@ class History:
     def expected(
         self, start_ts: int, end_ts: int, start_key: bytes = b"", end_key: bytes = b""
     ) -> Expected:
-        """What a backup over (start_ts, end_ts] and [start_key, end_key) holds if nothing blocks.
+        """Return the expected backup of (start_ts, end_ts] and [start_key, end_key).
 
-        KeyError where a long value is missing: the store is corrupt.
+        Locks are ignored. Raise KeyError if a default CF value is missing, as in a corrupt store.
         """
         entries: list[Entry] = []
         default_kvs = 0
@@ -251,7 +251,7 @@ class History:
     def expected_raw(
         self, cf: str = "default", start_key: bytes = b"", end_key: bytes = b""
     ) -> Expected:
-        """What a raw backup holds, API V1: commit_ts is 0, all kinds are P."""
+        """Return the expected RawKV backup (API V1); each entry is a put with commit_ts 0."""
         entries = [
             (raw_key, 0, "P", value)
             for (family, raw_key), value in sorted(self.raw_pairs.items())
@@ -262,7 +262,7 @@ class History:
     def blocking_locks(
         self, end_ts: int, start_key: bytes = b"", end_key: bytes = b""
     ) -> list[BlockingLock]:
-        """The locks that fail a backup at `end_ts`, in key order."""
+        """Return the transaction locks that fail a backup at `end_ts`, in key order."""
         return [
             BlockingLock(raw_key, lock.primary, lock.start_ts, lock.ttl)
             for raw_key, lock in sorted(self.locks.items())
@@ -319,7 +319,7 @@ def _sum(entries: list[Entry], default_kvs: int) -> Expected:
 
 
 def parse_version(record: bytes) -> Version:
-    """What a write record says; an unknown field ends it, a cut one is an IndexError."""
+    """Parse a write record up to its first unknown field; raise IndexError if it is truncated."""
     reader = _Reader(record)
     version = Version(chr(reader.byte()), reader.varint())
     while not reader.at_end():

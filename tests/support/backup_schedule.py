@@ -1,4 +1,4 @@
-"""A store that lives on from one backup to the next, and whether they show what it shows."""
+"""Change a store between scheduled backups, and compare the backup chain with the store."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from tests.support.take_backup import backup, whole
 Pairs = dict[bytes, bytes]
 
 LONG = b"long" * 100
-"""A value that lies in `default`."""
+"""A value that is too long for a write record, and is stored in the default CF."""
 
 
 def at(minute: float) -> int:
-    """A TSO of a calendar that is long past."""
+    """Return the TSO that is `minute` minutes after a fixed time in 2023."""
     return compose(1_700_000_000_000 + int(minute * 60_000))
 
 
 class Nights:
-    """A store that stays open, and a repository; options are those of all backups."""
+    """An open store and the repository of its backups; `options` apply to every backup."""
 
     def __init__(self, folder: Path, **options: Any) -> None:
         self.folder, self.repository = folder, folder / "repo"
@@ -50,7 +50,7 @@ class Nights:
         self.store.must_commit(key, at(minute) - 1, at(minute))
 
     def ingest(self, minute: float, value: bytes, keys: Iterable[bytes]) -> None:
-        """Take in a file of short values that was made elsewhere, as imports do."""
+        """Ingest an SST file that sets `keys` to the short value `value`, as an import does."""
         path = self.folder / "ingested.sst"
         writer = SstFileWriter(Options(raw_mode=True))
         writer.open(str(path))
@@ -62,18 +62,18 @@ class Nights:
         path.unlink()
 
     def drop(self, start: bytes, end: bytes) -> None:
-        """Take all versions of some keys away without a trace, as for a dropped table."""
+        """Remove all versions in a key range without MVCC deletes, as for a dropped table."""
         for family in ("write", "default"):
             self.store._families[family].delete_range(
                 versioned_key(start, 2**64 - 1), versioned_key(end, 2**64 - 1)
             )
 
     def remove(self, key: bytes, minute: float) -> None:
-        """Delete a version's record by itself, as for a small table that is dropped."""
+        """Remove one version's write record from RocksDB, as for a small dropped table."""
         del self.store._families["write"][versioned_key(key, at(minute))]
 
     def compact(self, start: bytes, end: bytes) -> None:
-        """Write the records of some keys to their last level."""
+        """Flush the write CF, and compact a key range of it."""
         family = self.store._families["write"]
         family.flush()
         family.compact_range(versioned_key(start, 2**64 - 1), versioned_key(end, 2**64 - 1))
@@ -97,14 +97,14 @@ class Nights:
 
 
 def chain_shows(repository: Path, name: str | None = None, cipher: Cipher | None = None) -> Pairs:
-    """All pairs of a backup and what it builds on; of the newest without a name."""
+    """Return the key-value pairs of the backup chain that ends at `name`, or the newest backup."""
     with open_storage(parse_storage(str(repository))) as storage:
         found = open_chain(storage, name, cipher=cipher).scan(b"", b"")
         return {answer.key: answer.value or b"" for answer in found}
 
 
 def store_shows(path: Path, end_ts: int = 2**64 - 1) -> Pairs:
-    """What a reader at `end_ts` sees, by RocksDB's own account of the records."""
+    """Return the key-value pairs that are visible at `end_ts`, read directly with RocksDB."""
     options = Options(raw_mode=True)
     families = dict.fromkeys(FAMILIES[1:], options)
     access = AccessType.read_only(False)
@@ -129,5 +129,5 @@ def store_shows(path: Path, end_ts: int = 2**64 - 1) -> Pairs:
 
 
 def by_timestamps(base: BaseBackup, stores: object, doubt: str) -> TimestampEligibility:
-    """Stands in for `prove` where all that is proven is what the base is complete through."""
+    """Treat all eligible keys of the base backup as readable by timestamp, without any proof."""
     return TimestampEligibility(base.eligible_keys)

@@ -1,4 +1,4 @@
-"""Running the command line in tests, apart from the machine's own settings."""
+"""Run the command line in tests, isolated from the user's settings."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NO_HOME = os.path.join(tempfile.gettempdir(), f"no-home-{os.urandom(8).hex()}")
 
 
 class Outcome:
-    """What a run printed and how it ended."""
+    """The exit code and output of a command."""
 
     def __init__(self, code: int, stdout: str, stderr: str) -> None:
         self.code, self.stdout, self.stderr = code, stdout, stderr
@@ -34,7 +34,10 @@ class Outcome:
 
 
 def bkctl(*args: object, env: dict[str, str] | None = None) -> Outcome:
-    """Run in this process, with no variables of the outside but those given."""
+    """Run a command in this process, without the user's home directory and BKCTL_* variables.
+
+    `env` sets additional environment variables.
+    """
     alone: dict[str, str | None] = {name: None for name in os.environ if name.startswith("BKCTL_")}
     alone |= {"XDG_CONFIG_HOME": NO_HOME, "HOME": NO_HOME, "COLUMNS": None, **(env or {})}
     result = CliRunner().invoke(app, [str(arg) for arg in args], env=alone)
@@ -47,7 +50,7 @@ def bkctl(*args: object, env: dict[str, str] | None = None) -> Outcome:
 
 
 def process(*args: object, **settings: Any) -> subprocess.CompletedProcess[str]:
-    """Run `python -m bkctl` as a process of its own."""
+    """Run `python -m bkctl` in a subprocess; `settings` are passed to `subprocess.run`."""
     return subprocess.run(
         [sys.executable, "-m", "bkctl", *map(str, args)],
         **{"capture_output": True, "text": True, "timeout": 60, **settings},

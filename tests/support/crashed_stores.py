@@ -1,4 +1,4 @@
-"""Stores as a loss of power leaves them, with a raft log: made of what their regions' logs hold."""
+"""Build stores as they are after a power loss, from the Raft log entries of their Regions."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from tests.support.backup_schedule import at
 from tests.support.handmade_backups import write_record
 
 FIRST = 6
-"""The index of a log's first entry."""
+"""The index of a Raft log's first entry."""
 
 
 def write(key: bytes, minute: float, value: bytes | None) -> Write:
-    """The commit of a put, or of a delete."""
+    """Return the Raft command that commits a put, or a delete if `value` is None."""
     ts = at(minute)
     record = write_record(b"D", ts - 1) if value is None else write_record(b"P", ts - 1, value)
     return Write("write", encode(key) + encode_ts(ts), record)
 
 
 def collected(key: bytes, minute: float) -> Write:
-    """What takes a version away."""
+    """Return the Raft command with which GC removes a version."""
     return Write("write", encode(key) + encode_ts(at(minute)), None)
 
 
 def region(
     number: int = 1, start: bytes = b"", end: bytes = b"", stores: Sequence[int] = (1, 2, 3)
 ) -> Region:
-    """A region of raw user keys, with a voter on each of some stores."""
+    """Return a Region between two unencoded keys, with a voter on each of `stores`."""
     peers = tuple(Peer(10 * number + store, store) for store in stores)
     return Region(number, start and encode(start), end and encode(end), 1, 1, peers)
 
 
 class Log:
-    """A region's log, of which some entries are known to be committed, and as many applied."""
+    """A Region's Raft log, whose first `committed` commands are known to be committed."""
 
     def __init__(
         self, commands: Sequence[Command], committed: int, of: Region | None = None
@@ -48,7 +48,10 @@ class Log:
 
 
 def made(folder: Path, *logs: Log, lag: int = 0, number: int = 1) -> Path:
-    """The store of that number; `lag` committed entries of each log are not applied."""
+    """Create store `number`, and return its data directory.
+
+    The last `lag` committed entries of each Raft log are not applied.
+    """
     store = Store(number)
     for log in logs:
         peer = log.region.peer_on(number)

@@ -1,4 +1,4 @@
-"""Lets storages try again almost at once, in this process and in all that it starts."""
+"""Shorten the delays between storage retries, in this process and in its workers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _DEFAULTS: dict[str, Any] = RetryStorage.__init__.__kwdefaults__
 
 @contextmanager
 def hurrying() -> Iterator[None]:
-    """Within the block pauses between tries are a fiftieth of what they are."""
+    """Divide the delays between storage retries by 50 within the block."""
     start, sleep = processes.start_shielded, _DEFAULTS["sleep"]
 
     def start_hurrying(

@@ -1,9 +1,9 @@
-"""Has the processes that a test starts in its own process forked from one that has all loaded.
+"""Fork the workers of in-process commands from a server that has already imported bkctl.
 
-A test's process has threads (xdist's, RocksDB's), behind which `bkctl.process.processes` spawns: a
-second of loading for each process. Here a server of `multiprocessing`, which has no thread, forks
-them instead (`tests.support.preloaded`). Environment and umask are the test's, as of a spawned
-process. What is run as a command of its own, as users do, forks and spawns as ever.
+A test process has threads (xdist's, RocksDB's), so `bkctl.process.processes` would spawn each
+worker, which costs a second of imports. Instead, the single-threaded fork server of
+`multiprocessing` forks them (see `tests.support.preloaded`). Like spawned processes, they get the
+test's environment and umask. Commands that a test runs with `subprocess` are not affected.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ _get_context = multiprocessing.get_context
 
 
 def install() -> None:
-    """From now on, until this process ends."""
+    """Use the fork server instead of spawning, until this process exits."""
     server: Any = _get_context("forkserver")
-    # This module, too: pytest, which comes with it, took each process as long as a small backup.
+    # Preload this module too: it imports pytest, which takes as long as a small backup.
     server.set_forkserver_preload([__name__, "tests.support.preloaded"])
 
     def context_of(method: str | None = None) -> Any:
@@ -46,7 +46,7 @@ def install() -> None:
 
 @contextmanager
 def spawned() -> Iterator[None]:
-    """Within the block processes are spawned all the same, and so load what is there by then."""
+    """Bypass the fork server within the block, so that workers import their modules again."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(multiprocessing, "get_context", _get_context)
         patch.setattr(processes, "start_shielded", _start)
@@ -54,7 +54,7 @@ def spawned() -> Iterator[None]:
 
 
 def started(name: str = "bkctl-") -> list[int]:
-    """The ids of the processes that run for this one, oldest first, with names that begin so."""
+    """Return the sorted IDs of the running child processes whose names start with `name`."""
     running = [process for process in multiprocessing.active_children() if process.pid]
     return sorted(process.pid or 0 for process in running if process.name.startswith(name))
 

@@ -1,4 +1,4 @@
-"""Backups put together file by file, right or wrong, and checked without workers."""
+"""Build valid or invalid backups file by file, and verify them without worker processes."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def write_record(kind: bytes, start_ts: int, short_value: bytes | None = None) -
 
 
 def put(raw_key: bytes, commit_ts: int, value: bytes | None = b"v", start_ts: int = 5) -> Record:
-    """A record of `write`; its value is in `default` where `value` is None."""
+    """Return the write CF record of a put; if `value` is None, it refers to the default CF."""
     return versioned_key(raw_key, commit_ts), write_record(b"P", start_ts, value)
 
 
 class MadeBackup:
-    """The backup `b` of a repository below `path`, made of the files that are added."""
+    """Builds the backup `b` in the repository `path/repo`."""
 
     def __init__(self, path: Path, **settings: Any) -> None:
         self.repository = path / "repo"
@@ -54,7 +54,7 @@ class MadeBackup:
         return BackupDir(self.storage, "b")
 
     def add(self, cf: str, records: list[Record], **claims: Any) -> BackupFile:
-        """Add a file of these records, counted by the format's rule unless `claims` count them."""
+        """Add an SST file with correct metadata, except for the fields that `claims` overrides."""
         name = claims.pop("name", f"1_2_3_{len(self.files)}_{cf}.sst")
         writer = SstWriter(self.folder / name, Compression())
         writer.write([key for key, _ in records], [value for _, value in records])
@@ -90,7 +90,7 @@ class MadeBackup:
         return counted
 
     def publish(self) -> None:
-        """Write backupmeta, whatever it says."""
+        """Write backupmeta without validating it."""
         settings: dict[str, Any] = {
             "cluster_id": 1,
             "cluster_version": "",
@@ -99,7 +99,7 @@ class MadeBackup:
         self.storage.write("b/backupmeta", encode_meta(BackupMeta(**(settings | self.settings))))
 
     def check(self, *, deep: bool = True) -> list[Finding]:
-        """What is wrong with the files."""
+        """Verify the added files, and return the findings."""
         return check_files(self.backup_dir, self.files, is_raw=self.is_raw, deep=deep)
 
 
@@ -110,7 +110,7 @@ def existing(repository: Path, name: str) -> BackupDir:
 def check_files(
     backup_dir: BackupDir, files: list[BackupFile], *, is_raw: bool = False, deep: bool = True
 ) -> list[Finding]:
-    """Check files without workers."""
+    """Verify files in this process, and return the findings."""
     return [
         finding
         for pair in group_files_by_range(files, is_raw)
@@ -121,7 +121,7 @@ def check_files(
 
 
 def check_all(repository: Path, name: str, *, deep: bool = True) -> list[Finding]:
-    """All that is wrong with a backup, found without workers."""
+    """Verify a backup's metadata and files in this process, and return the findings."""
     backup_dir = existing(repository, name)
     description = check_metadata(backup_dir)
     found = list(description.findings)

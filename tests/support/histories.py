@@ -1,6 +1,6 @@
-"""Hypothesis strategies: histories of transactions as a cluster could have run them.
+"""Hypothesis strategies for transaction histories that a real cluster could produce.
 
-Timestamps only grow; transactions overlap; some end committed, some rolled back, some never.
+Timestamps increase, and transactions overlap. Each is committed, rolled back or left unfinished.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ values = st.builds(
     st.sampled_from(VALUE_SIZES),
     st.integers(0, 255),
 )
-"""Values on both sides of what fits into a write record."""
+"""Values below, at and above the size limit for inlining in a write record."""
 
 
 @dataclass
@@ -42,7 +42,7 @@ class _Transaction:
 
 @dataclass
 class _Cluster:
-    """Draws one legal step after another into `history`."""
+    """Appends random valid operations to `history`."""
 
     draw: st.DrawFn
     keys: list[bytes]
@@ -70,13 +70,13 @@ class _Cluster:
         return self.clock
 
     def transaction(self, key: bytes) -> _Transaction | None:
-        """One that may lock this key: a new one, or one that already runs."""
+        """Return a new or running transaction that may lock `key`, or None if none may."""
         held = [txn for txn in self.running if key in txn.pessimistic]
         if held:
             return held[0]
         if key in self.history.locks:
             return None
-        # One that already runs may have begun before the key's last commit, but ends after it.
+        # A running transaction may have started before the key's last commit, but ends after it.
         joins_running = self.draw(st.booleans())
         if self.running and joins_running:
             return self.draw(st.sampled_from(self.running))
@@ -127,7 +127,7 @@ class _Cluster:
             self.history.shared_lock(key, self.draw(st.binary(max_size=3)))
 
     def finish(self) -> None:
-        """Commit or roll back a transaction, perhaps with a key left locked behind it."""
+        """Commit or roll back a transaction, and sometimes leave its secondary keys locked."""
         if not self.running:
             return
         txn = self.draw(st.sampled_from(self.running))
@@ -144,12 +144,12 @@ class _Cluster:
                 self.history.must_rollback(key, txn.start_ts, self.draw(st.booleans()))
 
     def roll_back_unknown(self) -> None:
-        """A transaction of which nothing was ever seen."""
+        """Write a rollback record for a transaction that never locked the key."""
         key = self.draw(st.sampled_from(self.keys))
         self.history.must_rollback(key, self.tick(), self.draw(st.booleans()))
 
     def overlap_rollback(self) -> None:
-        """A rollback at the very timestamp of another transaction's commit, once a version."""
+        """Roll back at another transaction's commit timestamp, at most once per version."""
         committed = [
             (key, ts)
             for key, versions in sorted(self.history.versions.items())
@@ -162,7 +162,7 @@ class _Cluster:
             self.history.must_rollback(key, ts, protected=True)
 
     def write_odd_record(self) -> None:
-        """A record with GC fence, optional fields and, at its end, those of a newer TiKV."""
+        """Write a record with random optional fields, such as a GC fence or an unknown field."""
         key = self.draw(st.sampled_from(self.keys))
         start_ts, commit_ts = self.tick(), self.tick()
         kind = self.draw(st.sampled_from([b"P", b"P", b"D", b"L", b"R"]))
@@ -189,7 +189,7 @@ class _Cluster:
 
 @st.composite
 def histories(draw: st.DrawFn, max_keys: int = 5, max_steps: int = 25) -> History:
-    """A legal sequence of operations and what it leaves."""
+    """Draw a history of valid operations."""
     keys = draw(st.lists(raw_keys, min_size=1, max_size=max_keys, unique=True))
     cluster = _Cluster(draw, keys, draw(st.sampled_from(FIRST_TIMESTAMPS)))
     for _ in range(draw(st.integers(1, max_steps))):
@@ -199,7 +199,7 @@ def histories(draw: st.DrawFn, max_keys: int = 5, max_steps: int = 25) -> Histor
 
 @st.composite
 def windows(draw: st.DrawFn, history: History) -> tuple[int, int]:
-    """(start_ts, end_ts) at, just below or just above what happened; start_ts 0 makes it full."""
+    """Draw (start_ts, end_ts) at or next to the history's timestamps; 0 starts a full backup."""
     near = {ts + delta for ts in history.timestamps() for delta in (-1, 0, 1)}
     moments = sorted(ts for ts in near if 0 < ts <= MAX_TS) or [1]
     end_ts = draw(st.sampled_from([*moments, MAX_TS]))

@@ -1,7 +1,7 @@
-"""Has bkctl do at once what it gives to processes and threads of its own.
+"""Run the jobs of bkctl's subprocesses and threads synchronously, in the test process.
 
-A night of a small store is done in a tenth of the time that those take to start. What they are for,
-crashes and cores, is other tests' business.
+Starting them takes ten times as long as backing up a small store. Other tests cover crash isolation
+and parallelism.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from bkctl.store.snapshot import snapshot as view
 from tests.support.soak import IS_SOAK
 
 IN_USE: set[Path] = set()
-"""Databases that this process has open, and that count as those of a running TiKV."""
+"""The databases that this process has open, and that bkctl must treat as a running TiKV's."""
 
 _left = [-1]
-"""How many jobs are done before a signal comes; never, if it is less than none."""
+"""The number of jobs to run before SIGTERM is raised; negative for no signal."""
 
 
 @contextmanager
 def cut_off(jobs: int | None) -> Iterator[None]:
-    """Within the block, a signal comes once so many jobs of a command are done."""
+    """Raise SIGTERM after `jobs` jobs have run within the block, or never if it is None."""
     _left[0] = -1 if jobs is None else jobs
     try:
         yield
@@ -52,11 +52,11 @@ def cut_off(jobs: int | None) -> Iterator[None]:
 
 @contextmanager
 def inline() -> Iterator[None]:
-    """Within the block, nothing runs beside anything else, and commands are made once."""
+    """Run all jobs synchronously within the block, and cache the CLI and backup metadata."""
     group = typer.main.get_command(app)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.testing, "_get_command", lambda _: group)
-        # Small stores are looked at as large ones are.
+        # Make small stores take the same code path as large ones.
         patch.setattr(changed_files, "_MIN_DESCRIBED_BYTES", 0)
         _replace(patch, {Helper: _Helper, WorkerPool: _Pool, Threads: _Threads})
         patch.setattr(view, "is_open", IN_USE.__contains__)
@@ -67,16 +67,16 @@ def inline() -> Iterator[None]:
 
 @pytest.fixture
 def at_once() -> Iterator[None]:
-    """For tests of what commands do, where it is not their processes that are tested."""
+    """Apply `inline` to a test that is not about processes or threads."""
     with inline():
         yield
 
 
 @pytest.fixture
 def one_process() -> Iterator[None]:
-    """Does the work of helpers and workers in this process, except in a soak.
+    """Run the jobs of subprocesses and workers in this process, except in `make soak`.
 
-    Unlike `at_once`, it changes nothing else.
+    Unlike `at_once`, this changes nothing else.
     """
     with pytest.MonkeyPatch.context() as patch:
         if not IS_SOAK:
@@ -92,7 +92,7 @@ def _replace(patch: pytest.MonkeyPatch, stand_ins: dict[type, type]) -> None:
 
 
 class _Helper:
-    """What takes the place of the methods of a `bkctl.process.helper.Helper`."""
+    """In-process replacements for the methods of `bkctl.process.helper.Helper`."""
 
     _make: Callable[[], Any]
 
@@ -109,7 +109,7 @@ class _Helper:
 
 
 class _Pool:
-    """What takes the place of the methods of a `bkctl.process.pool.WorkerPool`: one worker."""
+    """Replacements for the methods of `WorkerPool`, which run one job at a time in this process."""
 
     _queue: deque[Any]
     _target: Any
@@ -147,7 +147,7 @@ class _Pool:
         rest = self._target(job, lambda event: events.append(Emitted(0, job, event)), _never)
         while rest is not None and not rest.tell():
             select([rest.fileno()], [], [])
-        gc.enable()  # a worker does without
+        gc.enable()  # a job disables it in its worker
         return [*events, JobDone(0, job)]
 
     def dismiss(self) -> None:
@@ -165,7 +165,7 @@ class _Pool:
 
 
 class _Threads:
-    """What takes the place of the methods of a `bkctl.process.threads.Threads`."""
+    """Synchronous replacements for the methods of `bkctl.process.threads.Threads`."""
 
     def submit(self, call: Callable[..., Any], /, *args: Any, **options: Any) -> Future[Any]:
         future: Future[Any] = Future()
@@ -177,7 +177,10 @@ class _Threads:
 
 
 def _once(read: Callable[..., Any], file_name: str) -> Callable[..., Any]:
-    """The same, but what has not changed is not read again, which half of a night would go to."""
+    """Return `read` with a cache that is valid until the backup's file `file_name` changes.
+
+    Reading unchanged metadata again would take half the time of a small backup.
+    """
     known: dict[object, Any] = {}
 
     def read_once(backup_dir: BackupDir, *args: object, **options: object) -> Any:

@@ -1,4 +1,4 @@
-"""A store that tests write to again and again."""
+"""Keep a store open between a test's writes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from examples.tikv_store import TikvStore
 
 
 class KeptOpen:
-    """Has a store in `folder`, open from one write to the next: opening it takes far longer."""
+    """A mixin that keeps the store in `folder` open, as opening takes far longer than a write."""
 
     folder: Path
     api_version = 0
@@ -16,13 +16,13 @@ class KeptOpen:
 
     @property
     def opened(self) -> TikvStore:
-        """The store, to be written to."""
+        """The store, opened for writing."""
         self._opened = self._opened or TikvStore(self.folder, api_version=self.api_version)
         return self._opened
 
     @property
     def store(self) -> Path:
-        """Where it lies, closed so that it can be read."""
+        """The store's directory. Accessing it closes the store, so that bkctl can read it."""
         if self._opened is not None:
             self._opened.close()
         self._opened = None

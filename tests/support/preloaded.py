@@ -1,4 +1,4 @@
-"""What processes that tests start may need, loaded once: see `tests.support.forked`."""
+"""Import bkctl's modules into the fork server; see `tests.support.forked`."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import bkctl
 
 gc.disable()
 for _module in pkgutil.walk_packages(bkctl.__path__, "bkctl."):
-    # Dask and gRPC are heavy, and few tests' business.
+    # Dask and gRPC are slow to import, and few tests need them.
     if not _module.name.startswith(("bkctl.remote.dask", "bkctl.codec.proto", "bkctl.__main__")):
         importlib.import_module(_module.name)
 
-# As in a process that is forked (`bkctl.process.processes`).
+# Keep the children from scanning these objects, as `bkctl.process.processes` does before a fork.
 gc.freeze()
 gc.enable()

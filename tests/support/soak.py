@@ -1,6 +1,6 @@
-"""How much the tests go through of what is random, or made of many combinations.
+"""Choose how many random rounds and parameter combinations the tests run.
 
-`make check` takes enough of it to find a careless change in minutes, `make soak` all of it.
+`make check` runs enough to find a careless change in minutes, and `make soak` runs all of them.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ _T = TypeVar("_T")
 
 
 def rounds(usual: int, soak: int) -> int:
-    """How many rounds to run."""
+    """Return the number of rounds to run: `soak` in `make soak`, and otherwise `usual`."""
     return soak if IS_SOAK else usual
 
 
 def some(*usual: _T, soak: tuple[_T, ...]) -> list[_T]:
-    """The usual parameters of a test, and with them those that only a soak takes."""
+    """Return a test's usual parameters, followed in `make soak` by those in `soak`."""
     return [*usual, *soak] if IS_SOAK else list(usual)

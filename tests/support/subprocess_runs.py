@@ -1,5 +1,4 @@
-"""Runs of bkctl in processes of their own that need not load it first: see
-`tests.support.forked`."""
+"""Run bkctl in a child of the fork server, which saves the imports; see `tests.support.forked`."""
 
 from __future__ import annotations
 
@@ -15,11 +14,14 @@ from pathlib import Path
 def beside(
     *args: object, script: str = "", env: dict[str, str] | None = None, seconds: float = 60
 ) -> subprocess.CompletedProcess[str]:
-    """Run `bkctl`, or a script that does, beside this process; `env` is all of its environment."""
+    """Run `bkctl`, or the Python code `script`, in a subprocess, and return the result.
+
+    `env` replaces the entire environment. Raise TimeoutExpired after `seconds`.
+    """
     words = ["bkctl", *map(str, args)]
     with tempfile.TemporaryDirectory() as folder:
         streams = [Path(folder, name) for name in ("stdout", "stderr")]
-        # Those of this context are forked from a server.
+        # `forked.install` has replaced this context with the fork server's.
         process = multiprocessing.get_context("spawn").Process(
             target=_run, args=(words, script, env or dict(os.environ), os.getcwd(), streams)
         )
@@ -39,7 +41,7 @@ def _run(
     for number, stream in enumerate(streams, 1):
         with stream.open("wb") as file:
             os.dup2(file.fileno(), number)
-    # That of the server is not for this process to end.
+    # The resource tracker belongs to the test process, so bkctl must not stop it.
     resource_tracker._resource_tracker._fd = None  # type: ignore[attr-defined]
     os.environ.clear()
     os.environ.update(env)

@@ -1,4 +1,4 @@
-"""Taking backups in tests, as a library would."""
+"""Take backups through bkctl's Python functions, without the command line."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.forked import worker_ids
 
 
 class Quiet:
-    """A listener that only counts; `on_advance` is called for what workers tell of a range."""
+    """A silent listener that records failures, and calls `on_event` with each event's name."""
 
     def __init__(self, on_event: Callable[[str], None] = lambda name: None) -> None:
         self.on_event = on_event
@@ -90,7 +90,10 @@ def backup(store: Path, repository: Path, **options: Any) -> Report:
 
 
 def cut_short(store: Path, repository: Path, **options: Any) -> Report:
-    """A backup with two workers, of which one begins only once it is cancelled: not all is done."""
+    """Take a backup that is cancelled after its first range, and return its report.
+
+    One of its two workers is stopped until then, so that some ranges remain unfinished.
+    """
     seen: list[str] = []
     with backup_workers(2) as executor:
         held = worker_ids(executor.pool)[1]

@@ -29,7 +29,7 @@ STORE = 4
 
 
 class Stopwatch(Listener):
-    """The seconds from the workers' start to the last range's end."""
+    """A listener that measures the seconds from the workers' start to the last range's end."""
 
     seconds = 0.0
 
@@ -41,7 +41,7 @@ class Stopwatch(Listener):
 
 
 def make_store(path: Path, count: int) -> None:
-    """A store of so many regions, each with one row."""
+    """Create a store with `count` Regions of one row each."""
     keys = [f"t{number:06d}".encode() for number in range(count)]
     ends = [*keys[1:], b""]
     with TikvStore(path, store_id=STORE) as store:
@@ -56,7 +56,7 @@ def make_store(path: Path, count: int) -> None:
 
 
 def measure(store: Path, executor: Executor) -> tuple[float, int]:
-    """(seconds, ranges) of one backup."""
+    """Take one backup, and return its duration in seconds and its number of ranges."""
     watch = Stopwatch()
     request = BackupRequest(
         source=SourceOptions(store),
@@ -72,7 +72,7 @@ def measure(store: Path, executor: Executor) -> tuple[float, int]:
 
 
 def main(count: int) -> None:
-    """Print what each executor took, twice, and what Dask cost a range."""
+    """Measure both executors twice, and print their times and Dask's overhead per range."""
     with tempfile.TemporaryDirectory() as folder:
         store = Path(folder) / "store"
         make_store(store, count)

@@ -1,6 +1,6 @@
-"""Archives as a real br and TiKV leave them, put together message by message.
+"""Build backups in the layout of br and TiKV, one protobuf message at a time.
 
-TiKV gives each file a `cipher_iv`, whether it encrypts it or not.
+TiKV sets a `cipher_iv` for each file, even if the file is not encrypted.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ BR = "BR\nRelease Version: v8.5.4\nGit Branch: HEAD\n"
 
 
 def schema(database: str, table: str = "", table_id: int = 0) -> backup_pb2.Schema:
-    """A Schema message; without a table, of a database that has none."""
+    """Return the Schema message of a table, or of an empty database if `table` is empty."""
     about = {"id": 2, "db_name": {"O": database, "L": database.lower()}, "state": 5}
     message = backup_pb2.Schema(db=json.dumps(about).encode())
     if table:
@@ -35,7 +35,7 @@ def schema(database: str, table: str = "", table_id: int = 0) -> backup_pb2.Sche
 
 
 class BrArchive:
-    """An archive in `folder`; `meta` is its backupmeta, which may be changed until `publish`."""
+    """A br backup in `folder`; `meta` is its backupmeta, which may be changed until `publish`."""
 
     def __init__(self, folder: Path, cipher: Cipher | None = None, **fields: object) -> None:
         self.folder, self.cipher = folder, cipher
@@ -53,7 +53,7 @@ class BrArchive:
     def file(
         self, cf: str, records: list[Record], keys: tuple[bytes, bytes] = (b"", b"")
     ) -> backup_pb2.File:
-        """Write a file of store 1; it is in the archive once its message is in `meta`."""
+        """Write an SST file of store 1, and return its File message without adding it to `meta`."""
         number = sum(1 for _ in (self.folder / "1").iterdir())
         key_hash = hashlib.sha256(keys[0]).hexdigest()
         name = f"1/{number}_3_{key_hash}_1797956176077_{cf}.sst"
@@ -78,12 +78,12 @@ class BrArchive:
     def add(
         self, cf: str, records: list[Record], keys: tuple[bytes, bytes] = (b"", b"")
     ) -> backup_pb2.File:
-        """Write a file and name it in backupmeta itself."""
+        """Write an SST file, list it directly in backupmeta, and return its File message."""
         self.meta.files.append(self.file(cf, records, keys))
         return self.meta.files[-1]
 
     def put(self, index: str, kind: str, node: backup_pb2.MetaFile) -> str:
-        """Put a node into an object of its own, as br does for version 1; gives its name."""
+        """Write an index node to its own file, as in metadata version 1, and return its name."""
         data = node.SerializeToString()
         self.objects += 1
         name = f"backupmeta.{kind}.{self.objects:09d}"
@@ -94,7 +94,7 @@ class BrArchive:
         return name
 
     def put_statistics(self, table_id: int, content: bytes) -> backup_pb2.StatsFileIndex:
-        """Write a table's statistics as br does where they are large."""
+        """Write a table's statistics to a separate file, as br does if they are large."""
         name = f"backupmeta.schema.stats.{table_id:09d}"
         (self.folder / name).write_bytes(content)
         return backup_pb2.StatsFileIndex(
@@ -105,7 +105,7 @@ class BrArchive:
         )
 
     def publish(self) -> Path:
-        """Write backupmeta; gives the archive's folder."""
+        """Write backupmeta, and return the backup's directory."""
         (self.folder / "backupmeta").write_bytes(self.meta.SerializeToString())
         return self.folder
 

@@ -1,4 +1,4 @@
-"""Damage a real log backup so that all of its checksums stay valid, and model what it then gives.
+"""Corrupt a real log backup without invalidating its checksums, and model the result of replay.
 
 The model has its own reader, which shares no code with bkctl's.
 """

@@ -1,7 +1,7 @@
-"""What `br restore txn` and `br restore raw` ask of an archive, each rule by itself.
+"""Check a backup against the requirements of `br restore txn` and `br restore raw`.
 
-Goes through a description as br does, with nothing but protobuf; `docs/br.md` says where
-in br's source each rule is. Functions are named after br's.
+The checks read backupmeta as br does, using only protobuf. `docs/br.md` locates each rule in br's
+source. Functions are named after br's.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ _SEMVER = re.compile(r"\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")
 
 
 def problems_of(data: bytes, sizes: Mapping[str, int]) -> list[str]:
-    """All that br would stumble over; `sizes` are those of the objects beside backupmeta.
+    """Return the reasons why br would fail on the backupmeta `data`; `sizes` are by file name.
 
-    An archive with schemas is for other commands, which ask for other things.
+    A backup with table schemas is not checked here; see `table_rules`.
     """
     meta = backup_pb2.BackupMeta.FromString(data)
     if meta.schemas or meta.HasField("schema_index"):
@@ -53,7 +53,7 @@ def _head(meta: backup_pb2.BackupMeta) -> Iterator[str]:
 
 
 def _files(meta: backup_pb2.BackupMeta, sizes: Mapping[str, int]) -> Iterator[str]:
-    """getSSTMetaFromFile, getFileRangeKey, and what of a file goes to TiKV."""
+    """Yield violations of getSSTMetaFromFile, getFileRangeKey and TiKV's checks of a file."""
     by_range_key: defaultdict[str, list[backup_pb2.File]] = defaultdict(list)
     for file in meta.files:
         families = [family for family in (DEFAULT, WRITE) if family in file.name]
@@ -70,7 +70,7 @@ def _files(meta: backup_pb2.BackupMeta, sizes: Mapping[str, int]) -> Iterator[st
 
 
 def _ranges(files: Iterable[backup_pb2.File]) -> Iterator[str]:
-    """MergeAndRewriteFileRanges, and SplitKeysAndScatter with the ends of what that gives."""
+    """Yield violations of MergeAndRewriteFileRanges, and of SplitKeysAndScatter on its result."""
     by_start: defaultdict[bytes, list[backup_pb2.File]] = defaultdict(list)
     for file in files:
         by_start[file.start_key].append(file)
@@ -86,13 +86,13 @@ def _ranges(files: Iterable[backup_pb2.File]) -> Iterator[str]:
             yield f"{start_key.hex()}: ranges overlap"
     if any(end_key and end_key <= start_key for start_key, end_key in ends):
         yield "a range is empty"
-    # The regions to split are looked for from the first of these keys to the last.
+    # br looks for the Regions to split between the first and the last end key.
     if len(ends) > 1 and not ends[-1][1]:
         yield "the last range has no end: br finds no regions between it and the first, and fails"
 
 
 def _get_files_in_raw_range(meta: backup_pb2.BackupMeta) -> Iterator[str]:
-    """GetFilesInRawRange, asked for all that the archive says it has."""
+    """Yield violations of GetFilesInRawRange for each raw range that the backup declares."""
     if len({each.cf for each in meta.raw_ranges}) != len(meta.raw_ranges) or not meta.raw_ranges:
         yield f"{len(meta.raw_ranges)} raw ranges, where br takes the first that fits"
     for each in meta.raw_ranges:

@@ -1,8 +1,7 @@
-"""What `br restore full`, `db` and `table` ask of an archive, each rule by itself.
+"""Check a backup against the requirements of `br restore full`, `db` and `table`.
 
-Reads an archive as br does, with nothing but protobuf and JSON. The rules are those of TiDB's
-metautil, snap_client, restore/utils and checksum packages; `docs/br.md` says which is
-where.
+The checks read the backup as br does, using only protobuf and JSON. The rules come from TiDB's
+packages metautil, snap_client, restore/utils and checksum; `docs/br.md` locates each rule.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ PUBLIC = 5
 
 
 def decode_table_id(key: bytes) -> int:
-    """tablecodec.DecodeTableID: 0 for what is no table's key."""
+    """Return a key's table ID, or 0 if it is not a table key, like tablecodec.DecodeTableID."""
     if not key.startswith(b"t") or len(key) < 9:
         return 0
     return int(struct.unpack(">Q", key[1:9])[0]) - (1 << 63)
@@ -34,7 +33,7 @@ def encoded_id(number: int) -> bytes:
 
 
 class TablesArchive:
-    """An archive whose objects `read` gives by their names, and `sizes` are theirs."""
+    """A backup with table schemas; `read` and `sizes` return a file's content and size by name."""
 
     def __init__(self, read: Callable[[str], bytes], sizes: Mapping[str, int]) -> None:
         self._read, self._sizes = read, sizes
@@ -49,12 +48,12 @@ class TablesArchive:
 
     @classmethod
     def in_folder(cls, folder: Path) -> TablesArchive:
-        """The archive in a folder."""
+        """Open the backup in a local directory."""
         sizes = {path.name: path.stat().st_size for path in folder.iterdir()}
         return cls(lambda name: (folder / name).read_bytes(), sizes)
 
     def _leaves(self, root: backup_pb2.MetaFile) -> Iterator[backup_pb2.MetaFile]:
-        """walkLeafMetaFile."""
+        """Yield the leaves of a metadata index, like br's walkLeafMetaFile."""
         if not root.meta_files:
             yield root
         for entry in root.meta_files:
@@ -67,7 +66,7 @@ class TablesArchive:
             yield node
 
     def tables(self) -> dict[tuple[str, str], tuple[dict[str, Any], backup_pb2.Schema]]:
-        """TableInfos and Schema messages, by the names of database and table."""
+        """Return each table's TableInfo and Schema message, by database and table name."""
         return {
             (json.loads(each.db)["db_name"]["O"], (info := json.loads(each.table))["name"]["O"]): (
                 info,
@@ -78,7 +77,7 @@ class TablesArchive:
         }
 
     def problems(self) -> list[str]:
-        """All that br would stumble over."""
+        """Return the reasons why br would fail to restore the backup."""
         return [
             *self.index_problems,
             *self._head(),
@@ -122,7 +121,7 @@ class TablesArchive:
             ids |= own
 
     def _prefixes(self) -> Iterator[tuple[int, bytes]]:
-        """The prefixes of GetRewriteRules, each with the id of its table or partition."""
+        """Yield the table or partition ID and the key prefix of each rule of GetRewriteRules."""
         for table, _ in self.tables().values():
             for physical in (table["id"], *(part["id"] for part in _partitions(table))):
                 start = b"t" + encoded_id(physical)
@@ -131,7 +130,10 @@ class TablesArchive:
                     yield physical, start + b"_i" + encoded_id(index["id"])
 
     def _files(self) -> Iterator[str]:
-        """ReadSchemasFiles, mapTableToFiles, ValidateFileRewriteRule, and the importer."""
+        """Yield the violations of br's rules for data files.
+
+        They come from ReadSchemasFiles, mapTableToFiles, ValidateFileRewriteRule and the importer.
+        """
         rules: defaultdict[int, list[bytes]] = defaultdict(list)
         for physical, prefix in self._prefixes():
             rules[physical].append(prefix)
@@ -168,7 +170,7 @@ class TablesArchive:
                 yield f"{database}.{name}: its checksum is not that of its files"
 
     def _pairs(self) -> Iterator[str]:
-        """MergeAndRewriteFileRanges."""
+        """Yield the violations of MergeAndRewriteFileRanges."""
         ends: defaultdict[bytes, set[bytes]] = defaultdict(set)
         for file in self.files:
             ends[file.start_key].add(file.end_key)

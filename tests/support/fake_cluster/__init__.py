@@ -1,10 +1,10 @@
-"""A stand-in for a living cluster: PD and TiKV stores over real gRPC, as strict as they are.
+"""A fake running cluster: PD and TiKV stores that serve real gRPC, with the real servers' checks.
 
-`standin.cluster.Cluster` is all that tests need. What it knows of keys and records is written
-anew in `standin.records`: it is the second reader of what bkctl wrote.
+Tests need only `cluster.Cluster`. The module `records` implements TiKV's key and record formats
+again, so that the data that bkctl writes is read by independent code.
 """
 
 import os
 
-# Tests start processes while servers run: gRPC's own care of forks would only complain.
+# Tests start processes while the servers run, and gRPC's fork handlers would only print warnings.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

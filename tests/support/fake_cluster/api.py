@@ -1,4 +1,4 @@
-"""Which requests a store takes by its API version: TiKV looks at that before all else."""
+"""Check a request against the store's API version, which TiKV does before any other check."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ V1, V1TTL, V2 = range(3)
 def problem_with(
     ours: int, asked: int, command: str, start: bytes, end: bytes = b"", *, is_raw: bool
 ) -> str | None:
-    """What a store says to a request for [start, end), or for `start` alone; None to a fine one."""
+    """Return TiKV's error for a request for [start, end) or the key `start`, or None if valid."""
     if (ours, asked) == (V1, V1) or ((ours, asked) == (V1TTL, V1) and is_raw):
         return None
     if ours != V2 or asked == V1TTL or (asked == V1 and is_raw):

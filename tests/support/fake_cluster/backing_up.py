@@ -1,4 +1,4 @@
-"""The stand-in's Backup service, which counts the keys of an incremental backup to no storage."""
+"""A fake Backup service, which counts the keys of an incremental backup to noop storage."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.fake_cluster.state import State, Store
 
 
 class BackupService(BackupServicer):
-    """A store's. It passes over the Regions that it does not lead, and errors name no range."""
+    """A store's Backup service. It skips Regions that it does not lead; errors name no range."""
 
     def __init__(self, state: State, store: Store) -> None:
         self._state, self._store, self._calls = state, store, Calls(state, store)

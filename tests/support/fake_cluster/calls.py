@@ -1,4 +1,4 @@
-"""What all calls of a store have in common: what befalls them, and how refusals are answered."""
+"""Inject faults into a fake store's RPCs, and turn exceptions into error responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LATE = frozenset({Fault.LATE_SPLIT, Fault.LATE_MOVE})
 
 
 class Failed(Exception):
-    """A call that ends with a status of gRPC, as TiKV's import service does with its errors."""
+    """An RPC failure that is reported as a gRPC status, as by TiKV's import service."""
 
     def __init__(self, message: str, code: grpc.StatusCode = grpc.StatusCode.UNKNOWN) -> None:
         super().__init__(message)
@@ -27,7 +27,7 @@ class Failed(Exception):
 
 
 class Calls:
-    """Answers the calls of a store, one at a time all over the cluster."""
+    """Runs a store's RPC handlers under the cluster's lock."""
 
     def __init__(self, state: State, store: Store) -> None:
         self.state = state
@@ -41,7 +41,10 @@ class Calls:
         work: Callable[[frozenset[Fault]], _Response],
         refuse: Callable[[errorpb_pb2.Error], _Response],
     ) -> _Response:
-        """Do `work`, which is told what befalls it; what it raises is the answer."""
+        """Call `work` with the injected faults, and return its response.
+
+        If it raises Refused, return the response that `refuse` builds from the Region error.
+        """
         with self.state.lock:
             drawn = self.state.faults.draw(method, self.store.id)
         if Fault.SLOW in drawn:

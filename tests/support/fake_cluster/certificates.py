@@ -1,4 +1,4 @@
-"""Certificates for a cluster and its clients, made anew for a test."""
+"""Generate TLS certificates for a fake cluster and its clients."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.fake_cluster.cluster import Certificates
 
 
 def make_certificates(folder: Path, *, is_expired: bool = False) -> Certificates:
-    """A CA, and a certificate of it for 127.0.0.1 that servers and clients may both show."""
+    """Create a CA, and a certificate for 127.0.0.1 that both servers and clients can use."""
     folder.mkdir(parents=True, exist_ok=True)
     ca_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
     issuer, subject = _name("stand-in CA"), _name("stand-in")

@@ -1,10 +1,10 @@
-"""A cluster of the stand-in's: one PD or more, and stores, in threads of the test's process.
+"""Run a fake cluster of PD servers and TiKV stores in threads of the test process.
 
     with Cluster(tmp_path, bounds=[b"m", b"t"]) as cluster:
         run("restore", …, "--pd", cluster.pd_address)
         assert cluster.contents() == expected
 
-bkctl itself is to run in a process of its own, as it forks.
+Run bkctl in a separate process if it must fork, which is unsafe with these threads.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tests.support.fake_cluster.serving import TikvService
 from tests.support.fake_cluster.state import State, Store
 from tests.support.fake_cluster.web import Front, WebServer
 
-# As TiKV: it takes requests of any size, and sends no answer above 10 MiB.
+# Like TiKV, accept requests of any size, and limit responses to 10 MiB.
 _OPTIONS = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", 10 << 20)]
 
 _Reader = Callable[[StoreData, Region], dict[bytes, bytes]]
@@ -45,7 +45,7 @@ _Reader = Callable[[StoreData, Region], dict[bytes, bytes]]
 
 @dataclass(frozen=True, slots=True)
 class Certificates:
-    """Files in PEM: who signs, and the servers' own. Clients must show one that `ca` signed."""
+    """PEM files of the CA and the servers. Clients need a certificate that `ca` has signed."""
 
     ca: Path
     cert: Path
@@ -53,16 +53,16 @@ class Certificates:
 
 
 class Cluster:
-    """A cluster that runs within the `with` block.
+    """A fake cluster that runs within the `with` block.
 
-    `bounds` are raw keys at which regions begin; a raw cluster (`is_raw`) of API V1 has them as
-    they are. `stores` are numbered from 1, in `folder/store-N`: where a kv RocksDB is there, even a
-    real TiKV's, its data counts and its regions do not. `api_version` is 0, 1 (V1 with TTL) or 2.
-    With `tiflash` there is one store more, a TiFlash with a replica of every region.
-    PD and the stores answer as the release `version` does.
+    `bounds` are the unencoded split keys; a RawKV cluster (`is_raw`) with API V1 does not encode
+    them. Stores are numbered from 1, and kept in `folder/store-N`. If a KV RocksDB exists there,
+    even a real TiKV's, its data is kept and its Regions are replaced. `api_version` is 0 (V1), 1
+    (V1 with TTL) or 2. `tiflash` adds a TiFlash store with a replica of every Region. PD and the
+    stores behave like the release `version`.
 
-    Leaving the block fails with what TiKV would have panicked at or lost data by, unless a test
-    took it out of `findings`.
+    Leaving the block fails if a request would have made TiKV panic or lose data, unless the test
+    has removed that entry from `findings`.
     """
 
     def __init__(
@@ -146,32 +146,32 @@ class Cluster:
 
     @property
     def findings(self) -> list[str]:
-        """What would have had TiKV panic or lose data, so far."""
+        """Descriptions of the requests that would have made TiKV panic or lose data."""
         return self.state.findings
 
     @property
     def regions(self) -> list[Region]:
-        """All regions as they are now."""
+        """The current Regions, in key order."""
         with self.state.lock:
             return list(self.state.regions)
 
     @property
     def is_normal(self) -> bool:
-        """Whether no store is in import mode, and PD's schedulers and settings are as ever."""
+        """Whether no store is in import mode, and PD has no pauses or temporary settings."""
         are_stores_normal = not any(store.is_importing for store in self.state.stores.values())
         return are_stores_normal and self.placement.is_normal
 
     def now(self) -> int:
-        """A new timestamp of PD's."""
+        """Return a new timestamp from PD."""
         return self.state.now()
 
     def advance(self, seconds: float) -> None:
-        """Let PD's clock go on by so much at once."""
+        """Move PD's clock forward."""
         with self.state.lock:
             self.state.clock_ms += int(seconds * 1000)
 
     def store_path(self, store_id: int) -> Path:
-        """The RocksDB directory of a store, which may be read while it runs."""
+        """Return a store's RocksDB directory, which may be read while the store runs."""
         return self.state.stores[store_id].data.path
 
     def stop_store(self, store_id: int) -> None:
@@ -179,7 +179,7 @@ class Cluster:
         self._servers.pop(store_id).stop(None).wait()
 
     def start_store(self, store_id: int) -> None:
-        """Have a store listen, at the address that it had before if it had one."""
+        """Start a store's server, at its previous address if it had one."""
         store = self.state.stores[store_id]
         server = _server()
         add_TikvServicer_to_server(TikvService(self.state, store), server)
@@ -187,7 +187,7 @@ class Cluster:
         importing = ImportService(self.state, store, self._folder / f"import-{store_id}")
         add_ImportSSTServicer_to_server(importing, server)
         if store.is_tiflash:
-            # Clients find a service of its own there, which knows nothing of files.
+            # TiFlash's client address has no import service.
             self._others.append(_server())
             store.address = self._listen(self._others[-1])
             store.peer_address = self._listen(server)
@@ -196,7 +196,7 @@ class Cluster:
         self._servers[store_id] = server
 
     def _listen(self, server: grpc.Server, address: str = "") -> str:
-        """Start a server, at an address that is free if none is given."""
+        """Start a server at `address` or on a free port, and return its address."""
         address = address or "127.0.0.1:0"
         if self._tls:
             port = server.add_secure_port(address, _credentials(self._tls))
@@ -206,14 +206,14 @@ class Cluster:
         return f"127.0.0.1:{port}"
 
     def lock(self, raw_key: bytes, lock: Lock, long_value: bytes | None = None) -> None:
-        """Have a transaction hold a key, as its prewrite leaves it."""
+        """Write a transaction lock and its default CF value, as a prewrite does."""
         changes = [Change("lock", b"z" + encode_key(raw_key), lock.to_bytes())]
         if long_value is not None:
             changes.append(Change("default", versioned(raw_key, lock.start_ts), long_value))
         self._write(raw_key, changes)
 
     def commit(self, raw_key: bytes, start_ts: int, commit_ts: int, value: bytes) -> None:
-        """Commit a put, which nothing held."""
+        """Write a committed put, without a prewrite."""
         if len(value) <= 255:
             changes = []
             record = Write("P", start_ts, value)
@@ -224,7 +224,7 @@ class Cluster:
         self._write(raw_key, changes)
 
     def delete(self, raw_key: bytes) -> None:
-        """Commit a delete, which nothing held."""
+        """Write a committed delete, without a prewrite."""
         record = Write("D", self.now()).to_bytes()
         self._write(raw_key, [Change("write", versioned(raw_key, self.now()), record)])
 
@@ -234,12 +234,12 @@ class Cluster:
         self._write(raw_key, [Change("write", versioned(raw_key, self.now()), record)])
 
     def roll_back(self, raw_key: bytes, start_ts: int) -> None:
-        """Leave the record of a transaction that was rolled back."""
+        """Write a protected rollback record."""
         record = Write("R", start_ts, b"p").to_bytes()
         self._write(raw_key, [Change("write", versioned(raw_key, start_ts), record)])
 
     def put_raw(self, key: bytes, value: bytes) -> None:
-        """Put a raw pair, as a raw cluster of API V1 has it."""
+        """Write a RawKV pair in the format of API V1."""
         with self.state.lock:
             change = Change("default", b"z" + key, value)
             self.state.write(self.state.regions.at(key), [change])
@@ -252,10 +252,10 @@ class Cluster:
     def contents(
         self, ts: int = MAX_TS, ignored: Iterable[int] = (), start: bytes = b""
     ) -> dict[bytes, bytes]:
-        """All pairs that are visible as of `ts`, by raw key; fails unless all replicas agree.
+        """Return the values visible at `ts` by unencoded key, and assert that replicas agree.
 
-        Locks fail it, too, but for those of transactions that are `ignored`, by start_ts. Only
-        regions from `start` on are read.
+        A blocking lock fails the read, unless its start_ts is in `ignored`. Only Regions that start
+        at or after `start` are read.
         """
         read, first = Read(ts, frozenset(ignored)), self.state.bound(start) if start else b""
 
@@ -266,7 +266,7 @@ class Cluster:
         return self._read(read_region)
 
     def locks(self) -> dict[bytes, Lock]:
-        """All locks, by raw key, as their regions' leaders have them."""
+        """Return the transaction locks on the Regions' leaders, by unencoded key."""
         with self.state.lock:
             return {
                 raw_key: lock
@@ -277,7 +277,7 @@ class Cluster:
             }
 
     def raw_contents(self, family: str = "default") -> dict[bytes, bytes]:
-        """All raw pairs; fails unless all replicas agree."""
+        """Return all RawKV data, and assert that replicas agree."""
         api = self.state.api_version
         return self._read(
             lambda data, region: dict(raw_rows(data, family, region.start, region.end, api))
@@ -303,7 +303,7 @@ class Cluster:
 
 
 def _identify(store: Store, api_version: int) -> None:
-    """Make a store one of this cluster, without the regions that it may have had in another."""
+    """Write this cluster's store identity, and delete any Regions of an earlier cluster."""
     stale = [Change("raft", key, None) for key, _ in store.data.scan("raft", b"\x01", b"\x02")]
     ident = raft_serverpb_pb2.StoreIdent(
         cluster_id=CLUSTER_ID, store_id=store.id, api_version=api_version
@@ -321,7 +321,7 @@ def _credentials(tls: Certificates) -> grpc.ServerCredentials:
 
 
 def _context(tls: Certificates | None) -> ssl.SSLContext | None:
-    """How PD's connections are decrypted; gRPC wants HTTP/2 to be agreed on."""
+    """Return PD's TLS context, which offers HTTP/2 because gRPC requires it."""
     if tls is None:
         return None
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=str(tls.ca))

@@ -1,6 +1,6 @@
-"""A stand-in store's records: a RocksDB with TiKV's families, which takes SST files in.
+"""Keep a fake store's records in a RocksDB with TiKV's column families.
 
-Its directory is one of a running store: bkctl can back it up while the stand-in writes to it.
+The directory looks like a running store's, so bkctl can back it up while the fake store writes.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class FileFacts:
-    """What an SST file holds: keys are RocksDB's, `needs` those in `default` that it refers to."""
+    """A summary of an SST file's data keys; `needs` are the default CF keys that it refers to."""
 
     first: bytes
     last: bytes
@@ -38,7 +38,7 @@ class FileFacts:
 
 
 class StoreData:
-    """The RocksDB in `path`, made if it is not there. Any thread may use it."""
+    """A thread-safe RocksDB in `path`, which is created if it does not exist."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -52,12 +52,12 @@ class StoreData:
         self._handles = {name: self._db.get_column_family_handle(name) for name in FAMILIES}
 
     def get(self, family: str, key: bytes) -> bytes | None:
-        """A record."""
+        """Return a record's value, or None if the key does not exist."""
         value: bytes | None = self._families[family].get(key)
         return value
 
     def scan(self, family: str, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Records of [start, end) in order, as of now; an empty end is infinity."""
+        """Yield the current records in [start, end) in order; an empty end is unbounded."""
         for key, value in self._families[family].items(from_key=start):
             assert isinstance(key, bytes)
             if end and key >= end:
@@ -65,7 +65,7 @@ class StoreData:
             yield key, value
 
     def write(self, changes: Sequence[Change]) -> None:
-        """Write them all in one step; they reach the write-ahead log first."""
+        """Apply the changes atomically, through the WAL."""
         batch = rocksdict.WriteBatch(raw_mode=True)
         for change in changes:
             if change.value is None:
@@ -75,11 +75,11 @@ class StoreData:
         self._db.write(batch)
 
     def ingest(self, family: str, files: Sequence[Path]) -> None:
-        """Take SST files in: their records hide those that are there."""
+        """Ingest SST files, whose records replace existing ones with the same keys."""
         self._families[family].ingest_external_file([str(path) for path in files])
 
     def flush(self) -> None:
-        """Write all that is in memory to SST files."""
+        """Flush all memtables to SST files."""
         for family in self._families.values():
             family.flush()
 
@@ -94,21 +94,21 @@ class StoreData:
 
 
 class FileReader:
-    """Reads SST files by way of a RocksDB of its own in `path`; what was read is known again."""
+    """Reads SST files by ingesting them into a scratch RocksDB in `path`; results are cached."""
 
     def __init__(self, path: Path) -> None:
         self._db = rocksdict.Rdict(str(path), _options())
         self._known: dict[tuple[bytes, str], FileFacts] = {}
 
     def read(self, file: Path, content: bytes, family: str, is_raw: bool) -> FileFacts:
-        """What a file holds; ValueError if RocksDB, or TiKV, could not read it."""
+        """Return a file's summary; raise ValueError if RocksDB or TiKV could not read the file."""
         digest = hashlib.sha256(content).digest()
         if (digest, family) not in self._known:
             self._known[digest, family] = _facts_of(self._records(file), family, is_raw)
         return self._known[digest, family]
 
     def close(self) -> None:
-        """Let the RocksDB go."""
+        """Close the scratch RocksDB."""
         self._db.close()
 
     def _records(self, file: Path) -> list[tuple[bytes, bytes]]:

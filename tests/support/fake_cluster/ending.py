@@ -1,4 +1,4 @@
-"""The part of the Tikv service that ends transactions, on the leader and then on all replicas."""
+"""The fake Tikv service's RPCs that commit, roll back and resolve transactions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _Response = TypeVar("_Response")
 
 
 class EndingCalls:
-    """A store's calls that end transactions."""
+    """A store's handlers that end transactions. They read the leader, and write all replicas."""
 
     def __init__(self, state: State, store: Store) -> None:
         self._state = state
@@ -45,7 +45,7 @@ class EndingCalls:
     def check_status(
         self, request: CheckTxnStatusRequest, context: grpc.ServicerContext
     ) -> CheckTxnStatusResponse:
-        """KvCheckTxnStatus."""
+        """Handle KvCheckTxnStatus."""
         if self._state.is_before(6, 5, 3):
             request.ClearField("verify_is_primary")
 
@@ -66,7 +66,7 @@ class EndingCalls:
     def check_secondaries(
         self, request: CheckSecondaryLocksRequest, context: grpc.ServicerContext
     ) -> CheckSecondaryLocksResponse:
-        """KvCheckSecondaryLocks."""
+        """Handle KvCheckSecondaryLocks."""
 
         def work(region: Region) -> CheckSecondaryLocksResponse:
             self._check_keys(region, request.keys)
@@ -82,7 +82,7 @@ class EndingCalls:
     def resolve(
         self, request: ResolveLockRequest, context: grpc.ServicerContext
     ) -> ResolveLockResponse:
-        """KvResolveLock: the keys given, or all of the region's that the transactions hold."""
+        """Handle KvResolveLock for the listed keys, or for the entire Region if there are none."""
 
         def work(region: Region) -> ResolveLockResponse:
             self._check_keys(region, request.keys)
@@ -109,7 +109,7 @@ class EndingCalls:
     def roll_back_pessimistic(
         self, request: PessimisticRollbackRequest, context: grpc.ServicerContext
     ) -> PessimisticRollbackResponse:
-        """KVPessimisticRollback: only locks that are pessimistic, and no newer than asked for."""
+        """Handle KVPessimisticRollback: remove pessimistic locks up to `for_update_ts`."""
 
         def work(region: Region) -> PessimisticRollbackResponse:
             self._check_keys(region, request.keys)
@@ -128,7 +128,7 @@ class EndingCalls:
         )
 
     def commit(self, request: CommitRequest, context: grpc.ServicerContext) -> CommitResponse:
-        """KvCommit."""
+        """Handle KvCommit."""
 
         def end(ending: Ending) -> None:
             for raw_key in request.keys:
@@ -139,7 +139,7 @@ class EndingCalls:
     def roll_back(
         self, request: BatchRollbackRequest, context: grpc.ServicerContext
     ) -> BatchRollbackResponse:
-        """KvBatchRollback."""
+        """Handle KvBatchRollback."""
 
         def end(ending: Ending) -> None:
             for raw_key in request.keys:
@@ -155,7 +155,7 @@ class EndingCalls:
         end: Callable[[Ending], None],
         response: Callable[..., _Response],
     ) -> _Response:
-        """End the transaction of a request for some keys: for all of them, or for none."""
+        """Commit or roll back all keys of a request atomically, by calling `end`."""
 
         def work(region: Region) -> _Response:
             self._check_keys(region, request.keys)
@@ -191,6 +191,6 @@ class EndingCalls:
             self._state.check_key(self._state.bound(raw_key), region)
 
     def _held(self, region: Region, start_ts: int) -> list[bytes]:
-        """The keys of a region that a transaction has locked."""
+        """Return the keys in a Region that a transaction has locked."""
         found = locks_in(self._store.data, region.start, region.end)
         return [raw_key for raw_key, lock in found if lock.start_ts == start_ts]

@@ -1,4 +1,4 @@
-"""What goes wrong at the stand-in: drawn by a seed, or planned for a call by its name."""
+"""Choose the faults of the fake cluster's RPCs, at random from a seed or by method name."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from enum import Enum
 
 
 class Fault(Enum):
-    """What may happen to a call. Up to MOVE_PEER its region changes, and the call finds that."""
+    """A fault in an RPC. Those up to MOVE_PEER change the Region before the request is checked."""
 
     SPLIT = "the region is split, where possible within the call's keys"
     MERGE = "the region is put into its neighbour"
@@ -29,7 +29,7 @@ class Fault(Enum):
 
 @dataclass(slots=True)
 class _Planned:
-    """What the next `times` calls of a method on a store, or on any if that is 0, run into."""
+    """The faults of the next `times` calls of a method; `store_id` 0 matches any store."""
 
     method: str
     faults: tuple[Fault, ...]
@@ -38,7 +38,7 @@ class _Planned:
 
 
 class Faults:
-    """None at all, until a test asks for some. Guarded by the cluster's lock."""
+    """A schedule of faults, initially empty. The cluster's lock protects it."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -48,21 +48,21 @@ class Faults:
         self._planned: list[_Planned] = []
 
     def often(self, chance: float, *faults: Fault) -> None:
-        """From now on each of `faults` befalls a call with this chance; 0 ends it."""
+        """Inject each of `faults` into later calls with probability `chance`; 0 disables them."""
         kept = [(fault, old) for fault, old in self._chances if fault not in faults]
         self._chances = kept + [(fault, chance) for fault in faults if chance]
 
     def next(self, method: str, *faults: Fault, store_id: int = 0, times: int = 1) -> None:
-        """Have the next calls of a method (`MultiIngest`) run into all of `faults` at once."""
+        """Inject all of `faults` into the next `times` calls of a method, such as `MultiIngest`."""
         self._planned.append(_Planned(method, faults, store_id, times))
 
     def stop(self) -> None:
-        """From now on all goes well."""
+        """Stop injecting faults."""
         self._chances.clear()
         self._planned.clear()
 
     def draw(self, method: str, store_id: int) -> frozenset[Fault]:
-        """What befalls this call; PD's calls are those of store 0."""
+        """Return the faults for one call, and record them in `struck`. PD has `store_id` 0."""
         drawn = {fault for fault, chance in self._chances if self.random.random() < chance}
         for planned in self._planned:
             if planned.method == method and planned.store_id in (0, store_id):

@@ -1,7 +1,7 @@
-"""The stand-in's ImportSST service: takes files, checks them as TiKV does, and ingests them.
+"""A fake ImportSST service, which receives files, checks them as TiKV does, and ingests them.
 
-What TiKV would refuse is refused with its words. What it would take, to panic or to lose data
-later, is taken down as a finding (`State.findings`).
+Invalid requests get TiKV's error messages. Requests that TiKV would accept, but that would later
+cause a panic or data loss, are recorded in `State.findings`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _Name = tuple[str, int, int, int, str]
 
 
 class ImportService(ImportSSTServicer):
-    """A store's; uploaded files wait in `folder`."""
+    """A store's ImportSST service, which keeps uploaded files in `folder`."""
 
     def __init__(self, state: State, store: Store, folder: Path) -> None:
         self._state = state
@@ -77,7 +77,7 @@ class ImportService(ImportSSTServicer):
         return self._calls.answer("Upload", first.meta.region_id, context, work, _fail)
 
     def Download(self, request: DownloadRequest, context: grpc.ServicerContext) -> DownloadResponse:
-        """No storage can be reached from here, as from most clusters."""
+        """Return an error, like a store that cannot reach the backup's storage."""
         message = f"Cannot read {request.name}: no such storage"
         return DownloadResponse(error=DownloadError(message=message))
 
@@ -149,7 +149,7 @@ class ImportService(ImportSSTServicer):
                 self._ingest(store, region, [meta for meta in metas if meta.cf_name == family])
 
     def _check(self, meta: import_sstpb_pb2.SSTMeta, region: Region) -> None:
-        """As TiKV's `check_sst_for_ingestion`."""
+        """Raise Refused for a file that TiKV's `check_sst_for_ingestion` would reject."""
         if meta.cf_name not in ("default", "write"):
             raise Refused(f"invalid cf name {meta.cf_name}")
         if meta.region_id != region.id:
@@ -186,7 +186,7 @@ class ImportService(ImportSSTServicer):
 
 
 def _misfits(store: Store, region: Region, facts: FileFacts) -> Iterator[str]:
-    """What TiKV does not look at, and what would lose or hide data."""
+    """Yield a file's problems that TiKV does not check, but that would lose or hide data."""
     for key in (facts.first, facts.last):
         if key[:1] != b"z" or not region.has(key[1:]):
             yield f"key {key.hex()} of the file lies out of it"
@@ -201,7 +201,7 @@ def _format_version(path: Path) -> int:
 
 
 def _name(meta: import_sstpb_pb2.SSTMeta) -> _Name:
-    """What TiKV makes a file's name of."""
+    """Return the fields from which TiKV builds an uploaded file's name."""
     try:
         name = str(uuid.UUID(bytes=meta.uuid))
     except ValueError:
@@ -216,6 +216,6 @@ def _forget(store: Store, name: _Name) -> None:
 
 
 def _fail(error: errorpb_pb2.Error) -> NoReturn:
-    """Upload has no field for errors."""
+    """Report a Region error as a gRPC status, for responses that have no error field."""
     reason = "DiskSpaceNotEnough" if error.HasField("disk_full") else error.message
     raise Failed(reason)

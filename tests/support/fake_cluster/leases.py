@@ -1,4 +1,4 @@
-"""The leases of the etcd in the stand-in's PD. They expire by the cluster's clock."""
+"""The etcd leases of the fake PD, which expire by the cluster's clock."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Transactions whose client died at any point, left in a stand-in, and what each must come to.
+"""Create transactions whose client died at a random step, and compute their correct outcomes.
 
-The judgement (`Orphan.commit_ts`) is the protocol's own, from what the client had done: it looks at
-no record, and knows nothing of how bkctl or the stand-in find it out.
+The outcome (`Orphan.commit_ts`) follows from the commit protocol and the client's completed steps.
+It does not depend on stored records, or on how bkctl or the fake cluster resolves locks.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ HOUR = 3600_000 << 18
 
 @dataclass(frozen=True, slots=True)
 class Orphan:
-    """A transaction that put `values`; the first key is its primary.
+    """A transaction that puts `values`; the first key is its primary key.
 
-    `prewritten` are the keys that its client got to lock, `done` those that it had committed, at
-    `at`, or rolled back. An async commit counts once all its keys are prewritten, at the greatest
-    of their `floors`.
+    The client has locked the keys in `prewritten`. It has committed those in `done` at the
+    timestamp `at`, or rolled them back if `at` is 0. An async commit succeeds once all keys are
+    prewritten, at the greatest of their min_commit_ts values, which are in `floors`.
     """
 
     start_ts: int
@@ -40,7 +40,7 @@ class Orphan:
 
     @property
     def kind(self) -> str:
-        """How its client left it, in words."""
+        """A description of the state in which the client left the transaction."""
         if self.is_alive:
             return "alive"
         if self.done:
@@ -54,7 +54,7 @@ class Orphan:
 
     @property
     def commit_ts(self) -> int | None:
-        """When it counts from; 0 if never, None while that is open."""
+        """The commit timestamp: 0 if it must be rolled back, and None if it is still running."""
         if self.done:
             return self.at
         if self.is_alive:
@@ -64,7 +64,7 @@ class Orphan:
         return 0
 
     def leave_in(self, cluster: Cluster) -> None:
-        """Bring the cluster to where the client left it."""
+        """Write the transaction's locks and write records to the cluster."""
         for key in self.prewritten:
             if key in self.done:
                 if self.at:
@@ -77,7 +77,7 @@ class Orphan:
                 "S" if self.is_pessimistic and key == self.primary else "P",
                 self.primary,
                 self.start_ts,
-                # A client keeps its primary alive; the other locks only have what they began with.
+                # Heartbeats extend only the primary lock's TTL.
                 ttl=7200_000 if self.is_alive and key == self.primary else 3000,
                 short_value=value if len(value) <= 255 else None,
                 for_update_ts=self.start_ts if self.is_pessimistic else 0,
@@ -87,7 +87,7 @@ class Orphan:
                 floor = self.floors[key]
                 lock = replace(lock, is_async=True, min_commit_ts=floor, secondaries=others)
             elif self.is_alive:
-                # A reader with a newer timestamp would push this on, and so hurry the transaction.
+                # A reader with a later timestamp would push min_commit_ts forward.
                 lock = replace(lock, min_commit_ts=self.start_ts + 1)
             if lock.kind == "S":
                 lock = replace(lock, short_value=None)
@@ -96,7 +96,7 @@ class Orphan:
 
 
 def draw_orphans(draw: random.Random, first_ts: int, count: int) -> list[Orphan]:
-    """So many transactions, an hour old or so, each with keys of its own all over the key space."""
+    """Return `count` random transactions from `first_ts` on, with disjoint, scattered keys."""
     found = []
     for number in range(count):
         start_ts = first_ts + number * 1000
@@ -108,7 +108,7 @@ def draw_orphans(draw: random.Random, first_ts: int, count: int) -> list[Orphan]
 
 
 def _draw(draw: random.Random, whole: Orphan) -> Orphan:
-    """Have its client die somewhere."""
+    """Return the transaction as it is after its client has reached a random step."""
     keys, start_ts = whole.prewritten, whole.start_ts
     end = draw.choice(("prewriting", "prewritten", "committing", "rolling back", "alive"))
     if draw.random() < 0.4:
@@ -123,7 +123,7 @@ def _draw(draw: random.Random, whole: Orphan) -> Orphan:
         return replace(whole, prewritten=got)
     if end == "prewritten":
         return whole
-    # The primary first, and then any of the others; others may have ended an async commit.
+    # The primary key ends first, but another client may resolve any key of an async commit.
     done = (keys[0], *(key for key in keys[1:] if draw.random() < 0.4))
     if whole.is_async and draw.random() < 0.5:
         done = (draw.choice(keys),)
@@ -134,7 +134,7 @@ def _draw(draw: random.Random, whole: Orphan) -> Orphan:
 
 
 def expected(orphans: list[Orphan], ts: int) -> dict[bytes, bytes]:
-    """What a snapshot as of `ts` shows of them once all that are dead have ended."""
+    """Return the values that are visible at `ts` once all abandoned transactions are resolved."""
     return {
         key: value
         for orphan in orphans

@@ -1,4 +1,4 @@
-"""Resource groups and placement rules of the stand-in's PD, with PD's checks and answers."""
+"""Resource groups and placement rules of the fake PD, with PD's checks and responses."""
 
 from __future__ import annotations
 

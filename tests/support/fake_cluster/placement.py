@@ -1,4 +1,4 @@
-"""The stand-in's PD: what it keeps, and its gRPC service. What it serves by HTTP is in `web`."""
+"""The fake PD's state and gRPC service. Its HTTP API is in `web`."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _MAX_SCAN = 128 * 1024
 
 @dataclass(slots=True)
 class Placement:
-    """What PD keeps, besides regions.
+    """PD's state, apart from the Regions.
 
-    `schedulers` are those that run: none where PD has only just started. `paused` has seconds by
-    scheduler, `changed` settings with an end. `members` are the addresses of all PDs; the one at
-    `leader` leads. `rules` are Region label rules, and `rule_groups` are placement rules. POST
-    requests to the paths in `failing_paths` get status 500.
+    `schedulers` lists the running schedulers; a newly started PD has none. `paused` maps a
+    scheduler to its pause in seconds, and `changed` has the settings with a TTL. `members` are the
+    addresses of all PD servers, and `leader` is an index into them. `rules` are Region label rules,
+    and `rule_groups` are placement rules. POST requests to `failing_paths` get status 500.
     """
 
     members: list[str] = field(default_factory=list)
@@ -68,12 +68,12 @@ class Placement:
 
     @property
     def is_normal(self) -> bool:
-        """Whether all schedulers run, with the settings they had at first."""
+        """Whether there are no paused schedulers, temporary settings or Region label rules."""
         return not self.paused and not self.changed and not self.rules
 
 
 class PlacementService(PDServicer):
-    """One of the PDs: the one at `place` in the members."""
+    """The gRPC service of the PD server with the index `place` in `Placement.members`."""
 
     def __init__(self, state: State, placement: Placement, place: int) -> None:
         self._state = state
@@ -223,7 +223,7 @@ class PlacementService(PDServicer):
         )
 
     def _scatter(self, region: Region) -> None:
-        """Have another of its stores lead; where stores are free, a replica moves."""
+        """Choose a random leader for a Region, and move a replica if some store has none."""
         chosen = self._state.faults.random.choice(region.voters)
         region = self._state.lead(region, chosen.store_id)
         if len(region.peers) < len(self._state.stores):
@@ -232,7 +232,7 @@ class PlacementService(PDServicer):
     def _regions(
         self, method: str, header: pdpb_pb2.RequestHeader, context: grpc.ServicerContext
     ) -> Regions:
-        """The regions as PD knows them."""
+        """Check a request, and return the Regions, which are outdated with PD_IS_LATE."""
         drawn = self._check(method, header, context)
         with self._state.lock:
             earlier = self._state.regions.earlier
@@ -243,7 +243,7 @@ class PlacementService(PDServicer):
     def _check(
         self, method: str, header: pdpb_pb2.RequestHeader, context: grpc.ServicerContext
     ) -> frozenset[Fault]:
-        """End the call unless it is this cluster's and this PD leads."""
+        """Return the call's faults; abort it on a follower, or if the cluster ID is wrong."""
         with self._state.lock:
             drawn = self._state.faults.draw(method, 0)
             if Fault.PD_MOVES in drawn:

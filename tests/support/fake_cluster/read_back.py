@@ -1,4 +1,4 @@
-"""Backups of the stand-in's stores by `bkctl backup`, read back without bkctl."""
+"""Back up a fake store with `bkctl backup`, and read the backup without bkctl."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def backup_of(cluster: Cluster, name: str, *more: object) -> subprocess.Complete
 
 
 def pairs_in(folder: Path) -> dict[bytes, bytes]:
-    """What a backup holds, by way of RocksDB and the second reader."""
+    """Return a backup's key-value pairs, read with RocksDB and the fake cluster's MVCC reader."""
     data = StoreData(folder / "read-back")
     for family in ("default", "write"):
         for path in folder.rglob(f"*_{family}.sst"):

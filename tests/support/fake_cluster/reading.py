@@ -1,6 +1,6 @@
-"""What a store's records mean to a reader: versions as of a timestamp, and raw pairs.
+"""Read a fake store's MVCC data as of a timestamp, and its RawKV data.
 
-Written from TiKV's rules (its MVCC scanner and raw store), without a look at bkctl's own.
+The code follows TiKV's MVCC scanner and raw store, and is independent of bkctl's.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from tests.support.fake_cluster.records import (
 
 
 class BrokenRecords(AssertionError):
-    """Records that TiKV would panic at: a value that is not there, a key that is none."""
+    """Records that would make TiKV panic, such as a put whose default CF value is missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """A read as of `ts`; locks of `ignored` transactions are looked past, `committed` read."""
+    """A read at `ts`. Locks are skipped if their start_ts is `ignored`, and read if `committed`."""
 
     ts: int
     ignored: frozenset[int] = field(default_factory=frozenset)
@@ -39,7 +39,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A key with its value, or with the lock that keeps its value from being known."""
+    """A key with its value, or with the transaction lock that blocks reading it."""
 
     raw_key: bytes
     value: bytes
@@ -47,14 +47,14 @@ class Row:
 
 
 def locks_in(data: StoreData, start: bytes, end: bytes) -> Iterator[tuple[bytes, Lock]]:
-    """All locks with keys in a region's [start, end), by raw key; shared ones are left out."""
+    """Yield (unencoded key, lock) for the encoded range [start, end), except for shared locks."""
     for key, record in data.scan("lock", b"z" + start, _end(end)):
         if record[:1] != b"H":
             yield decode_key(key[1:])[0], parse_lock(record)
 
 
 def rows(data: StoreData, start: bytes, end: bytes, read: Read) -> Iterator[Row]:
-    """What a read sees of a region's [start, end), in order of keys."""
+    """Yield the visible or locked rows in the encoded range [start, end), in key order."""
     locks: dict[bytes, Lock] = {
         raw_key: lock for raw_key, lock in locks_in(data, start, end) if _counts(lock, read)
     }
@@ -77,7 +77,7 @@ def rows(data: StoreData, start: bytes, end: bytes, read: Read) -> Iterator[Row]
 
 
 def visible(data: StoreData, start: bytes, end: bytes, read: Read) -> dict[bytes, bytes]:
-    """All pairs that a read sees of a region's [start, end); AssertionError at a lock."""
+    """Return the visible values in the encoded range [start, end); assert that no lock blocks."""
     found = {}
     for row in rows(data, start, end, read):
         assert row.lock is None, f"key {row.raw_key.hex()} is locked by {row.lock}"
@@ -86,7 +86,7 @@ def visible(data: StoreData, start: bytes, end: bytes, read: Read) -> dict[bytes
 
 
 def _counts(lock: Lock, read: Read) -> bool:
-    """Whether a lock may hide a commit that the read is to see."""
+    """Return whether a lock's transaction could commit a write that the read must see."""
     if lock.kind in "LS" or lock.start_ts > read.ts or lock.min_commit_ts > read.ts:
         return False
     return lock.start_ts not in read.ignored
@@ -95,7 +95,7 @@ def _counts(lock: Lock, read: Read) -> bool:
 def _newest(
     data: StoreData, raw_key: bytes, items: Iterator[tuple[bytes, bytes]], ts: int
 ) -> bytes | None:
-    """The value of the newest version up to `ts`; None where there is none, or it is a delete."""
+    """Return the value of the newest version up to `ts`, or None if it is missing or a delete."""
     for key, record in items:
         write = parse_write(record)
         if split_version(key)[1] > ts or write.kind in "LR":
@@ -119,9 +119,9 @@ def _value_of(data: StoreData, raw_key: bytes, record: Lock | Write) -> bytes:
 def raw_rows(
     data: StoreData, family: str, start: bytes, end: bytes, api_version: int
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Raw pairs of a region's [start, end); with API V2 the newest version of each key.
+    """Yield the RawKV pairs between two Region boundaries; with API V2, only newest versions.
 
-    Values end in when they expire, with TTL, and in flags, with V2; both are left out.
+    The expiry time and the flags at the end of a stored value are removed.
     """
     items = data.scan(family, b"z" + start, _end(end))
     if api_version < 2:
@@ -136,7 +136,7 @@ def raw_rows(
 
 
 def checksum(pairs: Iterator[tuple[bytes, bytes]]) -> tuple[int, int, int]:
-    """(CRC-64 of each pair XORed, pairs, bytes), as RawChecksum has them."""
+    """Return the XOR of the pairs' CRC-64s, their count and their size, like RawChecksum."""
     total = count = size = 0
     for key, value in pairs:
         total ^= fastcrc.crc64.xz(key + value)

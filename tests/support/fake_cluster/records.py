@@ -16,7 +16,7 @@ MAX_TS = (1 << 64) - 1
 
 
 def encode_key(raw_key: bytes) -> bytes:
-    """Memcomparable: groups of eight bytes, each with how many of them count."""
+    """Return the memcomparable encoding: groups of eight bytes, each with a padding marker."""
     whole = len(raw_key) // 8
     groups = [raw_key[at * 8 : at * 8 + 8] + b"\xff" for at in range(whole)]
     rest = raw_key[whole * 8 :]
@@ -24,7 +24,7 @@ def encode_key(raw_key: bytes) -> bytes:
 
 
 def decode_key(encoded: bytes) -> tuple[bytes, bytes]:
-    """The raw key, and what follows it; ValueError for what is no such key."""
+    """Return a memcomparable key's decoded form and the bytes after it, or raise ValueError."""
     raw_key = bytearray()
     for at in range(0, len(encoded), 9):
         group = encoded[at : at + 9]
@@ -40,7 +40,7 @@ def decode_key(encoded: bytes) -> tuple[bytes, bytes]:
 
 
 def split_version(data_key: bytes) -> tuple[bytes, int]:
-    """The raw key and timestamp of a key of RocksDB's; ValueError for what has none."""
+    """Return the unencoded key and the timestamp of a data key, or raise ValueError."""
     raw_key, rest = decode_key(data_key[1:])
     if data_key[:1] != b"z" or len(rest) != 8:
         raise ValueError(f"no key with a timestamp: {data_key.hex()}")
@@ -48,12 +48,12 @@ def split_version(data_key: bytes) -> tuple[bytes, int]:
 
 
 def versioned(raw_key: bytes, ts: int) -> bytes:
-    """The key in `write` or `default` of a version."""
+    """Return the data key of a version in the write CF or the default CF."""
     return b"z" + encode_key(raw_key) + (MAX_TS - ts).to_bytes(8, "big")
 
 
 class _Fields:
-    """Takes one field after the other out of a record."""
+    """Reads a record's fields in order."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -81,7 +81,7 @@ class _Fields:
         return int.from_bytes(self.take(8), "big")
 
     def compact(self) -> bytes:
-        """Bytes behind their length, which is a zigzag number."""
+        """Read a byte string that is prefixed with its length as a zigzag varint."""
         return self.take(self.varint() >> 1)
 
 
@@ -115,7 +115,7 @@ class Lock:
     rest: bytes = b""
 
     def to_bytes(self) -> bytes:
-        """The record in `lock`."""
+        """Return the encoded lock CF record."""
         out = self.kind.encode() + _compact(self.primary) + _varint(self.start_ts)
         out += _varint(self.ttl)
         if self.short_value is not None:
@@ -135,7 +135,7 @@ class Lock:
         return out + self.rest
 
     def info(self, raw_key: bytes) -> kvrpcpb_pb2.LockInfo:
-        """The lock as requests for its key are answered."""
+        """Return the LockInfo message that reports this lock to a client."""
         kinds = {
             "P": kvrpcpb_pb2.Op.Put,
             "D": kvrpcpb_pb2.Op.Del,
@@ -157,7 +157,7 @@ class Lock:
 
 
 def parse_lock(record: bytes) -> Lock:
-    """Read a lock record; ValueError for shared ones, and for what is none."""
+    """Parse a lock record; raise ValueError if it is invalid or a shared lock."""
     fields = _Fields(record)
     kind = fields.take(1).decode("latin-1")
     if kind not in "PDLS":
@@ -181,7 +181,7 @@ def parse_lock(record: bytes) -> Lock:
             secondaries = tuple(fields.compact() for _ in range(fields.varint()))
         elif flag == "r":
             rollbacks = tuple(fields.number() for _ in range(fields.varint()))
-        else:  # what no request asks for is kept as it is
+        else:  # keep the remaining fields unparsed
             rest = record[start:]
             break
     return Lock(
@@ -212,7 +212,7 @@ class Write:
     rest: bytes = b""
 
     def to_bytes(self) -> bytes:
-        """The record in `write`."""
+        """Return the encoded write CF record."""
         out = self.kind.encode() + _varint(self.start_ts)
         if self.short_value is not None:
             out += b"v" + bytes([len(self.short_value)]) + self.short_value
@@ -224,7 +224,7 @@ class Write:
 
 
 def parse_write(record: bytes) -> Write:
-    """Read a write record; ValueError for what is none."""
+    """Parse a write record; raise ValueError if it is invalid."""
     fields = _Fields(record)
     kind = fields.take(1).decode("latin-1")
     if kind not in "PDLR":

@@ -1,7 +1,7 @@
-"""The stand-in's regions: where they begin, who has them, who leads; splits, merges and moves.
+"""The fake cluster's Regions, with their peers and leaders, splits and merges.
 
-Bounds are keys as regions have them (memcomparable, or raw keys of a raw cluster), without `z`. A
-region never changes: a change puts a new one in its place, so that whoever holds one can go on.
+Boundaries have no `z` prefix. They are memcomparable, except in a RawKV cluster with API V1. A
+`Region` is immutable: a change replaces it, so callers can keep using the old object.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ class Peer:
     is_learner: bool = False
 
     def message(self) -> metapb_pb2.Peer:
-        """As requests and answers carry it."""
+        """Return the peer as a protobuf message."""
         role = metapb_pb2.PeerRole.Learner if self.is_learner else metapb_pb2.PeerRole.Voter
         return metapb_pb2.Peer(id=self.id, store_id=self.store_id, role=role)
 
 
 @dataclass(frozen=True, slots=True)
 class Region:
-    """[start, end), an empty end being infinity; `leader` is one of `peers`."""
+    """The Region [start, end), where an empty end is unbounded; `leader` is one of `peers`."""
 
     id: int
     start: bytes
@@ -42,20 +42,20 @@ class Region:
     leader: Peer
 
     def has(self, key: bytes) -> bool:
-        """Whether a key lies in it."""
+        """Return whether the Region contains `key`."""
         return self.start <= key and (not self.end or key < self.end)
 
     def peer_on(self, store_id: int) -> Peer | None:
-        """Its replica on a store."""
+        """Return the Region's peer on a store, or None."""
         return next((peer for peer in self.peers if peer.store_id == store_id), None)
 
     @property
     def voters(self) -> list[Peer]:
-        """The replicas that may lead it."""
+        """The peers that can become the leader."""
         return [peer for peer in self.peers if not peer.is_learner]
 
     def message(self) -> metapb_pb2.Region:
-        """As requests and answers carry it."""
+        """Return the Region as a protobuf message."""
         return metapb_pb2.Region(
             id=self.id,
             start_key=self.start,
@@ -66,7 +66,7 @@ class Region:
 
 
 class Regions:
-    """Regions in the order of their keys, without a gap; as they are, or once were."""
+    """A current or earlier list of Regions, in key order and without gaps."""
 
     def __init__(self, regions: Iterable[Region]) -> None:
         self._regions = list(regions)
@@ -78,15 +78,15 @@ class Regions:
         return len(self._regions)
 
     def find(self, region_id: int) -> Region | None:
-        """The region of an id, if it is still there."""
+        """Return the Region with this ID, or None."""
         return next((region for region in self._regions if region.id == region_id), None)
 
     def at(self, key: bytes) -> Region:
-        """The region that a key lies in."""
+        """Return the Region that contains `key`."""
         return self._regions[self._index(key)]
 
     def scan(self, start: bytes, end: bytes, limit: int) -> list[Region]:
-        """Those that overlap [start, end), in order; no limit if it is not above 0."""
+        """Return the Regions that overlap [start, end) in order; at most `limit`, if positive."""
         found: list[Region] = []
         for region in self._regions[self._index(start) :]:
             if (end and region.start >= end) or (limit > 0 and len(found) >= limit):
@@ -99,9 +99,9 @@ class Regions:
 
 
 class RegionMap(Regions):
-    """The regions as they are now; `earlier` has them as they were before the last few changes.
+    """The current Regions; `earlier` has their states before the last few changes.
 
-    Not safe among threads.
+    This class is not thread-safe.
     """
 
     def __init__(self, bounds: Sequence[bytes], stores: Sequence[int], replicas: int) -> None:
@@ -115,24 +115,24 @@ class RegionMap(Regions):
             self._regions.append(Region(self.new_id(), start, end, 1, 1, peers, peers[0]))
 
     def add_learners(self, store_id: int) -> None:
-        """Have a store replicate all regions, without a say in them."""
+        """Add a learner on the store to every Region."""
         for region in self:
             learner = Peer(self.new_id(), store_id, is_learner=True)
             self.put(region, replace(region, peers=(*region.peers, learner)))
         self.earlier.clear()
 
     def new_id(self) -> int:
-        """An id that nothing has yet."""
+        """Return an unused Region or peer ID."""
         self._next_id += 1
         return self._next_id
 
     def before(self, region: Region) -> Region | None:
-        """The neighbour that ends where this one starts."""
+        """Return the Region that ends where `region` starts, or None."""
         at = self._regions.index(region)
         return self._regions[at - 1] if at else None
 
     def split(self, region: Region, key: bytes) -> tuple[Region, Region]:
-        """Cut a region at a key within it: the right part keeps the id, the left one is new."""
+        """Split a Region at `key`, and return both halves; the right half keeps the ID."""
         assert region.has(key)
         assert key > region.start
         version = region.version + 1
@@ -144,7 +144,7 @@ class RegionMap(Regions):
         return left, right
 
     def merge(self, source: Region) -> Region | None:
-        """Put a region into the one behind it, if the same stores have both."""
+        """Merge a Region into the next one on the same stores; return the result, or None."""
         target = self.at(source.end) if source.end else source
         if {peer.store_id for peer in source.peers} != {peer.store_id for peer in target.peers}:
             return None
@@ -156,7 +156,7 @@ class RegionMap(Regions):
         return merged
 
     def put(self, old: Region, new: Region) -> Region:
-        """Put another region of the same range in its place."""
+        """Replace a Region with one that has the same ID and key range, and return `new`."""
         assert (old.id, old.start, old.end) == (new.id, new.start, new.end)
         self._change([old], [new])
         return new

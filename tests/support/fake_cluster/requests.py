@@ -1,4 +1,4 @@
-"""Calls of the stand-in by hand: what the tests of the stand-in itself need of a client."""
+"""A minimal TiKV client for the tests of the fake cluster itself."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.fake_cluster.regions import Region
 
 
 class Caller:
-    """Calls stores by gRPC; the cluster's regions are looked up, not asked for."""
+    """Calls the fake stores over gRPC, without asking PD for Regions."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -36,15 +36,15 @@ class Caller:
             channel.close()
 
     def tikv(self, store_id: int) -> TikvStub:
-        """The Tikv service of a store."""
+        """Return a stub for a store's Tikv service."""
         return TikvStub(self._channels[store_id])
 
     def leader_of(self, region: Region) -> TikvStub:
-        """The Tikv service of the store that leads a region."""
+        """Return a stub for the Tikv service of a Region's leader."""
         return self.tikv(region.leader.store_id)
 
     def upload(self, meta: import_sstpb_pb2.SSTMeta, content: bytes, store_id: int) -> None:
-        """Upload a file in two pieces."""
+        """Upload a file in two chunks."""
         half = len(content) // 2
 
         def pieces() -> Iterator[UploadRequest]:
@@ -57,7 +57,7 @@ class Caller:
     def ingest(
         self, region: Region, metas: Sequence[import_sstpb_pb2.SSTMeta], store_id: int = 0
     ) -> IngestResponse:
-        """Have the leader, or another store, ingest files."""
+        """Send MultiIngest to the store `store_id`, or by default to the leader."""
         request = MultiIngestRequest(context=context_of(region, store_id), ssts=metas)
         return ImportSSTStub(self._channels[store_id or region.leader.store_id]).MultiIngest(
             request
@@ -65,7 +65,7 @@ class Caller:
 
 
 def context_of(region: Region, store_id: int = 0) -> kvrpcpb_pb2.Context:
-    """What a client that knows a region as given sends with each request."""
+    """Return the request context for a Region's peer on `store_id`, or for its leader."""
     peer = region.peer_on(store_id or region.leader.store_id)
     assert peer is not None
     return kvrpcpb_pb2.Context(
@@ -74,12 +74,12 @@ def context_of(region: Region, store_id: int = 0) -> kvrpcpb_pb2.Context:
 
 
 def epoch_of(region: Region) -> metapb_pb2.RegionEpoch:
-    """A region's epoch as a message."""
+    """Return a Region's epoch as a protobuf message."""
     return metapb_pb2.RegionEpoch(conf_ver=region.conf_ver, version=region.version)
 
 
 def sst_file(path: Path, records: dict[bytes, bytes]) -> bytes:
-    """An SST file of records by RocksDB's keys, as RocksDB itself writes it."""
+    """Write records with data keys to an SST file using RocksDB, and return its content."""
     writer = rocksdict.SstFileWriter(rocksdict.Options(raw_mode=True))
     writer.open(str(path))
     for key in sorted(records):
@@ -91,7 +91,7 @@ def sst_file(path: Path, records: dict[bytes, bytes]) -> bytes:
 def meta_of(
     content: bytes, region: Region, start: bytes, end: bytes, family: str = "write"
 ) -> import_sstpb_pb2.SSTMeta:
-    """What is said of a file; `start` and `end` as in regions' bounds, `end` included."""
+    """Return a file's SSTMeta; `start` and `end` are encoded keys, and `end` is inclusive."""
     return import_sstpb_pb2.SSTMeta(
         uuid=uuid.uuid4().bytes,
         range=import_sstpb_pb2.Range(start=start, end=end),

@@ -1,4 +1,4 @@
-"""The stand-in's Tikv service: reads of what the leader of a region has, `writing`, `ending`."""
+"""The fake Tikv service. It handles reads, and delegates writes to `writing` and `ending`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.fake_cluster.writing import WritingCalls
 
 
 class TikvService(TikvServicer):
-    """A store's. Raw ranges are cut at the end of the region, others must end within it."""
+    """A store's Tikv service. RawKV scans stop at the Region's end; others must not exceed it."""
 
     def __init__(self, state: State, store: Store) -> None:
         self._state = state
@@ -217,7 +217,7 @@ class TikvService(TikvServicer):
     def _range(
         self, region: Region, start_key: bytes, end_key: bytes, is_plain: bool = False
     ) -> tuple[bytes, bytes]:
-        """Bounds of what is read; an empty start is the first key of all, not of the region."""
+        """Return the encoded bounds of a read; an empty start is the start of the key space."""
         start = start_key if is_plain or not start_key else self._state.bound(start_key)
         self._state.check_key(start, region, is_end=True)
         end = end_key if is_plain or not end_key else self._state.bound(end_key)
@@ -230,7 +230,7 @@ class TikvService(TikvServicer):
         *,
         is_raw: bool = False,
     ) -> str | None:
-        """What is said to a scan that does not fit the store's API version."""
+        """Return TiKV's error if a scan does not match the store's API version, or None."""
         ours, asked = self._state.api_version, request.context.api_version
         keys = request.start_key, request.end_key
         return problem_with(ours, asked, command, *keys, is_raw=is_raw)
@@ -241,13 +241,13 @@ class TikvService(TikvServicer):
     def _raw(
         self, region: Region, start_key: bytes, end_key: bytes, family: str
     ) -> Iterator[tuple[bytes, bytes]]:
-        # Before API V2 a raw request is for records as they are, whoever wrote them.
+        # Before API V2, a RawKV request reads stored records directly, even transactional ones.
         start, end = self._range(region, start_key, end_key, self._state.api_version < 2)
         return raw_rows(self._store.data, family or "default", start, end, self._state.api_version)
 
 
 def _beyond(region: Region, start: bytes, end: bytes) -> str | None:
-    """What TiKV says of a transactional scan that leaves its region, if this one does."""
+    """Return TiKV's error if a transactional scan exceeds its Region, or None."""
     if start >= region.start and not (region.end and end > region.end):
         return None
     asked, own = f"{start.hex()}..{end.hex()}", f"{region.start.hex()}..{region.end.hex()}"

@@ -1,6 +1,6 @@
-"""A server that speaks as much of the MySQL protocol as a client needs to hand in statements.
+"""A server that implements enough of the MySQL protocol to receive statements.
 
-What they give is somebody else's: `answer` gets each statement, and gives its rows.
+The caller provides the results: its function `answer` returns the rows for each statement.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from contextlib import ExitStack, suppress
 
 _SCRAMBLE = b"12345678" + b"abcdefghijkl"
 _PLUGIN = b"mysql_native_password\0"
-# Protocol 4.1, secure connections, plugins, transactions; no EOF less than there always were.
+# Protocol 4.1, secure connections, plugins and transactions, but not CLIENT_DEPRECATE_EOF.
 _CAPABILITIES = 0x00088200 | 0x00002000 | 0x00000008
 _TLS = 0x00000800
 _AUTOCOMMIT = 2
@@ -26,7 +26,7 @@ Rows = Sequence[Sequence[object]]
 
 
 class SqlProblem(Exception):
-    """An error with MySQL's number for it."""
+    """An SQL error with its MySQL error code."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -34,7 +34,7 @@ class SqlProblem(Exception):
 
 
 class SqlServer:
-    """Listens on a port of the loopback within its block; the only user has `password`."""
+    """Listens on a free loopback port within the `with` block, and requires `password`."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class SqlServer:
         self._thread.join()
 
     def close_all(self) -> None:
-        """End all sessions, and take no new ones."""
+        """Close all sessions, and stop accepting connections."""
         for side in (self._listener, *self._open):
             with suppress(OSError):
                 side.shutdown(socket.SHUT_RDWR)
@@ -71,13 +71,13 @@ class SqlServer:
                 client, _address = self._listener.accept()
             except OSError:
                 return
-            # An answer is several small pieces, which would wait for each other.
+            # A response has several small packets, which Nagle's algorithm would delay.
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._open.append(client)
             threading.Thread(target=self._serve, args=(client,), daemon=True).start()
 
     def _serve(self, client: socket.socket) -> None:
-        # Whatever ends this, the client is not left waiting.
+        # Close the connection on any error, so that the client does not wait forever.
         with client, suppress(OSError, EOFError), ExitStack() as stack:
             _send(client, 0, _greeting(_CAPABILITIES | (_TLS if self._tls else 0)))
             number, response = _receive(client)
@@ -110,7 +110,7 @@ class SqlServer:
             _send(client, number, packet)
 
     def _is_right(self, response: bytes) -> bool:
-        """Whether an answer to the scramble shows the password; flags and a user come before."""
+        """Return whether a handshake response has the right mysql_native_password proof."""
         user_end = response.index(b"\0", 32)
         size = response[user_end + 1]
         proof = response[user_end + 2 : user_end + 2 + size]

@@ -1,6 +1,6 @@
-"""All that the stand-in's servers share: regions, stores' records, time, and what went wrong.
+"""The state that the fake servers share: Regions, stores, the clock and findings.
 
-Whoever reads or changes it holds `lock`, for as long as what they do is to be one step.
+Callers hold `State.lock` for each operation that must be atomic.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ LOGICAL_BITS = 18
 
 
 class Refused(Exception):
-    """A request that a region's peer does not do; `error` says why, as in the answer."""
+    """A rejected request; `error` is the Region error for the response."""
 
     def __init__(self, message: str, **why: object) -> None:
         super().__init__(message)
@@ -38,9 +38,9 @@ class Uploaded:
 
 @dataclass(slots=True)
 class Store:
-    """A store: `uploads` by what TiKV makes their file names of.
+    """A fake store. `uploads` is keyed by the fields of TiKV's name for an uploaded file.
 
-    A TiFlash has learners only, and takes files at its `peer_address` alone.
+    A TiFlash store has only learners, and accepts files only at its `peer_address`.
     """
 
     id: int
@@ -54,7 +54,7 @@ class Store:
 
 
 class State:
-    """The cluster as its servers know it."""
+    """The Regions, stores and clock of a fake cluster."""
 
     def __init__(
         self,
@@ -87,14 +87,14 @@ class State:
         return tuple(map(int, self.version.partition("-")[0].split("."))) < release
 
     def now(self, count: int = 1) -> int:
-        """The last of `count` new timestamps: PD's clock is the machine's, and `clock_ms` on."""
+        """Allocate `count` timestamps at the system time plus `clock_ms`, and return the last."""
         with self.lock:
             physical = time.time_ns() // 1_000_000 + self.clock_ms
             self._last_ts = max(self._last_ts, physical << LOGICAL_BITS) + count
             return self._last_ts
 
     def region_for(self, store: Store, context: kvrpcpb_pb2.Context) -> Region:
-        """The region that a request is for, if this store leads it; else Refused, as TiKV would."""
+        """Return a request's Region; raise Refused if its store, leader, peer or epoch is wrong."""
         if context.peer.store_id != store.id:
             mismatch = errorpb_pb2.StoreNotMatch(
                 request_store_id=context.peer.store_id, actual_store_id=store.id
@@ -118,14 +118,14 @@ class State:
         return region
 
     def stale(self, region: Region) -> Refused:
-        """The answer to an epoch that is not the region's, with what was split off it."""
+        """Return an EpochNotMatch error that lists the Region and its left neighbour."""
         before = self.regions.before(region)
         known = [region] if before is None else [region, before]
         epochs = errorpb_pb2.EpochNotMatch(current_regions=[known.message() for known in known])
         return Refused("epoch not match", epoch_not_match=epochs)
 
     def check_key(self, key: bytes, region: Region, is_end: bool = False) -> None:
-        """Refuse a key (as in regions' bounds) that lies out of a region; an end may be its own."""
+        """Raise Refused if an encoded key is outside a Region; `is_end` allows its end key."""
         if region.has(key) or (is_end and key == region.end):
             return
         outside = errorpb_pb2.KeyNotInRegion(
@@ -134,7 +134,7 @@ class State:
         raise Refused("key not in region", key_not_in_region=outside)
 
     def bound(self, raw_key: bytes) -> bytes:
-        """A key as regions' bounds have it."""
+        """Return a key in the encoding of this cluster's Region boundaries."""
         return raw_key if self.is_raw and self.api_version < 2 else encode_key(raw_key)
 
     def write(self, region: Region, changes: list[Change]) -> None:
@@ -144,7 +144,7 @@ class State:
             self.stores[peer.store_id].data.write(changes)
 
     def change(self, region: Region, drawn: frozenset[Fault]) -> None:
-        """Have a region change as was drawn, where it can."""
+        """Split, merge or move a Region as the faults in `drawn` require, if possible."""
         if drawn & {Fault.SPLIT, Fault.LATE_SPLIT}:
             inside = [key for key in self.split_keys if region.start < key and region.has(key)]
             if inside:
@@ -160,7 +160,7 @@ class State:
             self.move_peer(region)
 
     def split(self, region: Region, key: bytes) -> Region:
-        """Split a region; the new one is left of `key`."""
+        """Split a Region at `key`, and return the new Region, which is the left half."""
         left, right = self.regions.split(region, key)
         self.record(left)
         self.record(right)
@@ -176,13 +176,13 @@ class State:
             self.record(merged)
 
     def lead(self, region: Region, store_id: int) -> Region:
-        """Have another of its stores lead a region."""
+        """Transfer a Region's leadership to a store, and return the changed Region."""
         peer = region.peer_on(store_id)
         assert peer is not None
         return self.regions.put(region, replace(region, leader=peer))
 
     def move_peer(self, region: Region) -> Region:
-        """Bring a replica, and its records, to a store without; or only change the epoch."""
+        """Move a replica and its records to a store that has none, or else raise the epoch."""
         free = [store_id for store_id in self.stores if region.peer_on(store_id) is None]
         if not free:
             moved = self.regions.put(region, replace(region, conf_ver=region.conf_ver + 2))
@@ -205,13 +205,13 @@ class State:
         return changed
 
     def record(self, region: Region) -> None:
-        """Write down in each of its stores what a region is, as TiKV does."""
+        """Write a Region's RegionLocalState to each of its stores, as TiKV does."""
         state = raft_serverpb_pb2.RegionLocalState(region=region.message())
         record = Change("raft", _state_key(region.id), state.SerializeToString())
         self.write(region, [record])
 
     def may_split_at(self, data_key: bytes) -> None:
-        """Note a key of RocksDB's: regions may be split right there."""
+        """Record a data key at which an injected fault may split a Region."""
         if self.is_raw and self.api_version < 2:
             self.split_keys.append(data_key[1:])
         else:
@@ -219,7 +219,7 @@ class State:
 
 
 def epoch_of(meta: metapb_pb2.RegionEpoch) -> tuple[int, int]:
-    """(conf_ver, version)."""
+    """Return an epoch as (conf_ver, version)."""
     return meta.conf_ver, meta.version
 
 

@@ -1,4 +1,4 @@
-"""The stand-in takes what TiKV takes, refuses what it refuses, and tells what would break it."""
+"""Test that the fake import service checks files as TiKV does, and records harmful requests."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def caller(cluster: Cluster) -> Iterator[Caller]:
 
 @pytest.fixture
 def files(tmp_path: Path) -> tuple[bytes, bytes]:
-    """The pairs as TiKV has them, committed at 20 by a transaction of 10: `default`, `write`."""
+    """Return the default CF and write CF files of a transaction that commits `_PAIRS` at 20."""
     long_values = {versioned(key, 10): value for key, value in _PAIRS.items() if len(value) > 255}
     writes = {
         versioned(key, 20): Write("P", 10, value if len(value) <= 255 else None).to_bytes()
@@ -124,7 +124,7 @@ def test_runs_into_the_faults_planned(
     for _ in range(2):
         with pytest.raises(grpc.RpcError, match="Socket closed"):
             caller.ingest(region, [meta])
-    assert caller.ingest(region, [meta]).error.HasField("stale_command")  # it was done
+    assert caller.ingest(region, [meta]).error.HasField("stale_command")  # already ingested
 
     meta = _uploaded(cluster, caller, files[1], region, "write")
     cluster.faults.next("MultiIngest", Fault.LATE_SPLIT)

@@ -1,4 +1,4 @@
-"""The stand-in's PD: gRPC and HTTP on one port, one leader among several, and what it keeps."""
+"""Test the fake PD: gRPC and HTTP on one port, leadership, timestamps and settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads of the stand-in's stores: as of a timestamp, around locks, raw, and region by region."""
+"""Test the fake stores' reads: timestamps, locks, RawKV data and Region boundaries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the stand-in makes of transactions whose client is gone, as TiKV's own tests have it."""
+"""Test how the fake cluster resolves abandoned transactions, following TiKV's own tests."""
 
 from __future__ import annotations
 

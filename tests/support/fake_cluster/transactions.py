@@ -1,7 +1,7 @@
-"""What TiKV makes of transactions whose client is gone: the commands that ask for it.
+"""TiKV's commands that check and resolve abandoned transactions.
 
-Each function reads the leader's records and adds what is to be written to `Ending.changes`. Source:
-TiKV's `txn/commands` and `txn/actions` (check_txn_status, check_secondary_locks, cleanup, commit).
+Each function reads the leader's records, and appends its writes to `Ending.changes`. Source: TiKV's
+`txn/commands` and `txn/actions` (check_txn_status, check_secondary_locks, cleanup, commit).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _LOGICAL_BITS = 18
 
 
 class Denied(Exception):
-    """A key that the command cannot be done for; `error` says why, as in the answer."""
+    """A command's failure for one key; `error` is the KeyError message for the response."""
 
     def __init__(self, error: kvrpcpb_pb2.KeyError) -> None:
         super().__init__(str(error))
@@ -35,10 +35,10 @@ class Denied(Exception):
 
 @dataclass(frozen=True, slots=True)
 class _End:
-    """What `write` knows of a transaction: its commit (0: rolled back), or nothing.
+    """A transaction's status in the write CF; `commit_ts` is 0 if rolled back, None if unknown.
 
-    In the latter case `overlapped` is another one's record at its start_ts, and `fence` the next
-    newer put or delete.
+    If it is unknown, `overlapped` is another transaction's record at this one's start_ts, and
+    `fence` is the commit timestamp of the next put or delete.
     """
 
     commit_ts: int | None
@@ -48,19 +48,19 @@ class _End:
 
 @dataclass(slots=True)
 class Ending:
-    """Ends the transaction of `start_ts`."""
+    """Collects the changes that commit or roll back the transaction `start_ts`."""
 
     data: StoreData
     start_ts: int
     changes: list[Change] = field(default_factory=list)
 
     def lock_on(self, raw_key: bytes) -> Lock | None:
-        """The lock on a key, whoever's it is."""
+        """Return any transaction's lock on a key, or None if there is none or it is shared."""
         record = self.data.get("lock", b"z" + encode_key(raw_key))
         return None if record is None or record[:1] == b"H" else parse_lock(record)
 
     def end_at(self, raw_key: bytes) -> _End:
-        """What a key's write records say of the transaction."""
+        """Return the transaction's status according to a key's write records."""
         fence = 0
         start = versioned(raw_key, MAX_TS)
         for key, record in self.data.scan("write", start, versioned(raw_key, 0) + b"\0"):
@@ -76,11 +76,11 @@ class Ending:
         return _End(None)
 
     def unlock(self, raw_key: bytes) -> None:
-        """Take the lock away."""
+        """Remove the lock on a key."""
         self.changes.append(Change("lock", b"z" + encode_key(raw_key), None))
 
     def leave_rollback(self, raw_key: bytes, end: _End, is_protected: bool) -> None:
-        """Write that it was rolled back, so that it cannot come back."""
+        """Record the rollback in the write CF, so that a late prewrite fails."""
         if end.overlapped is None:
             record = Write("R", self.start_ts, b"p" if is_protected else None)
         elif is_protected:
@@ -90,7 +90,7 @@ class Ending:
         self.changes.append(Change("write", versioned(raw_key, self.start_ts), record.to_bytes()))
 
     def roll_back(self, raw_key: bytes, lock: Lock) -> None:
-        """Take its lock and value away, for good."""
+        """Remove the transaction's lock and value from a key, and record the rollback."""
         end = self.end_at(raw_key)
         assert not end.commit_ts, "a committed key is locked by the same transaction"
         if end.commit_ts is None:
@@ -112,7 +112,7 @@ class Ending:
             self.leave_rollback(raw_key, end, is_protected=False)
 
     def commit(self, raw_key: bytes, commit_ts: int) -> None:
-        """Turn its lock into a write record; a pessimistic one goes without."""
+        """Replace the transaction's lock with a write record; only remove a pessimistic lock."""
         lock = self.lock_on(raw_key)
         if lock is None or lock.start_ts != self.start_ts:
             if not self.end_at(raw_key).commit_ts:
@@ -137,7 +137,7 @@ class Ending:
 
 
 def check_status(ending: Ending, request: CheckTxnStatusRequest) -> CheckTxnStatusResponse:
-    """Say what became of a transaction by its primary; it ends here if its time is over."""
+    """Return a transaction's status from its primary key; roll it back if its TTL has expired."""
     primary = request.primary_key
     lock = ending.lock_on(primary)
     if lock is None or lock.start_ts != ending.start_ts:
@@ -182,7 +182,7 @@ def _without_lock(ending: Ending, request: CheckTxnStatusRequest) -> CheckTxnSta
 
 
 def check_secondaries(ending: Ending, keys: list[bytes]) -> kvrpcpb_pb2.CheckSecondaryLocksResponse:
-    """The locks on the keys; or, if one has none, whether that was committed.
+    """Return the transaction's locks on `keys`, or its commit timestamp if a key is not locked.
 
     A key that is neither locked nor committed is rolled back, and the transaction with it.
     """
@@ -204,7 +204,7 @@ def check_secondaries(ending: Ending, keys: list[bytes]) -> kvrpcpb_pb2.CheckSec
 
 
 def _mark_on_other(ending: Ending, raw_key: bytes, end: _End) -> None:
-    """Tell another async transaction's lock of a rollback that its commit could overwrite."""
+    """Record a rollback in another transaction's async lock, whose commit could overwrite it."""
     lock = ending.lock_on(raw_key)
     if lock is None or end.overlapped or lock.start_ts == ending.start_ts or not lock.is_async:
         return

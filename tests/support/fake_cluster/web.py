@@ -1,6 +1,6 @@
-"""What the stand-in's PD serves by HTTP: schedulers, their settings, and the region map.
+"""The fake PD's HTTP API: schedulers, settings and the Region map.
 
-PD has HTTP and gRPC on one port. So does the stand-in: `Front` looks at how a connection begins.
+Like PD, it serves HTTP and gRPC on one port. `Front` distinguishes them by the first bytes.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ class WebServer:
 
 
 class Front:
-    """A port that hands connections on: gRPC's to one port, all others to another.
+    """A proxy that forwards gRPC connections to one port, and all others to another.
 
-    With `tls`, it is here that connections are decrypted.
+    With `tls`, the proxy terminates TLS.
     """
 
     def __init__(self, grpc_port: int, http_port: int, tls: ssl.SSLContext | None = None) -> None:
@@ -79,13 +79,13 @@ class Front:
         self._thread.start()
 
     def cut(self) -> None:
-        """Break all connections; new ones are taken."""
+        """Break all open connections, but keep accepting new ones."""
         with self._lock:
             for side in self._open:
                 _shut(side)
 
     def stop(self) -> None:
-        """Take no more connections, and break those there are."""
+        """Stop accepting connections, and break the open ones."""
         _shut(self._listener)
         self._listener.close()
         self._thread.join()
@@ -107,7 +107,7 @@ class Front:
             port = self._grpc_port if first.startswith(_GRPC_BEGINS) else self._http_port
             server = socket.create_connection(("127.0.0.1", port))
             for side in (client, server):
-                # Small pieces would wait for word that those before have come, 40 ms each time.
+                # Otherwise, each small packet would wait 40 ms for a delayed acknowledgement.
                 side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError:
             client.close()
@@ -125,7 +125,7 @@ class Front:
 
 
 def _pump(source: socket.socket, target: socket.socket, piece: bytes) -> None:
-    """Hand bytes on until either side is done; then both are."""
+    """Forward `piece` and further bytes until either socket closes, then shut down both."""
     try:
         while piece or (piece := source.recv(_PIECE)):
             target.sendall(piece)
@@ -142,7 +142,7 @@ def _shut(side: socket.socket) -> None:
 
 
 def answer_http(state: State, placement: Placement, method: str, url: str, body: bytes) -> object:
-    """What an HTTP request gets, as JSON; LookupError for what PD does not know."""
+    """Return the JSON response to an HTTP request; raise LookupError for an unknown path."""
     address = urlsplit(url)
     path = address.path.removeprefix("/pd/api/v1/").rstrip("/")
     query = {
@@ -259,7 +259,7 @@ def _parsed(values: dict[str, object]) -> dict[str, object]:
 
 
 def _regions(regions: list[Region]) -> object:
-    """As PD prints regions."""
+    """Return Regions in PD's JSON format."""
     return {"count": len(regions), "regions": [_region(region) for region in regions]}
 
 

@@ -1,4 +1,4 @@
-"""The part of the Tikv service that writes: the first phase of transactions, and raw pairs.
+"""The fake Tikv service's prewrites and RawKV writes.
 
 Source: TiKV's `txn/actions/prewrite.rs` for optimistic transactions, and `raw_batch_put` in
 `storage/mod.rs`.
@@ -48,7 +48,7 @@ class _RawRequest(Protocol):
 
 
 class WritingCalls:
-    """A store's calls that write."""
+    """A store's handlers for prewrites and RawKV writes."""
 
     def __init__(self, state: State, store: Store) -> None:
         self._state = state
@@ -56,7 +56,7 @@ class WritingCalls:
         self._calls = Calls(state, store)
 
     def prewrite(self, request: PrewriteRequest, context: grpc.ServicerContext) -> PrewriteResponse:
-        """KvPrewrite: all of a request's keys are locked, or none."""
+        """Handle KvPrewrite, which locks all keys of a request or none."""
 
         def work(_drawn: frozenset[Fault]) -> PrewriteResponse:
             keys = [mutation.key for mutation in request.mutations]
@@ -83,7 +83,7 @@ class WritingCalls:
     def put_raw(
         self, request: RawBatchPutRequest, context: grpc.ServicerContext
     ) -> RawBatchPutResponse:
-        """RawBatchPut."""
+        """Handle RawBatchPut."""
         ttls = list(request.ttls) or [0] * len(request.pairs)
         if self._state.api_version == V1 and any(ttls):
             return RawBatchPutResponse(error="TtlNotEnabled")
@@ -99,7 +99,7 @@ class WritingCalls:
     def delete_raw(
         self, request: RawBatchDeleteRequest, context: grpc.ServicerContext
     ) -> RawBatchDeleteResponse:
-        """RawBatchDelete."""
+        """Handle RawBatchDelete."""
         pairs = [(key, None, 0) for key in request.keys]
         return self._write_raw("RawBatchDelete", request, context, pairs, RawBatchDeleteResponse)
 
@@ -130,7 +130,7 @@ class WritingCalls:
         return self._calls.answer(method, request.context.region_id, context, work, refuse)
 
     def _record(self, key: bytes, value: bytes | None, expiry: int) -> tuple[bytes, bytes | None]:
-        """A raw pair as the store's API version lays it out; a delete is a record with V2 alone."""
+        """Return the stored key and value of a RawKV write; only API V2 stores deletes."""
         if self._state.api_version == V2:
             if value is None:
                 return versioned(key, self._state.now()), b"\2"
@@ -149,7 +149,7 @@ class WritingCalls:
 
 
 def _lock(ending: Ending, request: PrewriteRequest, mutation: Mutation) -> None:
-    """Lock a key with what it is to hold, unless another has it, or wrote to it since."""
+    """Prewrite one mutation; raise Denied for another transaction's lock or a write conflict."""
     raw_key, start_ts = mutation.key, request.start_version
     held = ending.lock_on(raw_key)
     if held is not None and held.start_ts != start_ts:
