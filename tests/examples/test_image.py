@@ -88,9 +88,7 @@ Run = Callable[..., str]
 @pytest.fixture
 def run(sample_store: SampleStore, tmp_path: Path) -> Iterator[Run]:
     """Runs a command in a container that has the store, to read only, and a repository."""
-    image = os.environ.get("BKCTL_IMAGE")
-    if image is None:
-        pytest.skip("needs tests/examples/build_image.sh, and BKCTL_IMAGE=bkctl")
+    image = os.environ["BKCTL_IMAGE"]
 
     def buildah(*arguments: str) -> str:
         done = subprocess.run(
@@ -114,6 +112,10 @@ def run(sample_store: SampleStore, tmp_path: Path) -> Iterator[Run]:
         buildah("rm", container)
 
 
+@pytest.mark.skipif(
+    "BKCTL_IMAGE" not in os.environ,
+    reason="needs tests/examples/build_image.sh, and BKCTL_IMAGE=bkctl",
+)
 def test_the_image_backs_up_verifies_and_restores(run: Run) -> None:
     """As a user that is not root."""
     assert run("id", "-u") == "1000"

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -64,8 +65,14 @@ def server(request: pytest.FixtureRequest) -> Server:
 
 
 @pytest.fixture(scope="module")
-def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return awkward.make_awkward(tmp_path_factory.mktemp("awkward") / "store")
+def make_store(tmp_path_factory: pytest.TempPathFactory) -> Callable[[], Path]:
+    return cache(lambda: awkward.make_awkward(tmp_path_factory.mktemp("awkward") / "store"))
+
+
+@pytest.fixture
+def store(server: Server, make_store: Callable[[], Path]) -> Path:
+    """Return the shared store, which is not built if a missing server skips the test."""
+    return make_store()
 
 
 @pytest.fixture(scope="module")
