@@ -1,4 +1,4 @@
-"""Where the shared stores, their oracles and the native yardsticks are; tests skip without them."""
+"""Locate external test data, expected totals and native tools, or skip the test without them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SESSION_DIR = "TESTS_SESSION_DIR"
 
 @dataclass(frozen=True, slots=True)
 class OracleLine:
-    """What a backup over (start_ts, end_ts] must hold; `kind` is full or inc."""
+    """The expected totals of a backup of (start_ts, end_ts]; `kind` is "full" or "inc"."""
 
     kind: str
     start_ts: int
@@ -39,13 +39,13 @@ def session_folder(name: str) -> Path:
 
 
 def shared_dir() -> Path | None:
-    """The folder of shared stores: beside the project, or where BKCTL_SHARED says."""
+    """Return the directory of external test data (BKCTL_SHARED or ../shared), if it exists."""
     path = Path(os.environ.get("BKCTL_SHARED", ROOT.parent / "shared"))
     return path if (path / "stores").is_dir() else None
 
 
 def require_shared() -> Path:
-    """The folder of shared stores; skips the test without it."""
+    """Return the directory of external test data, or skip the test without it."""
     path = shared_dir()
     if path is None:
         pytest.skip("needs data that is not in the repository (BKCTL_SHARED)")
@@ -53,7 +53,7 @@ def require_shared() -> Path:
 
 
 def read_oracle(path: Path) -> list[OracleLine]:
-    """The probes of a store's oracle file, in its order."""
+    """Return the lines of a store's `.oracle` file, in order."""
     lines = []
     for line in path.read_text().splitlines():
         kind, *numbers = line.split()
@@ -62,7 +62,7 @@ def read_oracle(path: Path) -> list[OracleLine]:
 
 
 def require_tool(name: str) -> Path:
-    """Where one of RocksDB's own tools (`ldb`, `sst_dump`) is; skips the test without it."""
+    """Return the path of a RocksDB tool (`ldb`, `sst_dump`), or skip the test without it."""
     found = shutil.which(name)
     if found is None:
         pytest.skip(f"{name} is not installed (Debian's rocksdb-tools)")
@@ -70,10 +70,10 @@ def require_tool(name: str) -> Path:
 
 
 def bench_tool(name: str) -> Path:
-    """Return a native tool, built once for all test processes: refscan, or one of the shared ones.
+    """Return the path of refscan or an external native tool, built once for all test processes.
 
-    The cache is keyed by the source, so it never serves an old build; a build that was broken off
-    leaves nothing in it. Skips the test where the tool cannot be built.
+    The cache is keyed by the source, so it never returns an old build, and an interrupted build
+    leaves nothing in it. Skip the test if the tool cannot be built.
     """
     is_ours = name == "refscan"
     folder = ROOT / "examples" / "benchmark" if is_ours else require_shared() / "bench"
