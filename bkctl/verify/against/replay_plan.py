@@ -139,7 +139,7 @@ class Replayed:
 
     @cached_property
     def gaps(self) -> GapFinder:
-        """What a restore knows about data that the log lacks."""
+        """The gaps in the log's data that a restore would detect by itself."""
         base = LogBaseChain(
             self._storage, self.base, self._values, lambda _: self.tables, self._br_tables
         )
