@@ -5,17 +5,29 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shlex
+import subprocess
 import sys
 import threading
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 
 import asyncssh
+import pytest
 import yaml
 
+from bkctl.remote.topology import executor
 from tests.support.oracles import ROOT
 
 USER = "tidb"
+
+
+@cache
+def _version() -> str:
+    """Return the output of `bkctl --version`, which every command requests from every host."""
+    command = [sys.executable, "-m", "bkctl", "--version"]
+    return subprocess.check_output(command, cwd=ROOT, text=True)
 
 
 class _Server(asyncssh.SSHServer):
@@ -48,9 +60,12 @@ class SshHosts:
         self._key.write_private_key(self.cluster_dir / "ssh" / "id_rsa")
         self.program.parent.mkdir()
         self.program.write_text(
-            f'#!/bin/sh\necho banner >&2\nexec {sys.executable} -m bkctl "$@"\n'
+            "#!/bin/sh\necho banner >&2\n"
+            f'[ "$*" = --version ] && exec printf %s {shlex.quote(_version())}\n'
+            f'exec {sys.executable} -m bkctl "$@"\n'
         )
         self.program.chmod(0o755)
+        self._workers, self._executor = contextlib.ExitStack(), None
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
 
@@ -59,6 +74,7 @@ class SshHosts:
         return self
 
     def __exit__(self, *error):
+        self._workers.close()
         for index in range(len(self._servers)):
             self.stop(index)
         self._loop.call_soon_threadsafe(self._loop.stop)
@@ -96,6 +112,23 @@ class SshHosts:
         meta = {"user": USER, "topology": {"tikv_servers": self._instances}}
         (self.cluster_dir / "meta.yaml").write_text(yaml.safe_dump(meta))
         return server.get_port()
+
+    @contextlib.contextmanager
+    def shared_workers(self):
+        """Let the commands in all such blocks use the Dask workers that the first one starts.
+
+        The workers run until the hosts stop. Each command gets its own executor and agents.
+        """
+        start = executor.topology_executor
+
+        def start_once(cluster, *arguments):
+            if self._executor is None:
+                self._executor = self._workers.enter_context(start(cluster, *arguments))
+            return contextlib.nullcontext(self._executor.among(cluster))
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(executor, "topology_executor", start_once)
+            yield
 
     def stop(self, index: int) -> None:
         """Make a host refuse new connections."""

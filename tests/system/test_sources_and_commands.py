@@ -97,14 +97,21 @@ def history(tmp_path_factory) -> History:
     return History(folder, key, before, start_ts, txn, end_ts)
 
 
+@pytest.fixture(scope="module")
+def hosts(history):
+    with SshHosts(history.folder / "home") as hosts:
+        hosts.add([history.folder / "store"])
+        yield hosts
+
+
 @pytest.fixture
 def source(request, history, tmp_path):
     """Yield the options that name a source, and its environment; start it only if it is read."""
     name, store = request.param, history.folder / "store"
     is_read = CELLS[request.node.callspec.params["command"], name] == "yes"
     if name == "topology":
-        with SshHosts(tmp_path / "home") as hosts:
-            hosts.add([store])
+        hosts = request.getfixturevalue("hosts")
+        with hosts.shared_workers():
             environment = {"HOME": str(hosts.home), "TIUP_HOME": "", "SSH_AUTH_SOCK": ""}
             yield name, ["--topology", "prod", "--ssh-accept-new"], environment
     elif name == "executor" and is_read:
