@@ -6,8 +6,10 @@ unless the code that holds the range says that they are encoded keys or data key
 
 from __future__ import annotations
 
+import heapq
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 
 from msgspec import Struct
 
@@ -170,3 +172,78 @@ def _without(intervals: Iterable[_Interval], holes: KeySet) -> Iterator[_Interva
 
 def _ends_at_or_before(end: bytes | None, key: bytes) -> bool:
     return end is not None and end <= key
+
+
+def overlapping(ranges: Sequence[KeyRange], keys: KeyRange) -> range:
+    """Return the positions of those of the sorted, disjoint `ranges` that overlap `keys`."""
+    first = bisect_right(ranges, keys.start_key, key=_range_start)
+    if first and (not (end_key := ranges[first - 1].end_key) or end_key > keys.start_key):
+        first -= 1
+    end = bisect_left(ranges, keys.end_key, key=_range_start) if keys.end_key else len(ranges)
+    return range(first, end)
+
+
+# The code below assigns each key to the first of several overlapping ranges that contains it. It
+# makes a single pass over the keys, because a plan may skip a million Regions.
+
+# A position in the key space: (is infinity, key). Infinity sorts after every key.
+_Place = tuple[bool, bytes]
+
+
+def assign_keys_to_ranges(
+    keys: KeySet, ranges: Sequence[KeyRange]
+) -> Iterator[tuple[KeyRange, int]]:
+    """Split `keys` into pieces, and yield each with the index of the range that contains it.
+
+    For example, the keys [a, z) and the `ranges` [a, c) and [c, f) give ([a, c), 0) and ([c, f),
+    1). The pieces are in key order. Keys outside all `ranges` are omitted. Where `ranges` overlap,
+    the lowest index is used. An empty end key means no upper bound.
+    """
+    parts = iter(keys.ranges)
+    part = next(parts, None)
+    for start, end, number in _pieces(ranges):
+        while part is not None and _end(part) <= start:
+            part = next(parts, None)
+        while part is not None and (False, part.start_key) < end:
+            cut = min(end, _end(part))
+            yield KeyRange(max(start[1], part.start_key), b"" if cut[0] else cut[1]), number
+            if _end(part) > end:
+                break
+            part = next(parts, None)
+
+
+def _pieces(ranges: Sequence[KeyRange]) -> Iterator[tuple[_Place, _Place, int]]:
+    """Split overlapping key ranges into disjoint pieces, and yield (start, end, index) in key
+    order.
+
+    `index` identifies the first of the `ranges` that contains the piece. Each bound is a pair (is
+    infinite, key), so that an unbounded end sorts after all keys.
+    """
+    bounds = [((False, each.start_key), _end(each)) for each in ranges]
+    order = sorted(
+        (number for number, (start, end) in enumerate(bounds) if start < end),
+        key=lambda number: bounds[number][0],
+    )
+    places = sorted({place for number in order for place in bounds[number]})
+    open_ranges: list[int] = []
+    position = 0
+    piece: tuple[_Place, _Place, int] | None = None
+    for place, next_place in pairwise(places):
+        while position < len(order) and bounds[order[position]][0] == place:
+            heapq.heappush(open_ranges, order[position])
+            position += 1
+        while open_ranges and bounds[open_ranges[0]][1] <= place:
+            heapq.heappop(open_ranges)
+        number = open_ranges[0] if open_ranges else -1
+        if piece is not None and piece[1:] == (place, number):
+            piece = piece[0], next_place, number
+            continue
+        if piece is not None:
+            yield piece
+        piece = (place, next_place, number) if number >= 0 else None
+    if piece is not None:
+        yield piece
+
+
+def _end(keys: KeyRange) -> _Place:
+    return not keys.end_key, keys.end_key

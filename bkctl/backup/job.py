@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from bkctl.regions.spans import Span
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
+from bkctl.source.checkpoints import finished_span
 from bkctl.source.model.context import Reading
 from bkctl.source.model.output import ScanOutput
-from bkctl.source.model.range_progress import Span, finished_span
 
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest

@@ -17,23 +17,6 @@ from functools import partial
 
 from msgspec import structs
 
-from bkctl.backup.finalize.br_schemas import find_schemas, with_schemas
-from bkctl.backup.finalize.report import (
-    capture_lineages,
-    describe_store_problems,
-    make_meta,
-    make_report,
-    refusal_report,
-)
-from bkctl.backup.finalize.resume import (
-    BY_TABLE,
-    build_resume_settings,
-    check_same_settings,
-    lost_settings,
-    was_any_store_reverted,
-    was_started_by_table,
-)
-from bkctl.backup.finalize.throughput import PaceNotes
 from bkctl.backup.findings import ComparisonNeededError, follow_replica_findings, record_base_damage
 from bkctl.backup.incremental.base_selection import (
     BackupIdentity,
@@ -47,6 +30,23 @@ from bkctl.backup.incremental.timestamp_eligibility import (
     find_timestamp_eligible_keys,
 )
 from bkctl.backup.job import Claimed, Job
+from bkctl.backup.publish.br_schemas import find_schemas, with_schemas
+from bkctl.backup.publish.report import (
+    capture_lineages,
+    describe_store_problems,
+    make_meta,
+    make_report,
+    refusal_report,
+)
+from bkctl.backup.publish.resume import (
+    BY_TABLE,
+    build_resume_settings,
+    check_same_settings,
+    lost_settings,
+    was_any_store_reverted,
+    was_started_by_table,
+)
+from bkctl.backup.publish.throughput import PaceNotes
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
 from bkctl.errors import StorageError
@@ -54,6 +54,7 @@ from bkctl.keys import KeyRange
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
+from bkctl.regions.spans import count_completed, span_of
 from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
@@ -62,24 +63,23 @@ from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
-from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.checkpoints import claim_info, keep_finished
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import backup_workers
+from bkctl.source.gc_check import check_gc
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.context import ReadPlan, RunContext
-from bkctl.source.model.range_progress import count_completed, span_of
 from bkctl.source.model.scope import Scope
+from bkctl.source.outcome import is_refused
 from bkctl.source.plan.build_plan import CheckedPlan
-from bkctl.source.plan.gc_check import check_gc
-from bkctl.source.plan.recovery_point import (
+from bkctl.source.recovery_point import (
     is_clock_behind,
     is_complete_at_end_ts,
     is_older_than_base,
     with_store_states,
 )
-from bkctl.source.scan.checkpoints import claim_info, keep_finished
+from bkctl.source.results import RunResult
 from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
-from bkctl.source.scan.outcome import is_refused
 from bkctl.source.scan.run import scan_plan
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.base import Storage

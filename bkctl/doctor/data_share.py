@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
+from bkctl.regions.spans import keys_span
 from bkctl.source.dispatch.split_ranges import Sizes
-from bkctl.source.model.range_progress import keys_span
 from bkctl.sst.check.validation import validated_index
 from bkctl.sst.read.reader import SstReader
 from bkctl.store.format.manifest import LiveFile

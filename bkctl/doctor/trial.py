@@ -23,27 +23,26 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process.phases import phase
 from bkctl.raft.stores import Stores
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import LOCKED
+from bkctl.source.consumer import Consumer
+from bkctl.source.gc_check import check_gc
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.output import TEMPORARY_SST, ScanOutput
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.request import SourceRequest
-from bkctl.source.plan.build_plan import may_have_schemas_in
-from bkctl.source.plan.gc_check import check_gc
-from bkctl.source.plan.tidb_safe_point import latest_pairs
-from bkctl.source.replicas.compare import after_comparison, compare_replicas
-from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
-from bkctl.source.scan.outcome import (
+from bkctl.source.outcome import (
     ScanOutcome,
-    finalized_exit_code,
     is_refused,
     outcome_of,
+    published_exit_code,
     refusal_outcome,
 )
+from bkctl.source.plan.build_plan import may_have_schemas_in
+from bkctl.source.plan.tidb_safe_point import latest_pairs
+from bkctl.source.replica_comparison import after_comparison, compare_replicas
+from bkctl.source.results import LOCKED, RunResult
+from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
 from bkctl.source.scan.run import scan_plan
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
-from bkctl.source.worker.consumer import Consumer
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.schema.table_names import TableNames
@@ -133,7 +132,7 @@ class Trial(Struct):
     @property
     def exit_code(self) -> int:
         """The exit code of `bkctl backup`, provided that it is published."""
-        return finalized_exit_code(
+        return published_exit_code(
             is_damaged=bool(self.lost or self.uncertain),
             has_minority=self.outcome is not None and bool(self.outcome.minority),
         )

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
     from bkctl.clients.pd import PdClient
-    from bkctl.source.dispatch.resolve_locks import OnlineCluster
+    from bkctl.source.locks import OnlineCluster
 
 HELD_SECONDS = 300
 """The TTL of each renewal during a backup, long enough to survive a restart of PD."""

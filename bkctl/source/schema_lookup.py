@@ -30,8 +30,6 @@ from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.read.backup_reader import BackupSnapshot
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import LOCKED
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.key_coverage import compute_coverage
 from bkctl.source.model.output import TEMPORARY_SST, ScanOutput
@@ -43,6 +41,7 @@ from bkctl.source.plan.build_plan import (
     plan_reads,
     plan_regions,
 )
+from bkctl.source.results import LOCKED, RunResult
 from bkctl.source.scan.run import scan_plan
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_V1

@@ -9,12 +9,17 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
+from bkctl.raft.salvaged_stores import (
+    SalvagedStores,
+    open_salvaged_stores,
+)
+from bkctl.source.dispatch.local_executor import check_store
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.plan.build_plan import CheckedPlan, plan_reads
@@ -22,6 +27,7 @@ from bkctl.source.plan.damaged_store import find_corruption_losses
 from bkctl.source.plan.open_stores import RenewableStores, open_request
 from bkctl.source.plan.replan import build_plan_input, plan_and_check
 from bkctl.source.scan.renewal import despite_releases, have_released, require_gc_held
+from bkctl.store.open_store import SourceOptions
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
@@ -144,7 +150,7 @@ def opened_stores(
     handles these events itself.
     """
     if (request.compares_replicas or request.outvoted) and request.replicas is None:
-        from bkctl.source.replicas.compare import after_comparison, compare_replicas
+        from bkctl.source.replica_comparison import after_comparison, compare_replicas
 
         check = compare_replicas(request, context)
         if check.gaps:
@@ -163,3 +169,13 @@ def opened_stores(
     )
     with held:
         yield prepared
+
+
+def open_salvaged(
+    options: Sequence[SourceOptions], is_cancelled: Callable[[], bool] = lambda: False
+) -> SalvagedStores:
+    """Open the stores as --skip-damaged does; raise an error only if none can be opened."""
+    salvaging = [replace(each, salvages=True) for each in options]
+    return open_salvaged_stores(
+        salvaging, is_cancelled, check_store, selects_replicas=True, allow_minority=False
+    )

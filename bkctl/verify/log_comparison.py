@@ -28,8 +28,8 @@ from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.source.dispatch.local_executor import LocalExecutor
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.replica_check import ReplicaCheck
-from bkctl.source.plan.recovery_point import last_active_ts
 from bkctl.source.plan.tidb_safe_point import latest_pairs, stored_safe_point
+from bkctl.source.recovery_point import last_active_ts
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader

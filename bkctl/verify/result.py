@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError
 from bkctl.keys import NO_KEYS, KeySet
+from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import OpenFinding
 from bkctl.repository.catalog.log_backup import LogRange
-from bkctl.source.model.read_place import ReadPlace
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.verify.against.difference_counts import Differences
 from bkctl.verify.against.replay_report import LogComparison

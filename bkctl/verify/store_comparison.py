@@ -17,7 +17,7 @@ from bkctl.source.model.context import RunContext
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.assigned_plan import describe_repairs
-from bkctl.source.replicas.compare import compare_replicas
+from bkctl.source.replica_comparison import compare_replicas
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.storage.url import StorageSpec
 from bkctl.verify.against.chain_plan import ComparedChain

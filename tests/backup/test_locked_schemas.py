@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.source.dispatch import lock_retry
+from bkctl.source import locks as lock_retry
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.records import Lock

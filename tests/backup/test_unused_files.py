@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.backup.pipeline import take_backup
-from bkctl.source.dispatch.lock_retry import Timeout
+from bkctl.source.locks import Timeout
 from examples.tikv_store import TikvStore
 from tests.support.take_backup import Quiet, files_of, request
 

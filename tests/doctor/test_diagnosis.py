@@ -13,7 +13,7 @@ from bkctl.doctor.trial import Trial
 from bkctl.keys import KeyRange
 from bkctl.repository.backup_dir.report import RangeError
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.source.scan.outcome import ScanOutcome
+from bkctl.source.outcome import ScanOutcome
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
 

@@ -17,7 +17,7 @@ from bkctl.process import idle, processes
 from bkctl.process.pool import IDLE_SECONDS, WorkerPool, started_pool
 from bkctl.repository.locking.lock import Timing, repository_lock
 from bkctl.source.dispatch.local_executor import LocalExecutor, run_range_job
-from bkctl.source.dispatch.lock_retry import Timeout
+from bkctl.source.locks import Timeout
 from bkctl.storage.local import LocalStorage
 from examples.tikv_store import TikvStore
 from tests.process import jobs

@@ -9,8 +9,8 @@ import pytest
 from bkctl.clients import settled_tso
 from bkctl.errors import ClusterError, UsageError
 from bkctl.source import gc_hold
-from bkctl.source.dispatch.resolve_locks import OnlineCluster
 from bkctl.source.gc_hold import HELD_SECONDS, GcHold
+from bkctl.source.locks import OnlineCluster
 from tests.clients.fake_pd import answering, fake_pd
 from tests.conftest import SampleStore
 from tests.support.console import bkctl

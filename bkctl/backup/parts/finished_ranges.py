@@ -29,19 +29,18 @@ from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.raft.regions import Refusal
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.repository.backup_dir.checkpoint import FinishedRange
-from bkctl.repository.backup_dir.report import PartNote
-from bkctl.repository.backupmeta.covered_keys import ContentDigest
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.model.range_progress import (
+from bkctl.regions.spans import (
     Span,
     count_completed,
     find_containing_range,
-    finished_span,
     span_of,
     subtract_spans,
 )
-from bkctl.source.scan.checkpoints import filter_valid_checkpoints
+from bkctl.repository.backup_dir.checkpoint import FinishedRange
+from bkctl.repository.backup_dir.report import PartNote
+from bkctl.repository.backupmeta.covered_keys import ContentDigest
+from bkctl.source.checkpoints import filter_valid_checkpoints, finished_span
+from bkctl.source.results import RunResult
 
 _STATE_SIZE = 5
 _FINAL = 1

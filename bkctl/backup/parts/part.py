@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator
 
 from msgspec import Struct, structs
 
-from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.backup.job import Claimed, Job
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint, as_final, read_finished
 from bkctl.backup.parts.gc_age import describe_unknown_safe_point, may_be_collected
@@ -29,6 +28,7 @@ from bkctl.backup.parts.replica_selection import Waiting
 from bkctl.backup.parts.state import AsOf, PartState
 from bkctl.backup.parts.table_keys import record_table_keys
 from bkctl.backup.pipeline import run_plan, summarize_run
+from bkctl.backup.publish.br_schemas import is_for_tables
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
 from bkctl.errors import CancelledError, LowSpaceError, ShortageError, UsageError
@@ -37,28 +37,26 @@ from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
 from bkctl.process.events import Listener
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.repository.backup_dir.checkpoint import FinishedRange
-from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.covered_keys import CoveredKeys
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.executor import Executor
-from bkctl.source.dispatch.local_executor import backup_workers
-from bkctl.source.dispatch.lock_retry import LOCKED, Timeout
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.dispatch.resolve_locks import AskCluster, end_locks
-from bkctl.source.dispatch.retry_gate import RetryGate
-from bkctl.source.model.context import ReadPlan, RunContext
-from bkctl.source.model.key_coverage import Cover, limited_to
-from bkctl.source.model.range_progress import (
+from bkctl.regions.spans import (
     span_of,
     subtract_spans,
 )
+from bkctl.repository.backup_dir.checkpoint import FinishedRange
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys
+from bkctl.source.dispatch.executor import Executor
+from bkctl.source.dispatch.local_executor import backup_workers
+from bkctl.source.dispatch.retry_gate import RetryGate
+from bkctl.source.locks import AskCluster, Timeout, end_locks
+from bkctl.source.model.context import ReadPlan, RunContext
+from bkctl.source.model.key_coverage import Cover, limited_to
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.build_plan import CheckedPlan, Regions, plan_regions
-from bkctl.source.plan.recovery_point import with_recovery_points
 from bkctl.source.plan.replica_checks import chosen_notes
 from bkctl.source.plan.settled_regions import running_quorums, settled_regions
 from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
+from bkctl.source.recovery_point import with_recovery_points
+from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.scan.remedies import cluster_asker, open_gate, retry_locked
 from bkctl.source.scan.renewal import STALLED, Renewals, UnprotectedError, require_gc_held
 from bkctl.source.stores import StoreSource

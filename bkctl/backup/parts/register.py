@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.finalize.resume import build_resume_settings, check_same_settings
 from bkctl.backup.findings import warn_if_outvoted
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
@@ -23,6 +22,7 @@ from bkctl.backup.pipeline import (
     build_backup_identity,
     find_start,
 )
+from bkctl.backup.publish.resume import build_resume_settings, check_same_settings
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, GcPassedError, UsageError
@@ -32,10 +32,10 @@ from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.replica_selection import CandidateStore
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
+from bkctl.source.checkpoints import claim_info
+from bkctl.source.gc_check import protect_from_gc
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.gc_check import protect_from_gc
-from bkctl.source.scan.checkpoints import claim_info
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import StoreIdent
 

@@ -18,7 +18,7 @@ from bkctl.backup.parts.state import PartState
 from bkctl.errors import CancelledError
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replica_selection import CandidateStore
-from bkctl.source.dispatch.lock_retry import Timeout, pause_for
+from bkctl.source.locks import Timeout, pause_for
 
 _PAUSE_SECONDS = 2.0
 _STEP_SECONDS = 0.2

@@ -20,8 +20,6 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec import Struct, field, structs
 
 from bkctl import __version__
-from bkctl.backup.finalize.br_schemas import is_for_tables, with_schemas
-from bkctl.backup.finalize.report import with_statistics
 from bkctl.backup.incremental.base_selection import BackupIdentity, find_base
 from bkctl.backup.parts.finished_ranges import Gathered, StoreCheckpoint, gather
 from bkctl.backup.parts.gc_age import describe_missing_ranges, may_be_collected
@@ -31,6 +29,8 @@ from bkctl.backup.parts.quorum import Quorum, earlier_quorums
 from bkctl.backup.parts.register import was_taken_in_time
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
+from bkctl.backup.publish.br_schemas import is_for_tables, with_schemas
+from bkctl.backup.publish.report import with_statistics
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS, KeySet
@@ -48,11 +48,11 @@ from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.source.dispatch.unchanged_files import UNCHANGED
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
+from bkctl.source.outcome import uncovered_to_errors
 from bkctl.source.plan.absent_stores import describe_absent_stores, describe_stopped_stores
 from bkctl.source.plan.build_plan import Regions, plan_regions
 from bkctl.source.plan.replica_checks import chosen_notes
 from bkctl.source.prover import describe_proved
-from bkctl.source.scan.outcome import uncovered_to_errors
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.table_filter import TableFilter

@@ -15,9 +15,9 @@ from bkctl.backup.parts.finished_ranges import StoreCheckpoint
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.regions.spans import keys_span
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
-from bkctl.source.model.range_progress import keys_span
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import META_KEYS
 

@@ -316,8 +316,7 @@ class BackupOptions(OptionGroup, frozen=True):
     def _unsettled(
         self, dask: RemoteStoreSet | None, jobs: int, *, has_table_names: bool
     ) -> SourceRequest:
-        from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
-        from bkctl.source.dispatch.resolve_locks import OnlineCluster
+        from bkctl.source.locks import DEFAULT_LOCK_WAIT_SECONDS, OnlineCluster, Timeout
         from bkctl.source.model.scope import Scope
 
         window, keys, raw, pd, tls = self.window, self.keys, self.raw, self.pd, self.tls.make()

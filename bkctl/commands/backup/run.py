@@ -11,9 +11,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.destination import check_destination, remember_destination
-from bkctl.backup.finalize.report import failed_report
 from bkctl.backup.incremental.early_hold import holding_gc
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.publish.report import failed_report
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
 from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
@@ -28,8 +28,8 @@ from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
 from bkctl.source.dispatch.executor import Executor
-from bkctl.source.dispatch.lock_retry import Timeout
-from bkctl.source.scan.outcome import finalized_exit_code
+from bkctl.source.locks import Timeout
+from bkctl.source.outcome import published_exit_code
 from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
 from bkctl.ui.reports.summary import print_figures, print_outcome
@@ -70,7 +70,7 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
     log_ending(report, salvages=request.skips_damaged)
     log_resumable(report)
     _end_if_unfinished(report, stop)
-    if code := finalized_exit_code(
+    if code := published_exit_code(
         is_damaged=report.is_damaged, has_minority=bool(report.minority)
     ):
         raise typer.Exit(code)

@@ -257,7 +257,7 @@ def _store_history(
 
 def _store_request(sources: HistorySources, end_ts: int | None) -> SourceRequest:
     """Return the settings for opening the stores."""
-    from bkctl.source.dispatch.resolve_locks import OnlineCluster
+    from bkctl.source.locks import OnlineCluster
     from bkctl.source.model.scope import Scope
 
     store_id = sources.backups.store_id

@@ -10,8 +10,8 @@ from bkctl.commands.parsing.sizes_durations import duration
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.source.dispatch.resolve_locks import OnlineCluster
     from bkctl.source.gc_hold import GcHold
+    from bkctl.source.locks import OnlineCluster
 
 
 class GarbageCollection(OptionGroup, frozen=True):

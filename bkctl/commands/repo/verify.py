@@ -24,8 +24,8 @@ from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.errors import BkctlError, CancelledError, UsageError
+from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.names import LATEST
-from bkctl.source.model.read_place import ReadPlace
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_names
 from bkctl.ui.terminal.output import Page, print_json

@@ -175,9 +175,8 @@ def with_running_cluster(
     if pd is None or stores.scope.is_raw:
         return stores
     from bkctl.clients.settled_tso import take_settled_tso
-    from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS, Timeout
-    from bkctl.source.dispatch.resolve_locks import OnlineCluster
     from bkctl.source.gc_hold import GcHold
+    from bkctl.source.locks import DEFAULT_LOCK_WAIT_SECONDS, OnlineCluster, Timeout
 
     scope, is_now = stores.scope, request.is_now and not request.resume
     settled = take_settled_tso(pd, tls, notify, not_before=0 if is_now else scope.end_ts)

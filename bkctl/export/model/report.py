@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
+from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.read.lost_keys import TablesByKey
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.model.read_place import ReadPlace
+from bkctl.source.results import RangeFailure
 
 
 class TableCounts(Struct, frozen=True):

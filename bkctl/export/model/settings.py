@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from bkctl.export.model.raw_kv import ExportKeyFormat
 from bkctl.export.model.tables import ExportedTables
-from bkctl.source.worker.consumer import Consumer
+from bkctl.source.consumer import Consumer
 
 DEFAULT_FILE_SIZE = 256 << 20
 

@@ -25,7 +25,7 @@ from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME
 from bkctl.repository.catalog.summary import settings_in
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, repository_lock
 from bkctl.repository.locking.owner import parse_holder
-from bkctl.source.scan.checkpoints import claim_info, keep_finished
+from bkctl.source.checkpoints import claim_info, keep_finished
 from bkctl.storage.base import Storage
 
 _COMMAND = "export"

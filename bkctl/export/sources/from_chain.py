@@ -23,7 +23,7 @@ from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
 from bkctl.repository.read.lost_keys import Loss, TablesByKey, advising_skip_damaged
 from bkctl.repository.read.table_key_ranges import is_excluded
-from bkctl.source.scan.chain import plan_chain
+from bkctl.source.chain import plan_chain
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, table_of
 

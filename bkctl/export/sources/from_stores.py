@@ -20,20 +20,19 @@ from bkctl.export.sources.source import Contents, tables_to_export
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.raft.stores import Stores
-from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.regions.spans import Span
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.source.model.context import RunContext
-from bkctl.source.model.key_coverage import disjoint_lost_keys
 from bkctl.source.model.output import ScanOutput
-from bkctl.source.model.range_progress import Span
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.build_plan import Regions, may_have_schemas_in
 from bkctl.source.plan.damaged_store import digest_of_keys
 from bkctl.source.plan.gc_passed import accept_gc_passed
-from bkctl.source.plan.recovery_point import with_store_states
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
-from bkctl.source.scan.planned import PlannedStores
+from bkctl.source.planned import PlannedStores
+from bkctl.source.recovery_point import with_store_states
+from bkctl.source.results import RunResult
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import SchemaReader

@@ -16,11 +16,11 @@ from bkctl.export.model.tables import (
     databases_of,
     pairs_as_table,
 )
-from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.regions.spans import Span
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
-from bkctl.source.model.range_progress import Span
-from bkctl.source.scan.planned import PlannedSource
+from bkctl.source.planned import PlannedSource
+from bkctl.source.results import RunResult
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 
 

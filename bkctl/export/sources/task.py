@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from bkctl.export.model.settings import ExportSettings
 
 if TYPE_CHECKING:
-    from bkctl.source.worker.consumer import RangeOutput, RangeScan
+    from bkctl.source.consumer import RangeOutput, RangeScan
     from bkctl.source.worker.uploader import PendingFile
 
 

@@ -10,7 +10,7 @@ from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import KeyIsLockedError
 from bkctl.process.events import Routine
-from bkctl.source.dispatch.lock_retry import DEFAULT_LOCK_WAIT_SECONDS
+from bkctl.source.locks import DEFAULT_LOCK_WAIT_SECONDS
 
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 2.0
 

@@ -30,14 +30,14 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.source.worker.consumer import AllVersionsConsumer
+from bkctl.source.consumer import AllVersionsConsumer
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.writer import FinishedSst, SstWriter
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.mvcc.scan.snapshot_scan import EntryScanner
-    from bkctl.source.worker.consumer import RangeScan
+    from bkctl.source.consumer import RangeScan
     from bkctl.source.worker.uploader import PendingFile
     from bkctl.storage.base import RandomReader
 

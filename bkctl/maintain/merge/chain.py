@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.backup.finalize.br_schemas import is_for_tables
+from bkctl.backup.publish.br_schemas import is_for_tables
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import plan_parts

@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field, structs
 
 from bkctl import __version__
-from bkctl.backup.finalize.br_schemas import with_schemas
-from bkctl.backup.finalize.report import status_of, with_statistics
-from bkctl.backup.finalize.resume import (
+from bkctl.backup.publish.br_schemas import with_schemas
+from bkctl.backup.publish.report import status_of, with_statistics
+from bkctl.backup.publish.resume import (
     BY_TABLE,
     MERGED_SHA256,
     check_same_settings,
     cipher_settings,
     was_started_by_table,
 )
-from bkctl.backup.finalize.throughput import PaceNotes
+from bkctl.backup.publish.throughput import PaceNotes
 from bkctl.errors import StorageError, UsageError
 from bkctl.keys import KeyRange
 from bkctl.maintain.merge.chain import MergeChain, read_chain
@@ -41,15 +41,14 @@ from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.repository.locking.owner import Life, parse_holder
-from bkctl.source.dispatch.dispatcher import RunResult
+from bkctl.source.chain import PlannedChain
+from bkctl.source.checkpoints import claim_info, finished_span, keep_finished
 from bkctl.source.dispatch.executor import Executor
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
-from bkctl.source.model.range_progress import finished_span
 from bkctl.source.model.scope import Scope
-from bkctl.source.scan.chain import PlannedChain
-from bkctl.source.scan.checkpoints import claim_info, keep_finished
+from bkctl.source.results import RunResult
 from bkctl.source.worker.messages import ChainRef
 from bkctl.sst.write.writer import SstFormat
 from bkctl.storage.base import Storage
@@ -58,8 +57,8 @@ from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.remote.read_place import ReadPlace
     from bkctl.remote.topology.backup_hosts import BackupHosts
-    from bkctl.source.model.read_place import ReadPlace
 
 _FOLDER = "bkctl-merge-"
 

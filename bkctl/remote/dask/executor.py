@@ -23,6 +23,7 @@ from bkctl.raft.open_store import OpenStore
 from bkctl.raft.salvaged_stores import LeftOut, salvage_stores
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange
+from bkctl.regions.spans import group_by_store
 from bkctl.remote.dask.cluster_file import ClusterStore
 from bkctl.remote.dask.locks import Decisions, decide_locks
 from bkctl.remote.dask.open_stores import (
@@ -41,7 +42,6 @@ from bkctl.remote.dask.store import WorkerStore
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.unchanged_files import Changes
-from bkctl.source.model.range_progress import group_by_store
 from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions

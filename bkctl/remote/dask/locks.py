@@ -17,8 +17,8 @@ from bkctl.mvcc.format.lock import DecidedLock, UnreadableStatus, parse_lock
 from bkctl.mvcc.scan.lock_inference import FindStore
 from bkctl.mvcc.scan.lock_resolution import LockDecider
 from bkctl.regions.plan import BackupRange
+from bkctl.regions.spans import group_by_store, span_of
 from bkctl.remote.dask.remote import RemoteSource
-from bkctl.source.model.range_progress import group_by_store, span_of
 from bkctl.source.worker.key_routes import Routes
 
 Decisions = tuple[DecidedLock | UnreadableStatus, ...]

@@ -8,15 +8,15 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from bkctl.errors import BkctlError
+from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.names import META_NAME
-from bkctl.source.model.read_place import ReadPlace
 
 if TYPE_CHECKING:
     from bkctl.remote.dask.host_pool import HostPool
     from bkctl.repository.backup_dir.directory import BackupDir
     from bkctl.repository.backupmeta.meta import BackupFile
     from bkctl.repository.catalog.loaded_chain import LoadedBackup
-    from bkctl.source.scan.chain import PlannedChain
+    from bkctl.source.chain import PlannedChain
     from bkctl.storage.url import StorageSpec
 
 

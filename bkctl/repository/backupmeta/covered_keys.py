@@ -6,10 +6,13 @@ timestamp needs a base backup that covers the key up to that timestamp.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from bkctl.codec.json_struct import Count, Hex
-from bkctl.keys import KeyRange
+from bkctl.keys import KeyRange, KeySet, assign_keys_to_ranges, overlapping
 
 
 class CoveredKeys(Struct, frozen=True, omit_defaults=True):
@@ -48,3 +51,47 @@ class UncoveredKeys(Struct, frozen=True):
     keys: KeyRange
     region_id: Count
     reason: str
+
+
+class KeyReasons:
+    """Sorted, disjoint key ranges with the reason why each is lost or uncertain.
+
+    It uses binary search, because a rescue looks up tens of thousands of Regions.
+    """
+
+    def __init__(self, ranges: Sequence[UncoveredKeys]) -> None:
+        self._all, self._ranges = ranges, [each.keys for each in ranges]
+
+    def of(self, keys: Iterable[KeyRange]) -> list[UncoveredKeys]:
+        """Return the ranges that overlap any of the sorted `keys`, in key order."""
+        places = (place for each in keys for place in overlapping(self._ranges, each))
+        return [self._all[place] for place in dict.fromkeys(places)]
+
+
+def without_lost_keys(
+    covered: Iterable[CoveredKeys], lost: Iterable[UncoveredKeys]
+) -> tuple[CoveredKeys, ...]:
+    """Remove the keys `lost` to corruption from the key ranges that a backup contains.
+
+    Return the remaining ranges.
+    """
+    gone = KeySet.of(each.keys for each in lost)
+    if not gone:
+        return tuple(covered)
+    return tuple(
+        replace(each, keys=keys)
+        for each in covered
+        for keys in (KeySet((each.keys,)) - gone.within(each.keys)).ranges
+    )
+
+
+def disjoint_lost_keys(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[UncoveredKeys, ...]:
+    """Merge overlapping reports of keys lost to corruption into disjoint ranges in key order.
+
+    Only keys within `asked`, the keys that the user requested, are returned.
+    """
+    ranges = [each.keys for each in lost]
+    return tuple(
+        UncoveredKeys(keys, lost[number].region_id, lost[number].reason)
+        for keys, number in assign_keys_to_ranges(asked & KeySet.of(ranges), ranges)
+    )

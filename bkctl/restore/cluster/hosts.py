@@ -15,6 +15,7 @@ from bkctl.errors import WorkerDiedError
 from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted, JobLost
 from bkctl.remote.dask.messages import Refused
+from bkctl.remote.read_place import ReadPlace
 from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.host_worker import (
@@ -29,7 +30,6 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.security import SentTls
 from bkctl.source.dispatch.executor import StoreJob
-from bkctl.source.model.read_place import ReadPlace
 
 if TYPE_CHECKING:
     from bkctl.remote.dask.host_pool import HostPool

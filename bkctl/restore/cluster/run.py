@@ -37,6 +37,7 @@ from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
+from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
@@ -69,7 +70,6 @@ from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import RangeDifference, ReadBack
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.sst_check_and_build import SstValidator
-from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_V2

@@ -43,8 +43,8 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
-from bkctl.source.dispatch.resolve_locks import OnlineCluster
 from bkctl.source.gc_hold import GcHold
+from bkctl.source.locks import OnlineCluster
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage

@@ -5,9 +5,9 @@ from __future__ import annotations
 from msgspec import Struct
 
 from bkctl.clients.sql import SqlServer
+from bkctl.remote.read_place import ReadPlace
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
-from bkctl.source.model.read_place import ReadPlace
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.verify.files.file import Finding
 

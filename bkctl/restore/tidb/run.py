@@ -28,6 +28,7 @@ from bkctl.clients.transaction import Transaction
 from bkctl.errors import UsageError
 from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
+from bkctl.remote.read_place import ReadPlace
 from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
 from bkctl.restore.cluster.fencing import Fence
@@ -55,7 +56,6 @@ from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_obje
 from bkctl.restore.tidb.rewrite_worker import RewritePool
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
-from bkctl.source.model.read_place import ReadPlace
 from bkctl.storage.url import open_storage
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild

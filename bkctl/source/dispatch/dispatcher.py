@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.errors import (
@@ -23,17 +22,16 @@ from bkctl.errors import (
     WorkerDiedError,
 )
 from bkctl.keys import KeyRange, KeySet
-from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
+from bkctl.mvcc.format.lock import BlockingLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.job_loop import JobLoop, Runner
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKeys
-from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
 from bkctl.source.dispatch.executor import Workers
 from bkctl.source.dispatch.needed_files import NeededFiles
-from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.worker.messages import (
     Omitted,
     RangeAdvanced,
@@ -119,39 +117,6 @@ class FairShares:
             taken.append(left.popleft())
         self._bytes_left[view] -= size
         return taken
-
-
-class RunResult(Struct):
-    """The result of backing up a set of key ranges: the files written, and the ranges that failed.
-
-    - `unchanged`: ranges of user keys that needed no file, because they match the base backup.
-    - `in_full`: ranges of user keys that were backed up in full rather than incrementally.
-    - `base_damage`: the message about a corrupt file that was met in the base backups, or "".
-    - `contents`: digests of the ranges' data, with which the next backup detects changes.
-    - `lost`: the keys that were omitted because of corruption.
-    - `uncertain`: ranges in which more keys were omitted than `lost` can list.
-    - `repairs`: warnings about damage that was worked around during the run.
-    - `has_losses`: whether worker processes died, which may have left unreferenced files.
-    - `newest_ts`: the newest commit timestamp seen.
-    - `held_back_bytes`: the peak size of the files that TiKV had deleted, but that were kept open.
-    """
-
-    done: int = 0
-    done_ranges: list[BackupRange] = field(default_factory=list)
-    files: list[BackupFile] = field(default_factory=list)
-    failures: list[RangeFailure] = field(default_factory=list)
-    decided_locks: list[DecidedLock] = field(default_factory=list)
-    cancelled: bool = False
-    has_losses: bool = False
-    unchanged: list[KeyRange] = field(default_factory=list)
-    in_full: list[KeyRange] = field(default_factory=list)
-    base_damage: str = ""
-    lost: list[UncoveredKeys] = field(default_factory=list)
-    contents: list[ContentDigest] = field(default_factory=list)
-    newest_ts: int = 0
-    repairs: list[str] = field(default_factory=list)
-    held_back_bytes: int = 0
-    uncertain: list[UncoveredKeys] = field(default_factory=list)
 
 
 class _PendingRange:

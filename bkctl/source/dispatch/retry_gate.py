@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Sequence
 from bkctl.mvcc.format.lock import BlockingLock
 from bkctl.mvcc.scan.lock_watch import LockQuery, StoreLockWatch
 from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.dispatch.resolve_locks import Ask
+from bkctl.source.locks import Ask
+from bkctl.source.results import RangeFailure
 
 _FIRST_INTERVAL = 2.0
 _BACKOFF = 4

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from bkctl.keys import NO_KEYS, KeySet
+from bkctl.regions.spans import span_of, subtract_spans
 from bkctl.source.model.base import NO_BASE, BaseBackup
-from bkctl.source.model.range_progress import span_of, subtract_spans
 
 if TYPE_CHECKING:
     from bkctl.process.events import Listener
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report_replica import ReplicaNote
     from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
     from bkctl.source.dispatch.executor import Executor, Workers
-    from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.key_coverage import Cover
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
+    from bkctl.source.results import RangeFailure
     from bkctl.source.worker.messages import StoreSnapshotRef
     from bkctl.store.format.manifest import LiveFile
     from bkctl.store.titan.manifest import BlobFileMeta

@@ -5,17 +5,15 @@ Boundaries are combined in encoded form, which preserves their order, and decode
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import KeyRange, KeySet, assign_keys_to_ranges
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 
@@ -100,35 +98,6 @@ def limited_to(plan: Plan, wanted: KeySet, is_raw: bool) -> Plan:
     return replace(plan, ranges=tuple(ranges), gaps=tuple(gaps))
 
 
-def without(
-    covered: Iterable[CoveredKeys], lost: Iterable[UncoveredKeys]
-) -> tuple[CoveredKeys, ...]:
-    """Remove the keys `lost` to corruption from the key ranges that a backup contains.
-
-    Return the remaining ranges.
-    """
-    gone = KeySet.of(each.keys for each in lost)
-    if not gone:
-        return tuple(covered)
-    return tuple(
-        replace(each, keys=keys)
-        for each in covered
-        for keys in (KeySet((each.keys,)) - gone.within(each.keys)).ranges
-    )
-
-
-def disjoint_lost_keys(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[UncoveredKeys, ...]:
-    """Merge overlapping reports of keys lost to corruption into disjoint ranges in key order.
-
-    Only keys within `asked`, the keys that the user requested, are returned.
-    """
-    ranges = [each.keys for each in lost]
-    return tuple(
-        UncoveredKeys(keys, lost[number].region_id, lost[number].reason)
-        for keys, number in assign_keys_to_ranges(asked & KeySet.of(ranges), ranges)
-    )
-
-
 def _with_nearby_keys(
     ranges: Iterable[BackupRange], keys: KeySet, is_raw: bool
 ) -> Iterator[tuple[BackupRange, KeySet, KeySet]]:
@@ -180,69 +149,3 @@ def _encoded(keys: KeyRange, is_raw: bool) -> KeyRange:
     if is_raw:
         return keys
     return KeyRange(*(key and encode(key) for key in (keys.start_key, keys.end_key)))
-
-
-# The code below assigns each key to the first of several overlapping ranges that contains it. It
-# makes a single pass over the keys, because a plan may skip a million Regions.
-
-# A position in the key space: (is infinity, key). Infinity sorts after every key.
-_Place = tuple[bool, bytes]
-
-
-def assign_keys_to_ranges(
-    keys: KeySet, ranges: Sequence[KeyRange]
-) -> Iterator[tuple[KeyRange, int]]:
-    """Split `keys` into pieces, and yield each with the index of the range that contains it.
-
-    For example, the keys [a, z) and the `ranges` [a, c) and [c, f) give ([a, c), 0) and ([c, f),
-    1). The pieces are in key order. Keys outside all `ranges` are omitted. Where `ranges` overlap,
-    the lowest index is used. An empty end key means no upper bound.
-    """
-    parts = iter(keys.ranges)
-    part = next(parts, None)
-    for start, end, number in _pieces(ranges):
-        while part is not None and _end(part) <= start:
-            part = next(parts, None)
-        while part is not None and (False, part.start_key) < end:
-            cut = min(end, _end(part))
-            yield KeyRange(max(start[1], part.start_key), b"" if cut[0] else cut[1]), number
-            if _end(part) > end:
-                break
-            part = next(parts, None)
-
-
-def _pieces(ranges: Sequence[KeyRange]) -> Iterator[tuple[_Place, _Place, int]]:
-    """Split overlapping key ranges into disjoint pieces, and yield (start, end, index) in key
-    order.
-
-    `index` identifies the first of the `ranges` that contains the piece. Each bound is a pair (is
-    infinite, key), so that an unbounded end sorts after all keys.
-    """
-    bounds = [((False, each.start_key), _end(each)) for each in ranges]
-    order = sorted(
-        (number for number, (start, end) in enumerate(bounds) if start < end),
-        key=lambda number: bounds[number][0],
-    )
-    places = sorted({place for number in order for place in bounds[number]})
-    open_ranges: list[int] = []
-    position = 0
-    piece: tuple[_Place, _Place, int] | None = None
-    for place, next_place in pairwise(places):
-        while position < len(order) and bounds[order[position]][0] == place:
-            heapq.heappush(open_ranges, order[position])
-            position += 1
-        while open_ranges and bounds[open_ranges[0]][1] <= place:
-            heapq.heappop(open_ranges)
-        number = open_ranges[0] if open_ranges else -1
-        if piece is not None and piece[1:] == (place, number):
-            piece = piece[0], next_place, number
-            continue
-        if piece is not None:
-            yield piece
-        piece = (place, next_place, number) if number >= 0 else None
-    if piece is not None:
-        yield piece
-
-
-def _end(keys: KeyRange) -> _Place:
-    return not keys.end_key, keys.end_key

@@ -19,8 +19,8 @@ from bkctl.storage.limit import RateLimit
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.source.consumer import Consumer
     from bkctl.source.model.scope import Scope
-    from bkctl.source.worker.consumer import Consumer
     from bkctl.storage.base import Storage
     from bkctl.storage.url import StorageSpec
 

@@ -12,9 +12,8 @@ from bkctl.raft.regions import RegionRecordSource
 from bkctl.regions.region_map import RegionMap, SkippedRegion
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.checks import OpenFinding
-from bkctl.source.dispatch.lock_retry import Timeout
-from bkctl.source.dispatch.resolve_locks import OnlineCluster
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE
+from bkctl.source.locks import OnlineCluster, Timeout
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.scope import Scope
 from bkctl.store.open_store import SourceOptions

@@ -11,8 +11,8 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.regions.check import Mismatch
 from bkctl.regions.plan import Plan, make_plan
 from bkctl.regions.region_map import whole_key_space
+from bkctl.repository.backupmeta.covered_keys import KeyReasons
 from bkctl.source.model.key_coverage import limited_to
-from bkctl.source.model.key_lookup import KeyReasons
 from bkctl.source.plan.assignment import Assignment
 
 _MAX_REASONS = 10

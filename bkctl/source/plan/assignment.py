@@ -21,12 +21,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet, overlapping
 from bkctl.raft.salvaged_stores import refuse_denied
 from bkctl.regions.plan import make_plan, to_raw_key
-from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.source.model.key_coverage import disjoint_lost_keys
-from bkctl.source.model.key_lookup import KeyReasons, overlapping
+from bkctl.repository.backupmeta.covered_keys import KeyReasons, UncoveredKeys, disjoint_lost_keys
 from bkctl.source.plan.fullest_store import rank_stores
 from bkctl.source.plan.store_losses import StoreDamage, find_damage
 from bkctl.store.datadir.store_ident import StoreIdent

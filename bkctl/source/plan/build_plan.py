@@ -21,22 +21,20 @@ from bkctl.raft.replica_choice import Choice, ReplicaCandidate
 from bkctl.raft.spread import is_identical
 from bkctl.regions.check import Mismatch, find_mismatches
 from bkctl.regions.plan import BackupRange, Plan, make_plan
-from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
+from bkctl.regions.spans import group_by_store, keys_span
+from bkctl.repository.backupmeta.covered_keys import (
+    UncoveredKeys,
+    disjoint_lost_keys,
+    without_lost_keys,
+)
 from bkctl.source.dispatch.executor import Executor
-from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.dispatch.unchanged_files import FindChanges, find_changes_here, without_unchanged
 from bkctl.source.model.context import Reading, ReadPlan, StoreReads
-from bkctl.source.model.key_coverage import (
-    compute_coverage,
-    disjoint_lost_keys,
-    limited_to,
-    since_base,
-    without,
-)
-from bkctl.source.model.range_progress import group_by_store, keys_span
+from bkctl.source.model.key_coverage import compute_coverage, limited_to, since_base
 from bkctl.source.plan.assigned_plan import describe_repairs, reassigned, refuse_doubtful
 from bkctl.source.plan.assignment import Assignment
 from bkctl.source.plan.replica_checks import chosen_notes, find_raft_log_failures, replica_notes
+from bkctl.source.results import RangeFailure
 from bkctl.source.worker.messages import StoreSnapshotRef
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.store_ident import API_V1
@@ -162,7 +160,7 @@ def plan_reads(
         plan = limited_to(plan, asked, scope.has_plain_keys)
     plan, reads = plan_store_reads(plan, job, find)
     cover = compute_coverage(plan, asked, scope.start_ts, scope.has_plain_keys)
-    cover = structs.replace(cover, covered=without(cover.covered, lost_keys))
+    cover = structs.replace(cover, covered=without_lost_keys(cover.covered, lost_keys))
     read = ReadPlan(plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), lost_keys)
     return _with_damage(read, job, regions)
 

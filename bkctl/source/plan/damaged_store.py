@@ -19,9 +19,9 @@ from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from bkctl.regions.spans import Span
     from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.context import Reading
-    from bkctl.source.model.range_progress import Span
     from bkctl.source.plan.build_plan import CheckedPlan
 
 

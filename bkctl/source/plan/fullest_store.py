@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.source.model.range_progress import keys_span
+from bkctl.regions.spans import keys_span
 from bkctl.store.snapshot.probe_process import reader_death_error
 
 if TYPE_CHECKING:

@@ -8,14 +8,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec import structs
 
 from bkctl.errors import CorruptionError
-from bkctl.keys import KeyRange
+from bkctl.keys import KeyRange, overlapping
 from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.raft.regions import RegionRecordSource
 from bkctl.raft.replica_choice import Choice
 from bkctl.regions.check import Mismatch, learners
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.report_replica import ReplicaNote
-from bkctl.source.model.key_lookup import overlapping
 
 
 def find_raft_log_failures(plan: Plan, replica_statuses: Iterable[ReplicaStatus]) -> list[Mismatch]:

@@ -11,10 +11,8 @@ from msgspec.structs import replace
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.source.model.key_coverage import disjoint_lost_keys
-from bkctl.source.model.key_lookup import KeyReasons
-from bkctl.source.model.range_progress import keys_span
+from bkctl.regions.spans import keys_span
+from bkctl.repository.backupmeta.covered_keys import KeyReasons, UncoveredKeys, disjoint_lost_keys
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.damage import ALL_DATA
 from bkctl.store.snapshot.probe_process import reader_death_error

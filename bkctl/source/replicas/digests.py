@@ -27,8 +27,8 @@ from bkctl.mvcc.format.lock import Lock, parse_lock
 from bkctl.mvcc.format.write import DELETE
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
+from bkctl.source.consumer import RangeScan, StoredRangeConsumer
 from bkctl.source.replicas.messages import Chunk, Detail, ReplicaKeyState, ReplicaSummary
-from bkctl.source.worker.consumer import RangeScan, StoredRangeConsumer
 
 if TYPE_CHECKING:
     from bkctl.mvcc.entries.entry_batch import EntrySegment

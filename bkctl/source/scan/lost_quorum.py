@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.check import NOT_LEADER
 from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.model.context import ReadPlan
+from bkctl.source.results import RangeFailure
 
 _LOST = (
     "the Region lost its quorum during the backup; run the backup again, so that its report lists "

@@ -10,12 +10,10 @@ from msgspec.structs import replace
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, LowSpaceError, ShortageError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.regions.spans import keys_span
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import LOCKED
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.model.range_progress import keys_span
 from bkctl.source.plan.damaged_store import hide
+from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.scan.retry import ranges_of, retry_failures
 from bkctl.source.scan.snapshots import scan_once
 from bkctl.source.worker.messages import ScanTask

@@ -12,9 +12,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import Again
-from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.locks import Again
+from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan.retry import Remedy, ranges_of
 
 

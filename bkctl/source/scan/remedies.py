@@ -12,13 +12,11 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.scan.lock_watch import LockQuery, StoreLockWatch
 from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import LOCKED, Again, Timeout, wait_for_locks
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.dispatch.resolve_locks import AskCluster, resolve_locks
+from bkctl.regions.spans import Span, span_of
 from bkctl.source.dispatch.retry_gate import RetryGate
-from bkctl.source.model.range_progress import Span, span_of
+from bkctl.source.locks import Again, AskCluster, Timeout, resolve_locks, wait_for_locks
 from bkctl.source.plan.open_stores import can_repair
+from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.scan.renewal import NewSnapshots, Renewals
 from bkctl.source.scan.rescan import Rescan
 from bkctl.source.scan.retry import Remedy, ranges_of

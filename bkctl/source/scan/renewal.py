@@ -13,11 +13,10 @@ from msgspec.structs import replace
 from bkctl.errors import LowSpaceError, UsageError
 from bkctl.process.events import Routine
 from bkctl.source.dispatch.coalesce_ranges import members_of
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.range_failure import RangeFailure
 from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.plan.gc_passed import has_accepted_gc
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
+from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan.retry import ranges_of
 from bkctl.store.snapshot.space_guard import Needs
 

@@ -14,17 +14,16 @@ from bkctl.errors import LowSpaceError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
 from bkctl.regions.check import EPOCH_NOT_MATCH
 from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lost_readers import despite_lost_readers
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.model.context import Reading, RunContext
-from bkctl.source.model.range_progress import (
+from bkctl.regions.spans import (
     span_of,
 )
+from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.model.context import Reading, RunContext
 from bkctl.source.plan.build_plan import plan_reads
 from bkctl.source.plan.open_stores import RenewableStores
 from bkctl.source.plan.replan import build_plan_input, plan_and_check
 from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
+from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan.lost_quorum import refuse_lost_quorums
 from bkctl.source.scan.other_replicas import other_replicas
 from bkctl.source.scan.range_sizes import balance_ranges, size_estimator, with_file_sections

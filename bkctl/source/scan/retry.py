@@ -6,10 +6,9 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import joined
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.model.range_progress import span_of
+from bkctl.regions.spans import span_of
+from bkctl.source.locks import joined
+from bkctl.source.results import RangeFailure, RunResult
 
 
 class Remedy(Protocol):

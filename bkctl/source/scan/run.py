@@ -9,19 +9,19 @@ from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError
 from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch.coalesce_ranges import members_of
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lost_readers import ReaderLostError
-from bkctl.source.dispatch.needed_files import NeededFiles
-from bkctl.source.model.context import Reading, ReadPlan, RunContext
-from bkctl.source.model.output import ScanOutput
-from bkctl.source.model.range_progress import (
+from bkctl.regions.spans import (
     Span,
     keys_span,
     span_of,
     subtract_spans,
 )
+from bkctl.source.dispatch.coalesce_ranges import members_of
+from bkctl.source.dispatch.lost_readers import ReaderLostError
+from bkctl.source.dispatch.needed_files import NeededFiles
+from bkctl.source.model.context import Reading, ReadPlan, RunContext
+from bkctl.source.model.output import ScanOutput
 from bkctl.source.plan.damaged_store import hide
+from bkctl.source.results import RunResult
 from bkctl.source.scan.lost_quorum import minority_keys
 from bkctl.source.scan.omission import omit_unreadable_keys
 from bkctl.source.scan.other_replicas import other_replicas

@@ -17,11 +17,12 @@ from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.source.dispatch.coalesce_ranges import members_of
-from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
+from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares
 from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.key_coverage import limited_to
 from bkctl.source.model.output import ScanOutput
+from bkctl.source.results import RunResult
 from bkctl.source.worker.messages import ScanTask
 
 if TYPE_CHECKING:

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.regions.region import Region
     from bkctl.source.dispatch.executor import Executor
-    from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.request import SourceRequest
+    from bkctl.source.results import RangeFailure
 
 
 def stores_of(first: Stores, brange: BackupRange) -> set[int]:

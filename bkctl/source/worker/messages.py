@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.backupmeta.meta import BackupFile
     from bkctl.repository.read.chain_excerpt import ChainExcerpt
-    from bkctl.source.worker.consumer import Consumer
+    from bkctl.source.consumer import Consumer
     from bkctl.sst.write.writer import SstFormat
     from bkctl.storage.url import StorageSpec
     from bkctl.store.db.database import Database

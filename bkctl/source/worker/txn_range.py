@@ -23,14 +23,14 @@ from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.chain_records import ChainRecords
-from bkctl.source.worker import raw_range as raw_ranges
-from bkctl.source.worker.consumer import (
+from bkctl.source.consumer import (
     AllVersionsConsumer,
     RangeOutput,
     RangeScan,
     RangeSummary,
     StoredRangeConsumer,
 )
+from bkctl.source.worker import raw_range as raw_ranges
 from bkctl.source.worker.file_rotation import RangeFiles
 from bkctl.source.worker.messages import Omitted, ScanTask
 from bkctl.source.worker.uploader import PendingFile, Saver

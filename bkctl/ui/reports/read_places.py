@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
-    from bkctl.source.model.read_place import ReadPlace
+    from bkctl.remote.read_place import ReadPlace
 
 _MAX_SHOWN = 6
 

@@ -28,12 +28,11 @@ from bkctl.regions.region_map import is_before_end, whole_key_space
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.br_compat import is_by_br_of_tables
-from bkctl.repository.backupmeta.covered_keys import CoveredKeys
+from bkctl.repository.backupmeta.covered_keys import CoveredKeys, KeyReasons
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupMeta
 from bkctl.repository.catalog.summary import parse_claim
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.source.dispatch.executor import Executor
-from bkctl.source.model.key_lookup import KeyReasons
 from bkctl.source.model.request import RegionMapLoader, SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.assignment import Assignment

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.source.scan.chain import plan_chain
+from bkctl.source.chain import plan_chain
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import SCHEMA_KEYS

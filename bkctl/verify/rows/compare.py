@@ -23,8 +23,8 @@ from bkctl.verify.rows.report import (
 from bkctl.verify.rows.scans import read_keys
 
 if TYPE_CHECKING:
-    from bkctl.source.dispatch.dispatcher import RunResult
-    from bkctl.source.scan.planned import PlannedSource
+    from bkctl.source.planned import PlannedSource
+    from bkctl.source.results import RunResult
     from bkctl.verify.rows.tables import CheckedIndex, CheckedTable, CheckedTables
 
 TABLE_KEYS = KeySet((KeyRange(TABLE, b"u"),))

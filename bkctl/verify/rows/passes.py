@@ -18,7 +18,7 @@ from bkctl.codec.strings import U64, ByteStrings
 from bkctl.mvcc.entries.entry_values import merge_values
 from bkctl.mvcc.entries.table_boundaries import by_part
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
-from bkctl.source.worker.consumer import RangeSummary
+from bkctl.source.consumer import RangeSummary
 from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.verify.rows.fingerprints import IndexBatch, Rows
 from bkctl.verify.rows.messages import MOST_EXAMPLES, ROWS, FirstPassTotals, ListedRow, PartId

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 from bkctl.errors import CancelledError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.process.folders import PrivateFolder, temp_file_errors
+from bkctl.regions.spans import keys_span
 from bkctl.source.model.output import ScanOutput
-from bkctl.source.model.range_progress import keys_span
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.verify.rows.task import RowCheckPass
 
 if TYPE_CHECKING:
-    from bkctl.source.dispatch.dispatcher import RunResult
     from bkctl.source.model.context import RunContext
-    from bkctl.source.scan.planned import PlannedSource
+    from bkctl.source.planned import PlannedSource
+    from bkctl.source.results import RunResult
     from bkctl.verify.rows.tables import CheckedTables
 
 _NOWHERE = StorageSpec("noop")

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from bkctl.codec.tso import IN_FLIGHT, compose
 from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, LowSpaceError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
-from bkctl.source.dispatch.lock_retry import LOCKED
 from bkctl.source.dispatch.lost_readers import ReaderLostError
-from bkctl.source.plan.gc_check import check_gc
+from bkctl.source.gc_check import check_gc
+from bkctl.source.planned import PlannedStores
+from bkctl.source.results import LOCKED
 from bkctl.source.scan.omission import allow_omission
-from bkctl.source.scan.planned import PlannedStores
 from bkctl.source.stores import opened_stores
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 from bkctl.verify.rows.compare import Summed, TableFindings, combined, judge, summed
@@ -34,10 +34,10 @@ from bkctl.verify.rows.task import RowCheckPass
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
-    from bkctl.source.dispatch.dispatcher import RunResult
     from bkctl.source.model.context import Reading, ReadPlan, RunContext
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.plan.build_plan import CheckedPlan
+    from bkctl.source.results import RunResult
     from bkctl.source.stores import StoreSource
 
 _META_KEYS = KeyRange(SCHEMAS, SCHEMAS_END)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.source.worker.consumer import Consumer
+from bkctl.source.consumer import Consumer
 
 if TYPE_CHECKING:
-    from bkctl.source.worker.consumer import RangeOutput, RangeScan
+    from bkctl.source.consumer import RangeOutput, RangeScan
     from bkctl.verify.rows.messages import PartId
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from bkctl.errors import SourceError
 from bkctl.raft.stores import LocalStores
-from bkctl.source.dispatch.resolve_locks import OnlineCluster
 from bkctl.source.gc_hold import HELD_SECONDS, GcHold
+from bkctl.source.locks import OnlineCluster
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.placement import CLUSTER_ID

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.chain_coverage import link_of
 from bkctl.repository.catalog.loaded_chain import load_backup
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.dispatch.resolve_locks import AskCluster
+from bkctl.source.locks import AskCluster
 from bkctl.source.plan import tidb_safe_point as stored_safe_point
+from bkctl.source.results import RangeFailure
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet, content
 from tests.backup.parts.conftest import ACKED, END_TS
@@ -258,7 +258,7 @@ def test_unresolvable_locks_prevent_sealing(
         return [None] * len(failures)
 
     monkeypatch.setattr(AskCluster, "__call__", resolve)
-    monkeypatch.setattr("bkctl.source.dispatch.resolve_locks._APPLY_SECONDS", 0.1)
+    monkeypatch.setattr("bkctl.source.locks._APPLY_SECONDS", 0.1)
     living = ("--pd", "pd:2379", "--gc-safe-point", "1", "--wait-locks", "0s")
     with in_use(dead3[0]), in_use(dead3[1]):
         codes = [begun(fleet, number).returncode for number in (0, 1, 0)]

@@ -319,7 +319,7 @@ def test_a_retried_lock_is_neither_a_failure_nor_a_warning(
             store.must_commit(b"a", 60, 70)
 
     night.store.must_prewrite_put(b"a", b"new", b"a", 60)
-    monkeypatch.setattr("bkctl.source.dispatch.lock_retry.pause_for", commit)
+    monkeypatch.setattr("bkctl.source.locks.pause_for", commit)
     done = night.run("--wait-locks", "1m", display)
     assert done.code == 0, done.stderr
     assert not re.search(r"failed:|[1-9] failed|range_failed|warning", done.stderr)

@@ -20,7 +20,8 @@ from bkctl.remote.dask.messages import Parcel, Refused
 from bkctl.remote.dask.remote import RemoteSource, difference
 from bkctl.repository.backupmeta.names import MAX_WRITER, backup_file_name
 from bkctl.repository.catalog.file_stats import parse_origin
-from bkctl.source.dispatch.dispatcher import BackupRun, FairShares, RunResult
+from bkctl.source.dispatch.dispatcher import BackupRun, FairShares
+from bkctl.source.results import RunResult
 from bkctl.source.worker.messages import RangeDone, RangeStarted, ScanTask
 from bkctl.store.datadir.store_ident import StoreIdent
 

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
+from bkctl.regions.spans import count_completed, covers, span_of, subtract_spans
 from bkctl.source.dispatch.coalesce_ranges import MAX_JOINED_SIZE, as_one, join, members_of
 from bkctl.source.dispatch.split_ranges import Sizes
-from bkctl.source.model.range_progress import count_completed, covers, span_of, subtract_spans
 from bkctl.store.format.manifest import LiveFile
 
 

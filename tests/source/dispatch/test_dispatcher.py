@@ -2,11 +2,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet, assign_keys_to_ranges
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.source.model.key_coverage import assign_keys_to_ranges, compute_coverage
+from bkctl.source.model.key_coverage import compute_coverage
 
 _KEYS = st.sampled_from([b"", b"a", b"b", b"c", b"d", b"e", b"f"])
 _RANGES = st.lists(st.builds(KeyRange, _KEYS, _KEYS), max_size=8)

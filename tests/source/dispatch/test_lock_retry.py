@@ -11,7 +11,7 @@ from bkctl.backup.pipeline import take_backup
 from bkctl.commands.options.region_map import load_region_map
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.region_map import RegionMap, SkippedRegion
-from bkctl.source.dispatch.lock_retry import Timeout
+from bkctl.source.locks import Timeout
 from bkctl.source.plan import replan
 from bkctl.source.plan import tidb_safe_point as stored_safe_point
 from bkctl.store.open_store import Source

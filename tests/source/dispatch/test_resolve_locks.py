@@ -9,10 +9,8 @@ from msgspec.structs import replace
 
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import LOCKED, Timeout
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.dispatch.resolve_locks import AskCluster, OnlineCluster, resolve_locks
+from bkctl.source.locks import AskCluster, OnlineCluster, Timeout, resolve_locks
+from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from tests.source.dispatch.test_lock_retry import Time
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.orphans import HOUR

@@ -10,11 +10,9 @@ from bkctl.mvcc.format.lock import BlockingLock
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region_map import whole_key_space
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.dispatch.lock_retry import LOCKED, Timeout, wait_for_locks
-from bkctl.source.dispatch.range_failure import RangeFailure
-from bkctl.source.dispatch.resolve_locks import Ask
 from bkctl.source.dispatch.retry_gate import RetryGate
+from bkctl.source.locks import Ask, Timeout, wait_for_locks
+from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from tests.source.dispatch.test_lock_retry import Time
 
 LOCK = BlockingLock(b"key", b"primary", 10)

@@ -15,18 +15,13 @@ from msgspec.structs import replace
 from bkctl.codec import memcomparable
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
+from bkctl.regions.spans import count_completed, find_containing_range, span_of, subtract_spans
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
+from bkctl.source.checkpoints import finished_span
 from bkctl.source.dispatch.split_ranges import balance
-from bkctl.source.model.range_progress import (
-    count_completed,
-    find_containing_range,
-    finished_span,
-    span_of,
-    subtract_spans,
-)
 from bkctl.storage.url import parse_storage
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta

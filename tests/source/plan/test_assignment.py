@@ -14,8 +14,8 @@ from bkctl.export.output.destination import Destination
 from bkctl.mvcc.format.keys import split_versioned, versioned_key
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.assess import open_salvaged
 from bkctl.source.plan.assignment import assign
+from bkctl.source.stores import open_salvaged
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import FAMILIES

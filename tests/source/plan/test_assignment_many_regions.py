@@ -10,13 +10,12 @@ import pytest
 from rocksdict import Options, Rdict
 
 from bkctl.codec.proto.raft_serverpb_pb2 import RaftApplyState
-from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet, overlapping
 from bkctl.raft.raft_apply.stored_replicas import apply_state_key
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
-from bkctl.source.model.key_lookup import overlapping
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.assess import open_salvaged
 from bkctl.source.plan.assignment import assign
+from bkctl.source.stores import open_salvaged
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
 from tests.cluster.stores import FAMILIES

@@ -14,8 +14,8 @@ from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
+from bkctl.source.replica_comparison import compare_replicas
 from bkctl.source.replicas import digests
-from bkctl.source.replicas.compare import compare_replicas
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import write_rocksdb
 from tests.raft.test_replica_selection_simulated import play

@@ -10,9 +10,9 @@ import pytest
 
 from bkctl.backup import pipeline
 from bkctl.errors import StorageError
+from bkctl.source import replica_comparison as compare
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.model.scope import Scope
-from bkctl.source.replicas import compare
 from tests.source.replicas.clusters import make_cluster, row, value_of
 from tests.source.replicas.test_compare import HISTORY, LOST, ROWS, backup, doctor, losing
 from tests.support.console import bkctl

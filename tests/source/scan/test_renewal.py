@@ -19,10 +19,9 @@ from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backup_dir.report import Report
 from bkctl.source import schema_lookup
 from bkctl.source import stores as opening
-from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.dispatch.needed_files import UnfinishedRanges
-from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan import rescan, run
 from bkctl.source.scan.renewal import NewSnapshots, Renewals
 from bkctl.source.scan.retry import retry_failures

@@ -19,9 +19,9 @@ from bkctl.raft.raft_apply.replayer import RaftReplayer
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.remote.dask.remote import RemoteSource
+from bkctl.source import locks as lock_retry
 from bkctl.source import stores as opening
-from bkctl.source.dispatch import lock_retry
-from bkctl.source.dispatch.range_failure import RangeFailure
+from bkctl.source.results import RangeFailure
 from bkctl.source.scan import rescan
 from bkctl.source.scan.some_stores import renumbered
 from tests.cluster.stores import FAMILIES

@@ -20,7 +20,7 @@ from bkctl.regions.plan import make_plan
 from bkctl.regions.region_map import whole_key_space
 from bkctl.repository.backup_dir.checkpoint import read_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.source.scan.checkpoints import keep_finished
+from bkctl.source.checkpoints import keep_finished
 from bkctl.storage.url import open_storage, parse_storage
 from tests.raft.test_replica_choice import replica_status
 from tests.support.console import bkctl

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from bkctl.backup.finalize import br_schemas as schemas
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.publish import br_schemas as schemas
 from bkctl.codec.cipher import random_cipher
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir

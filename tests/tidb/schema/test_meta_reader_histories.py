@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.finalize import br_schemas as schemas
+from bkctl.backup.publish import br_schemas as schemas
 from examples.tikv_store import TikvStore
 from tests.maintain.merge.chains import merged
 from tests.support.soak import rounds

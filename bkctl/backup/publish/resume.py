@@ -19,9 +19,9 @@ from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.summary import parse_claim, settings_in
+from bkctl.source.checkpoints import is_of_any_base
 from bkctl.source.model.scope import Scope
 from bkctl.source.plan.damaged_store import digest_of_keys
-from bkctl.source.scan.checkpoints import is_of_any_base
 from bkctl.store.open_store import Source
 from bkctl.tidb.table_filter import TableFilter
 

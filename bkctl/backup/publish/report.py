@@ -17,6 +17,7 @@ from bkctl.errors import BkctlError, CancelledError
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock_summary import summarize_locks
 from bkctl.regions.plan import to_raw_key
+from bkctl.regions.spans import find_containing_range, span_of
 from bkctl.repository.backup_dir.report import (
     KeyRange,
     RangeCounts,
@@ -24,18 +25,16 @@ from bkctl.repository.backup_dir.report import (
     Report,
     StoreLineage,
 )
-from bkctl.repository.backupmeta.covered_keys import ContentDigest
+from bkctl.repository.backupmeta.covered_keys import ContentDigest, without_lost_keys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.chain_coverage import taken_in_full
-from bkctl.source.dispatch.dispatcher import RunResult
 from bkctl.source.model.context import ReadPlan
-from bkctl.source.model.key_coverage import without
-from bkctl.source.model.range_progress import find_containing_range, span_of
+from bkctl.source.outcome import failures_to_errors, outcome_of, refusal_outcome
 from bkctl.source.plan.absent_stores import absent_store_notes, describe_stopped_stores
-from bkctl.source.plan.recovery_point import has_last_writes, with_recovery_points
 from bkctl.source.prover import proof_notes
-from bkctl.source.scan.outcome import failures_to_errors, outcome_of, refusal_outcome
+from bkctl.source.recovery_point import has_last_writes, with_recovery_points
+from bkctl.source.results import RunResult
 from bkctl.store.open_store import Source
 
 
@@ -56,7 +55,9 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
     is_partial = bool(outcome.lost or outcome.uncertain) and status_of(result) == "ok"
     if is_partial:
         done = len(plan.ranges)  # finished, except for the lost keys
-    covered = since_base(without(read.cover.covered, result.lost), result.unchanged, scope.start_ts)
+    covered = since_base(
+        without_lost_keys(read.cover.covered, result.lost), result.unchanged, scope.start_ts
+    )
     covered = taken_in_full(covered, result.in_full)
     covered = with_recovery_points(covered, job, read, result.newest_ts)
     complete_through = job.base.through.after(covered).least(scope.asked)

@@ -14,14 +14,13 @@ from msgspec.structs import replace
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
 from bkctl.repository.backup_dir.report import RangeError
-from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.source.dispatch.dispatcher import RunResult
-from bkctl.source.model.key_coverage import disjoint_lost_keys
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.source.plan.absent_stores import absent_store_notes
+from bkctl.source.results import RunResult
 
 if TYPE_CHECKING:
-    from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.context import Reading, ReadPlan
+    from bkctl.source.results import RangeFailure
 
 _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
 _MINORITY, _PARTIAL = 7, 8
@@ -70,7 +69,7 @@ def refusal_outcome(job: Reading, read: ReadPlan) -> ScanOutcome:
     return replace(outcome, errors=(*uncovered_to_errors(outcome.uncovered), *outcome.errors))
 
 
-def finalized_exit_code(*, is_damaged: bool, has_minority: bool) -> int:
+def published_exit_code(*, is_damaged: bool, has_minority: bool) -> int:
     """Return the exit code of a backup in which no range has failed."""
     return _PARTIAL if is_damaged else _MINORITY if has_minority else 0
 

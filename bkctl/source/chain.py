@@ -15,15 +15,16 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
+from bkctl.regions.spans import Span, subtract_spans
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss
 from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
-from bkctl.source.dispatch.dispatcher import BackupRun, FairShares, RunResult
+from bkctl.source.dispatch.dispatcher import BackupRun, FairShares
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE, Sizes, balance
-from bkctl.source.model.range_progress import Span, subtract_spans
 from bkctl.source.model.scope import Scope
+from bkctl.source.results import RunResult
 from bkctl.source.worker.messages import ChainRef
 from bkctl.store.format.manifest import LiveFile
 from bkctl.tidb.tablecodec import META, table_of
@@ -33,16 +34,16 @@ if TYPE_CHECKING:
     from bkctl.repository.catalog.loaded_chain import LoadedBackup
     from bkctl.repository.read.chain_reader import ChainReader
     from bkctl.repository.read.chain_salvage import ChainSalvage
-    from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.context import RunContext
     from bkctl.source.model.output import ScanOutput
+    from bkctl.source.results import RangeFailure
     from bkctl.storage.url import StorageSpec
 
 _WRITE, _DEFAULT = "write", "default"
 
 
 class PlannedChain(Struct, frozen=True, dict=True):
-    """A backup chain with the key ranges to read (`bkctl.source.scan.planned.PlannedSource`).
+    """A backup chain with the key ranges to read (`bkctl.source.planned.PlannedSource`).
 
     - `excerpts`: finds the files of each job.
     - `files`: the chain's files, from which sizes are estimated.

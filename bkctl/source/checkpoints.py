@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import StorageError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.regions.plan import BackupRange
+from bkctl.regions.plan import BackupRange, to_data_bounds
+from bkctl.regions.spans import Span, covers
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, keep_checkpoints, read_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreLineage
@@ -26,7 +27,6 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.names import LOCK_NAME
 from bkctl.repository.catalog.summary import Claim, parse_claim
 from bkctl.repository.locking.owner import this_process
-from bkctl.source.model.range_progress import Span, covers, finished_span
 from bkctl.storage.base import Storage, map_concurrently
 
 if TYPE_CHECKING:
@@ -166,3 +166,8 @@ def _is_file_valid(backup_dir: BackupDir, file: BackupFile) -> bool:
             return digest.digest() == file.sha256
     except StorageError:
         return False
+
+
+def finished_span(record: FinishedRange, is_raw: bool) -> Span:
+    """Return the start and end RocksDB keys of the key range that a checkpoint records as done."""
+    return to_data_bounds(record.start_key, record.end_key, is_raw)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.tso import compose
-from bkctl.source.plan import recovery_point
+from bkctl.source import recovery_point
 from examples.tikv_store import TikvStore
 from tests.support.console import Outcome, bkctl
 

@@ -15,7 +15,6 @@ from bkctl.regions.plan import BackupRange, to_data_bounds
 
 if TYPE_CHECKING:
     from bkctl.keys import KeyRange
-    from bkctl.repository.backup_dir.checkpoint import FinishedRange
 
 _Range = TypeVar("_Range", bound=BackupRange)
 
@@ -26,11 +25,6 @@ Span = tuple[bytes, bytes]
 def span_of(backup_range: BackupRange) -> Span:
     """Return the start and end data keys of a backup range."""
     return backup_range.data_start_key, backup_range.data_end_key
-
-
-def finished_span(record: FinishedRange, is_raw: bool) -> Span:
-    """Return the start and end RocksDB keys of the key range that a checkpoint records as done."""
-    return to_data_bounds(record.start_key, record.end_key, is_raw)
 
 
 def keys_span(keys: KeyRange, is_raw: bool) -> Span:

@@ -1,6 +1,6 @@
 """Define what a consumer sees of a planned source, and provide it for stores.
 
-`bkctl.source.scan.chain` provides it for a backup chain.
+`bkctl.source.chain` provides it for a backup chain.
 """
 
 from __future__ import annotations
@@ -17,13 +17,12 @@ from bkctl.store.snapshot.probe_process import SnapshotInspector
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
+    from bkctl.regions.spans import Span
     from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-    from bkctl.source.dispatch.dispatcher import RunResult
-    from bkctl.source.dispatch.range_failure import RangeFailure
     from bkctl.source.model.context import Reading, ReadPlan, RunContext
     from bkctl.source.model.output import ScanOutput
-    from bkctl.source.model.range_progress import Span
     from bkctl.source.model.scope import Scope
+    from bkctl.source.results import RangeFailure, RunResult
 
 _LARGE, _SMALL = 64 << 20, 256 << 10
 

@@ -1,0 +1,69 @@
+"""Define the result of a scan: the files that were written, and the ranges that failed."""
+
+from __future__ import annotations
+
+from msgspec import Struct, field
+
+from bkctl.errors import BkctlError
+from bkctl.keys import KeyRange
+from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKeys
+from bkctl.repository.backupmeta.meta import BackupFile
+
+LOCKED = "key_is_locked"
+"""The kind of failure of a range that a transaction lock blocks."""
+
+
+class RangeFailure(Struct, frozen=True):
+    """A key range that could not be backed up, and the error that caused it.
+
+    - `kind`: the error's category, such as `key_is_locked` (see `bkctl.errors.KINDS`).
+    - `raw_key`: the user key that caused the failure, or None if no single key is known.
+    - `lock`: the transaction lock that the scan found, if that is the cause.
+    - `is_held`: whether the cluster has said that a running transaction still blocks the range.
+    - `is_host_lost`: whether the store's host is gone, so that other replicas must be read.
+    - `host_error`: the error's class, if the host caused it, so that the data may be intact.
+    """
+
+    backup_range: BackupRange
+    kind: str
+    message: str
+    raw_key: bytes | None = None
+    lock: BlockingLock | None = None
+    is_held: bool = False
+    is_host_lost: bool = False
+    host_error: type[BkctlError] | None = None
+
+
+class RunResult(Struct):
+    """The result of backing up a set of key ranges: the files written, and the ranges that failed.
+
+    - `unchanged`: ranges of user keys that needed no file, because they match the base backup.
+    - `in_full`: ranges of user keys that were backed up in full rather than incrementally.
+    - `base_damage`: the message about a corrupt file that was met in the base backups, or "".
+    - `contents`: digests of the ranges' data, with which the next backup detects changes.
+    - `lost`: the keys that were omitted because of corruption.
+    - `uncertain`: ranges in which more keys were omitted than `lost` can list.
+    - `repairs`: warnings about damage that was worked around during the run.
+    - `has_losses`: whether worker processes died, which may have left unreferenced files.
+    - `newest_ts`: the newest commit timestamp seen.
+    - `held_back_bytes`: the peak size of the files that TiKV had deleted, but that were kept open.
+    """
+
+    done: int = 0
+    done_ranges: list[BackupRange] = field(default_factory=list)
+    files: list[BackupFile] = field(default_factory=list)
+    failures: list[RangeFailure] = field(default_factory=list)
+    decided_locks: list[DecidedLock] = field(default_factory=list)
+    cancelled: bool = False
+    has_losses: bool = False
+    unchanged: list[KeyRange] = field(default_factory=list)
+    in_full: list[KeyRange] = field(default_factory=list)
+    base_damage: str = ""
+    lost: list[UncoveredKeys] = field(default_factory=list)
+    contents: list[ContentDigest] = field(default_factory=list)
+    newest_ts: int = 0
+    repairs: list[str] = field(default_factory=list)
+    held_back_bytes: int = 0
+    uncertain: list[UncoveredKeys] = field(default_factory=list)
