@@ -64,14 +64,13 @@ from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.source.checkpoints import claim_info, keep_finished
-from bkctl.source.dispatch.executor import Executor
-from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.gc_check import check_gc
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import is_refused
-from bkctl.source.plan.build_plan import CheckedPlan
+from bkctl.source.planned import allow_omission, has_unreadable_keys, scan_plan
+from bkctl.source.planning import CheckedPlan
 from bkctl.source.recovery_point import (
     is_clock_behind,
     is_complete_at_end_ts,
@@ -79,9 +78,8 @@ from bkctl.source.recovery_point import (
     with_store_states,
 )
 from bkctl.source.results import RunResult
-from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
-from bkctl.source.scan.run import scan_plan
 from bkctl.source.stores import StoreSource, opened_stores
+from bkctl.source.workers import Executor, backup_workers
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END

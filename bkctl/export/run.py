@@ -35,11 +35,10 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.source.chain import PlannedChain
 from bkctl.source.checkpoints import finished_span
-from bkctl.source.dispatch.executor import Executor, Workers
-from bkctl.source.dispatch.local_executor import LocalExecutor, run_range_job
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.results import RunResult
+from bkctl.source.workers import Executor, LocalExecutor, Workers, run_range_job
 from bkctl.storage.base import map_concurrently
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.tablecodec import META_KEYS, TablePart, table_of

@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from bkctl.source.results import RangeFailure
     from bkctl.storage.url import StorageSpec
 
+__all__ = ["ChainRef", "PlannedChain", "plan_chain"]
+
 _WRITE, _DEFAULT = "write", "default"
 
 

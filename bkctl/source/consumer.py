@@ -11,14 +11,25 @@ from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from msgspec import Struct
 
+from bkctl.source.worker.uploader import PendingFile, Saver
+
 if TYPE_CHECKING:
     from bkctl.mvcc.entries.entry_batch import EntryBatch
     from bkctl.mvcc.scan.default_cf_values import LongValues
     from bkctl.mvcc.scan.snapshot_scan import EntryScanner
     from bkctl.regions.plan import BackupRange
     from bkctl.source.worker.messages import ScanTask
-    from bkctl.source.worker.uploader import PendingFile, Saver
     from bkctl.store.db.database import Database
+
+__all__ = [
+    "AllVersionsConsumer",
+    "Consumer",
+    "PendingFile",
+    "RangeOutput",
+    "RangeScan",
+    "RangeSummary",
+    "StoredRangeConsumer",
+]
 
 
 class RangeScan(Struct, frozen=True):

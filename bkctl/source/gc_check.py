@@ -11,11 +11,27 @@ from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.gc_passed import accept_gc_passed
-from bkctl.source.plan.tidb_safe_point import fallback_safe_point
+from bkctl.source.plan.tidb_safe_point import (
+    check_stored_safe_point,
+    fallback_safe_point,
+    latest_pairs,
+    parse_time,
+    stored_safe_point,
+)
 
 if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
     from bkctl.source.model.scope import Scope
+
+__all__ = [
+    "accept_gc_passed",
+    "check_gc",
+    "check_stored_safe_point",
+    "latest_pairs",
+    "parse_time",
+    "protect_from_gc",
+    "stored_safe_point",
+]
 
 _Request = TypeVar("_Request", bound=SourceRequest)
 _GC_TTL_HINT = "use --pd with --gc-ttl 25h to hold back GC between daily backups"

@@ -1,12 +1,12 @@
-"""Ask a running cluster to resolve the locks that block ranges, and read those ranges again.
+"""Retry the ranges that locks block in new store snapshots, and have a cluster resolve the locks.
+
+The backup timestamp does not change. A later store snapshot has the same data at that timestamp,
+plus the outcome of the transactions that were still open before.
 
 The cluster's answer is not assumed to be applied on this store. A range succeeds only when a new
 store snapshot no longer has the locks; it then also has their outcome, which TiKV writes
 atomically. A live transaction is pushed past the end timestamp, and its locks are then bypassed. If
 it cannot be pushed, its ranges remain failed.
-
-The backup timestamp does not change. A later store snapshot has the same data at that timestamp,
-plus the outcome of the transactions that were still open before.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.context import StoreReads
+from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
 from bkctl.source.scan.run import scan_plan
 from bkctl.store.scan.table_cache import Tables
 from bkctl.store.snapshot.probe_process import SnapshotInspector
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from bkctl.source.model.output import ScanOutput
     from bkctl.source.model.scope import Scope
     from bkctl.source.results import RangeFailure, RunResult
+
+__all__ = ["PlannedSource", "PlannedStores", "allow_omission", "has_unreadable_keys", "scan_plan"]
 
 _LARGE, _SMALL = 64 << 20, 256 << 10
 

@@ -35,7 +35,7 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
-from bkctl.source.plan.settled_regions import settled_regions
+from bkctl.source.plan.settled_regions import running_quorums, settled_regions
 from bkctl.store.datadir.last_write import state_of_files
 
 if TYPE_CHECKING:
@@ -44,6 +44,18 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.base import BaseBackup
     from bkctl.source.model.context import Reading, ReadPlan
+
+__all__ = [
+    "has_last_writes",
+    "is_clock_behind",
+    "is_complete_at_end_ts",
+    "is_older_than_base",
+    "last_active_ts",
+    "running_quorums",
+    "settled_regions",
+    "with_recovery_points",
+    "with_store_states",
+]
 
 _GC_LIFE_TIME = 600.0
 """TiDB's default GC life time, in seconds."""

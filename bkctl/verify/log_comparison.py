@@ -25,12 +25,12 @@ from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.summary import BackupSummary
-from bkctl.source.dispatch.local_executor import LocalExecutor
+from bkctl.source.gc_check import latest_pairs, stored_safe_point
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.replica_check import ReplicaCheck
-from bkctl.source.plan.tidb_safe_point import latest_pairs, stored_safe_point
 from bkctl.source.recovery_point import last_active_ts
 from bkctl.source.stores import StoreSource, opened_stores
+from bkctl.source.workers import LocalExecutor
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import META_KEYS
@@ -64,7 +64,7 @@ from bkctl.verify.result import Verification
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.repository.read.chain_reader import ChainReader
-    from bkctl.source.dispatch.executor import Workers
+    from bkctl.source.workers import Workers
 
 
 class LogRequest(Struct, frozen=True):

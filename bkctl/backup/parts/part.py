@@ -44,22 +44,32 @@ from bkctl.regions.spans import (
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
-from bkctl.source.dispatch.executor import Executor
-from bkctl.source.dispatch.local_executor import backup_workers
-from bkctl.source.dispatch.retry_gate import RetryGate
+from bkctl.source.gc_check import check_stored_safe_point
 from bkctl.source.locks import AskCluster, Timeout, end_locks
 from bkctl.source.model.context import ReadPlan, RunContext
-from bkctl.source.model.key_coverage import Cover, limited_to
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.build_plan import CheckedPlan, Regions, plan_regions
-from bkctl.source.plan.replica_checks import chosen_notes
-from bkctl.source.plan.settled_regions import running_quorums, settled_regions
-from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
-from bkctl.source.recovery_point import with_recovery_points
+from bkctl.source.planning import (
+    CheckedPlan,
+    Cover,
+    Regions,
+    chosen_notes,
+    limited_to,
+    plan_regions,
+)
+from bkctl.source.recovery_point import running_quorums, settled_regions, with_recovery_points
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
-from bkctl.source.scan.remedies import cluster_asker, open_gate, retry_locked
-from bkctl.source.scan.renewal import STALLED, Renewals, UnprotectedError, require_gc_held
+from bkctl.source.retries import (
+    STALLED,
+    Renewals,
+    RetryGate,
+    UnprotectedError,
+    cluster_asker,
+    open_gate,
+    require_gc_held,
+    retry_locked,
+)
 from bkctl.source.stores import StoreSource
+from bkctl.source.workers import Executor, backup_workers
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.storage.url import open_storage

@@ -37,7 +37,7 @@ from bkctl.process.events import Listener, Routine
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.source.locks import Timeout, pause_for
-from bkctl.source.plan.absent_stores import describe_absent_stores
+from bkctl.source.planning import describe_absent_stores
 
 _POLL_SECONDS = 1.0
 _LOCK_SECONDS = 600.0

@@ -45,13 +45,20 @@ from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.repository.catalog.summary import join_rules
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
-from bkctl.source.dispatch.unchanged_files import UNCHANGED
 from bkctl.source.model.base import BaseBackup
-from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
 from bkctl.source.outcome import uncovered_to_errors
-from bkctl.source.plan.absent_stores import describe_absent_stores, describe_stopped_stores
-from bkctl.source.plan.build_plan import Regions, plan_regions
-from bkctl.source.plan.replica_checks import chosen_notes
+from bkctl.source.planning import (
+    UNCHANGED,
+    Cover,
+    Regions,
+    chosen_notes,
+    compute_coverage,
+    describe_absent_stores,
+    describe_stopped_stores,
+    limited_to,
+    plan_regions,
+    since_base,
+)
 from bkctl.source.prover import describe_proved
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1

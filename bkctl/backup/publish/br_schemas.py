@@ -32,7 +32,7 @@ from bkctl.repository.backupmeta.table_meta import (
     TableNotes,
 )
 from bkctl.repository.read.backup_reader import BackupSnapshot
-from bkctl.source.plan.build_plan import may_have_schemas
+from bkctl.source.planning import may_have_schemas
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.row.collations import read_new_collations
 from bkctl.tidb.schema.counters import for_br_restore

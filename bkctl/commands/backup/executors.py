@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
     from bkctl.remote.dask.cluster_file import ClusterStore
     from bkctl.remote.topology.executor import RemoteCluster
-    from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.workers import Executor
 
     RemoteStoreSet: TypeAlias = "DaskChoice | RemoteCluster"
     """Stores on other machines, which are listed either by --cluster or by --topology."""
@@ -126,7 +126,7 @@ def local_workers(request: BackupRequest, jobs: int) -> Iterator[Executor]:
     workers, each store needs a helper each for its WAL, its Raft log and its queries.
     """
     from bkctl.process.helper import spare_helpers
-    from bkctl.source.dispatch.local_executor import backup_workers
+    from bkctl.source.workers import backup_workers
 
     if request.others:  # Otherwise, each store's helper would load these modules again.
         import_module("bkctl.raft.raft_apply.apply_process")

@@ -44,10 +44,10 @@ if TYPE_CHECKING:
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
     from bkctl.remote.topology.executor import RemoteCluster
-    from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest, WindowReader
-    from bkctl.source.plan.build_plan import CheckedPlan
+    from bkctl.source.planning import CheckedPlan
     from bkctl.source.stores import StoreSource
+    from bkctl.source.workers import Executor
     from bkctl.tidb.schema.meta_reader import SchemaReader
     from bkctl.tidb.table_filter import TableFilter
 
@@ -169,9 +169,9 @@ def _read_stores(
     request: SourceRequest, remote: RemoteCluster | None, plan: Callable[[StoreSource], _PlanOutput]
 ) -> _PlanOutput:
     from bkctl.process.events import Listener
-    from bkctl.source.dispatch.local_executor import LocalExecutor, range_workers
     from bkctl.source.model.context import RunContext
     from bkctl.source.stores import opened_stores
+    from bkctl.source.workers import LocalExecutor, range_workers
 
     with contextlib.ExitStack() as stack:
         executor: Executor
@@ -205,7 +205,7 @@ def _plan_map(
     choice: str, store_id: int | None, scope: Scope, pd: str | None, tls: security.Tls | None
 ) -> _PlanOutput:
     """Plan from the Region map alone, without a store."""
-    from bkctl.source.plan.build_plan import Regions, plan_regions
+    from bkctl.source.planning import Regions, plan_regions
 
     region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
     regions, plain = Regions(region_map, tuple(without_data)), scope.has_plain_keys
@@ -216,8 +216,7 @@ def _plan_map(
 def _plan_stores(
     source: StoreSource, *, choose: Choose | None, shows_names: bool, read_all: bool
 ) -> _PlanOutput:
-    from bkctl.source.model.key_coverage import limited_to
-    from bkctl.source.plan.build_plan import may_have_schemas_in, plan_changes
+    from bkctl.source.planning import limited_to, may_have_schemas_in, plan_changes
 
     scope = source.request.scope.of_version(source.stores.ident.api_version)
     found, plain = source.check(scope), scope.has_plain_keys

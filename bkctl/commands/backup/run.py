@@ -27,9 +27,9 @@ from bkctl.commands.runtime.signals import Stop, stop_on_signal
 from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
-from bkctl.source.dispatch.executor import Executor
 from bkctl.source.locks import Timeout
 from bkctl.source.outcome import published_exit_code
+from bkctl.source.workers import Executor
 from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
 from bkctl.ui.reports.summary import print_figures, print_outcome

@@ -234,8 +234,8 @@ def _examine(
     from bkctl.doctor.restart import find_restart
     from bkctl.doctor.store_check import check_store
     from bkctl.doctor.trial import Trial, run_trial
-    from bkctl.source.dispatch.local_executor import backup_workers
     from bkctl.source.model.context import RunContext
+    from bkctl.source.workers import backup_workers
     from bkctl.ui.progress.listeners import make_listener
 
     compared: dict[object, ReplicaCheck | None] = {}

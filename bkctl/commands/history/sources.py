@@ -238,7 +238,7 @@ def _store_history(
     sources: HistorySources, start_ts: int, end_ts: int | None, intact_ts: int = 0
 ) -> Iterator[StoreHistory]:
     from bkctl.history.sources.stores import store_history
-    from bkctl.source.dispatch.local_executor import backup_workers
+    from bkctl.source.workers import backup_workers
 
     access = sources.access
     remote = sources.hosts.stores(

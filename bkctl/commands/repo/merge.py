@@ -138,7 +138,7 @@ def _merge(
     as_json: bool,
 ) -> MergeResult:
     from bkctl.maintain.merge.merge import merge as merge_chain
-    from bkctl.source.dispatch.local_executor import backup_workers
+    from bkctl.source.workers import backup_workers
     from bkctl.storage.url import load_backend
     from bkctl.ui.progress.listeners import make_listener
 

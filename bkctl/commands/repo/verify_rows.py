@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.read.chain_reader import open_chain
-from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.context import RunContext
+from bkctl.source.workers import backup_workers
 from bkctl.storage.url import open_storage
 from bkctl.verify.rows.backups import check_chain
 

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from bkctl.export.sources.source import Contents
     from bkctl.remote.topology.backup_hosts import BackupHosts
     from bkctl.remote.topology.executor import RemoteCluster
-    from bkctl.source.dispatch.executor import Executor
+    from bkctl.source.workers import Executor
     from bkctl.storage.url import StorageSpec
 
 HELP = """\

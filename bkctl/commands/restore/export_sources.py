@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
     from bkctl.security import Tls
-    from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest
+    from bkctl.source.workers import Executor
 
 
 @contextlib.contextmanager

@@ -33,8 +33,7 @@ from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.source.consumer import RangeScan
-from bkctl.source.worker.uploader import PendingFile
+from bkctl.source.consumer import PendingFile, RangeScan
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.tablecodec import META, RECORD_SIZE, TablePart

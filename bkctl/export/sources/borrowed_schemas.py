@@ -19,8 +19,8 @@ from bkctl.tidb.tablecodec import POLICIES, SCHEMA_KEYS
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest
+    from bkctl.source.workers import Executor
 
 
 def schemas_of_backup(

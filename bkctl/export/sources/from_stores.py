@@ -22,15 +22,13 @@ from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.raft.stores import Stores
 from bkctl.regions.spans import Span
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
+from bkctl.source.gc_check import accept_gc_passed, stored_safe_point
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.build_plan import Regions, may_have_schemas_in
-from bkctl.source.plan.damaged_store import digest_of_keys
-from bkctl.source.plan.gc_passed import accept_gc_passed
-from bkctl.source.plan.tidb_safe_point import stored_safe_point
 from bkctl.source.planned import PlannedStores
+from bkctl.source.planning import Regions, digest_of_keys, may_have_schemas_in
 from bkctl.source.recovery_point import with_store_states
 from bkctl.source.results import RunResult
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores

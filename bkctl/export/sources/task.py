@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 from bkctl.export.model.settings import ExportSettings
 
 if TYPE_CHECKING:
-    from bkctl.source.consumer import RangeOutput, RangeScan
-    from bkctl.source.worker.uploader import PendingFile
+    from bkctl.source.consumer import PendingFile, RangeOutput, RangeScan
 
 
 class RowExporter(ExportSettings, frozen=True):

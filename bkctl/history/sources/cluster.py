@@ -30,9 +30,9 @@ from bkctl.history.sources.write_records import Batch, MvccRecords, key_historie
 from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts
 from bkctl.security import Tls
+from bkctl.source.gc_check import parse_time
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import OnlineCluster
-from bkctl.source.plan.tidb_safe_point import parse_time
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.row.decode import text_in_handle, text_in_row
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader, TableInfo

@@ -37,8 +37,7 @@ from bkctl.sst.write.writer import FinishedSst, SstWriter
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.mvcc.scan.snapshot_scan import EntryScanner
-    from bkctl.source.consumer import RangeScan
-    from bkctl.source.worker.uploader import PendingFile
+    from bkctl.source.consumer import PendingFile, RangeScan
     from bkctl.storage.base import RandomReader
 
 _CHUNK_BYTES = 128 << 10

@@ -13,13 +13,12 @@ from bkctl.errors import BkctlError, CorruptionError, RangesFailedError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.build_plan import plan_changes
+from bkctl.source.planned import scan_plan
+from bkctl.source.planning import Sizes, plan_changes
 from bkctl.source.results import RunResult
-from bkctl.source.scan.run import scan_plan
 from bkctl.source.stores import StoreSource
 
 _PORTION_BYTES, _PORTION_RANGES = 1 << 30, 4096

@@ -35,18 +35,17 @@ from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
 from bkctl.restore.directory.manifest import RECORD_NAME
-from bkctl.source.dispatch.executor import Executor
+from bkctl.source.gc_check import stored_safe_point
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import DEFAULT_LOCK_WAIT_SECONDS, Timeout
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import TEMPORARY_SST, ScanOutput
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.open_stores import can_repair
-from bkctl.source.plan.tidb_safe_point import stored_safe_point
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
-from bkctl.source.scan.renewal import have_released, require_gc_held
+from bkctl.source.retries import can_repair, have_released, require_gc_held
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
+from bkctl.source.workers import Executor
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader

@@ -36,7 +36,7 @@ from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_excerpt import Excerpts
-from bkctl.source.dispatch.unchanged_files import UNCHANGED
+from bkctl.source.planning import UNCHANGED
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader

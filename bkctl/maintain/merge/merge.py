@@ -41,15 +41,13 @@ from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.repository.locking.owner import Life, parse_holder
-from bkctl.source.chain import PlannedChain
+from bkctl.source.chain import ChainRef, PlannedChain
 from bkctl.source.checkpoints import claim_info, finished_span, keep_finished
-from bkctl.source.dispatch.executor import Executor
-from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.scope import Scope
 from bkctl.source.results import RunResult
-from bkctl.source.worker.messages import ChainRef
+from bkctl.source.workers import Executor, backup_workers
 from bkctl.sst.write.writer import SstFormat
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec, open_storage

@@ -29,7 +29,7 @@ from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.security import SentTls
-from bkctl.source.dispatch.executor import StoreJob
+from bkctl.source.workers import StoreJob
 
 if TYPE_CHECKING:
     from bkctl.remote.dask.host_pool import HostPool

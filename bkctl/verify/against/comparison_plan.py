@@ -32,11 +32,11 @@ from bkctl.repository.backupmeta.covered_keys import CoveredKeys, KeyReasons
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupMeta
 from bkctl.repository.catalog.summary import parse_claim
 from bkctl.repository.read.table_key_ranges import tables_named_in
-from bkctl.source.dispatch.executor import Executor
 from bkctl.source.model.request import RegionMapLoader, SourceRequest
 from bkctl.source.model.scope import Scope
-from bkctl.source.plan.assignment import Assignment
+from bkctl.source.planning import Assignment
 from bkctl.source.stores import StoreSource
+from bkctl.source.workers import Executor
 from bkctl.store.datadir.store_ident import API_V2, has_plain_keys
 from bkctl.store.open_store import SourceOptions
 from bkctl.tidb.tablecodec import TablePart

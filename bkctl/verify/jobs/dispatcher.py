@@ -15,8 +15,7 @@ from bkctl.raft.open_store import OpenStore
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
-from bkctl.source.dispatch.executor import StoreJob, Workers
-from bkctl.source.dispatch.needed_files import TRANSACTION_DATA, UnfinishedRanges
+from bkctl.source.workers import TRANSACTION_DATA, StoreJob, UnfinishedRanges, Workers
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.verify.jobs.messages import (
     CheckJob,

@@ -28,7 +28,7 @@ from bkctl.verify.rows.sketch import Sketch, shortened
 if TYPE_CHECKING:
     from bkctl.mvcc.entries.entry_batch import EntryBatch
     from bkctl.mvcc.scan.default_cf_values import LongValues
-    from bkctl.source.worker.uploader import PendingFile
+    from bkctl.source.consumer import PendingFile
     from bkctl.tidb.tablecodec import TablePart
     from bkctl.verify.rows.tables import CheckedIndex, CheckedTable, CheckedTables
 

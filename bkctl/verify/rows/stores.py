@@ -18,11 +18,10 @@ from msgspec.structs import replace
 from bkctl.codec.tso import IN_FLIGHT, compose
 from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, LowSpaceError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
-from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.gc_check import check_gc
-from bkctl.source.planned import PlannedStores
+from bkctl.source.planned import PlannedStores, allow_omission
 from bkctl.source.results import LOCKED
-from bkctl.source.scan.omission import allow_omission
+from bkctl.source.retries import ReaderLostError
 from bkctl.source.stores import opened_stores
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 from bkctl.verify.rows.compare import Summed, TableFindings, combined, judge, summed
@@ -36,7 +35,7 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.context import Reading, ReadPlan, RunContext
     from bkctl.source.model.request import SourceRequest
-    from bkctl.source.plan.build_plan import CheckedPlan
+    from bkctl.source.planning import CheckedPlan
     from bkctl.source.results import RunResult
     from bkctl.source.stores import StoreSource
 

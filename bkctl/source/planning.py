@@ -1,0 +1,50 @@
+"""Provide single steps of planning, for commands that show a plan or combine several.
+
+A command that only reads data uses `StoreSource.plan` instead.
+"""
+
+from __future__ import annotations
+
+from bkctl.source.dispatch.split_ranges import Sizes
+from bkctl.source.dispatch.unchanged_files import UNCHANGED
+from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
+from bkctl.source.plan.absent_stores import (
+    absent_store_notes,
+    describe_absent_stores,
+    describe_stopped_stores,
+)
+from bkctl.source.plan.assigned_plan import describe_repairs
+from bkctl.source.plan.assignment import Assignment, assign
+from bkctl.source.plan.build_plan import (
+    CheckedPlan,
+    Regions,
+    may_have_schemas,
+    may_have_schemas_in,
+    plan_changes,
+    plan_regions,
+)
+from bkctl.source.plan.damaged_store import digest_of_keys
+from bkctl.source.plan.replica_checks import chosen_notes
+
+__all__ = [
+    "UNCHANGED",
+    "Assignment",
+    "CheckedPlan",
+    "Cover",
+    "Regions",
+    "Sizes",
+    "absent_store_notes",
+    "assign",
+    "chosen_notes",
+    "compute_coverage",
+    "describe_absent_stores",
+    "describe_repairs",
+    "describe_stopped_stores",
+    "digest_of_keys",
+    "limited_to",
+    "may_have_schemas",
+    "may_have_schemas_in",
+    "plan_changes",
+    "plan_regions",
+    "since_base",
+]

@@ -1,0 +1,32 @@
+"""Provide the retries of a scan to commands that take new store snapshots themselves.
+
+`scan_plan` applies all of them, so only per-store backups, histories and row checks need these.
+"""
+
+from __future__ import annotations
+
+from bkctl.source.dispatch.lost_readers import ReaderLostError
+from bkctl.source.dispatch.retry_gate import RetryGate
+from bkctl.source.plan.open_stores import can_repair
+from bkctl.source.scan.remedies import cluster_asker, open_gate, retry_locked
+from bkctl.source.scan.renewal import (
+    STALLED,
+    Renewals,
+    UnprotectedError,
+    have_released,
+    require_gc_held,
+)
+
+__all__ = [
+    "STALLED",
+    "ReaderLostError",
+    "Renewals",
+    "RetryGate",
+    "UnprotectedError",
+    "can_repair",
+    "cluster_asker",
+    "have_released",
+    "open_gate",
+    "require_gc_held",
+    "retry_locked",
+]
