@@ -33,7 +33,7 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, remote_workers
-from bkctl.commands.parsing.storage_url import parse_storage_option, without_secrets
+from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.command_reporting import record_result
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
@@ -211,12 +211,9 @@ def _destination(ctx: typer.Context, storage: str | None, stores: list[Path]) ->
     """
     if storage is None:
         return new_directory("rescued", stores)
-    parse_storage_option(storage)
-    if (shown := without_secrets(storage)) != storage and value_origin(ctx, "storage"):
-        return None
-    if "***" in shown:
-        notify("the printed command has *** for the credentials in --storage; fill them in")
-    return storage
+    spec = parse_storage_option(storage)
+    has_secret = any(f"{name}={value}" not in spec.display for name, value in spec.options)
+    return None if has_secret and value_origin(ctx, "storage") else storage
 
 
 def _examine(

@@ -67,7 +67,9 @@ def _log_dirs(by_store: Sequence[tuple[Path, Path | None]]) -> list[Path] | None
 
 def backup_arguments(options: BackupOptions, storage: str | None) -> list[str]:
     """Return the arguments of `bkctl backup` for `options`."""
-    return ["backup", *arguments_for(BackupOptions, options.values() | {"storage": storage})]
+    values = options.values() | {"storage": storage}
+    # Scripts run this command from the JSON output, so a typed URL stays as it is.
+    return ["backup", *arguments_for(BackupOptions, values, unmasked=["storage"])]
 
 
 def export_arguments(options: BackupOptions, to: str) -> list[str]:

@@ -52,12 +52,14 @@ def arguments_for(
     values: Mapping[str, object],
     *,
     explicit: Collection[str] = (),
+    unmasked: Collection[str] = (),
     absolute_paths: bool = False,
 ) -> list[str]:
     """Return the arguments that set the options of `group` to `values`, which are by field name.
 
     Values for which `group` has no option are ignored. So are defaults, except those of the
-    `explicit` options, which may have to override a configuration file.
+    `explicit` options, which may have to override a configuration file. The `unmasked` options keep
+    their secrets.
     """
     arguments: list[str] = []
     for field in group.declarations():
@@ -70,7 +72,8 @@ def arguments_for(
         if isinstance(value, bool):
             arguments += filter(None, [name if value else negation])
             continue
-        for text in _texts(value, marks.get(Printed), absolute_paths):
+        printed = None if field.name in unmasked else marks.get(Printed)
+        for text in _texts(value, printed, absolute_paths):
             arguments += name, text
     return arguments
 

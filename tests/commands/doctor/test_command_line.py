@@ -54,10 +54,15 @@ def test_an_unknown_setting_cannot_be_ignored() -> None:
 
 
 @pytest.mark.usefixtures("one_process")
-def test_typed_credentials_are_not_printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_typed_credentials_are_printed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     url = "s3://bucket?access-key=HIDDEN&endpoint=http://127.0.0.1:1&secret-access-key=HIDDEN"
-    done = bkctl("doctor", "--db", *replicas(1), "--storage", url, "--json")
-    assert url.replace("HIDDEN", "***") in done.document["arguments"]
+    stores = replicas(1)
+    done = bkctl("doctor", "--db", *stores, "--storage", url, "--json")
+    assert url in done.document["arguments"]
+    monkeypatch.setenv("BKCTL_STORAGE", url)
+    done = bkctl("doctor", "--db", *stores, "--json")
+    assert "backup" in done.document["arguments"]
     assert "HIDDEN" not in done.stdout + done.stderr
-    assert "fill them in" in done.stderr
