@@ -111,7 +111,7 @@ class RangeComparison(Struct, frozen=True):
     has_dropped: bool = False
 
 
-class _Summaries(Struct):
+class _ReplicaAnswers(Struct):
     """By range and store index, the summaries and the messages about corruption.
 
     `interruption` says why further summaries need new snapshots.
@@ -208,10 +208,10 @@ class SnapshotComparison:
 
     def _ask(
         self, detail: Detail, wanted: Iterable[tuple[BackupRange, Sequence[int]]]
-    ) -> _Summaries:
+    ) -> _ReplicaAnswers:
         """Have the workers summarize each range in each of its stores."""
         ranges = [replace(brange, view=view) for brange, views in wanted for view in views]
-        answers = _Summaries()
+        answers = _ReplicaAnswers()
         if not ranges:
             return answers
         ranges.sort(key=lambda each: (each.view, each.start_key))

@@ -84,7 +84,7 @@ class ChainPlan:
 
     def __init__(self, chain: ComparedChain, families: Sequence[str]) -> None:
         self._chain = chain
-        self._sorted_files = [_SortedFiles(backup.meta.files, families) for backup in chain.backups]
+        self._sorted_files = [_FilesByKey(backup.meta.files, families) for backup in chain.backups]
         self._uncertain_commits = tuple(_uncertain_commits(chain))
         largest = max(self._sorted_files, key=lambda of_backup: of_backup.size)
         borders = {border for keys in largest.ranges() for border in (keys.start_key, keys.end_key)}
@@ -132,7 +132,7 @@ class ChainPlan:
         return ComparedRange(keys.start_key, keys.end_key, files, part)
 
 
-class _SortedFiles:
+class _FilesByKey:
     """The SST files of one backup in the selected column families, sorted by key."""
 
     def __init__(self, files: Iterable[BackupFile], families: Sequence[str]) -> None:
