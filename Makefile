@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
-.PHONY: azurite demo test thorough collect soak cluster-test check format lint types imports refscan bench bench-publish bench-production bench-docs reference picture rescue rescue-lock proto clean
+.PHONY: azurite demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-publish bench-production bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -24,7 +24,7 @@ $(AZURITE)/node_modules/.bin/azurite-blob:
 	npm install --silent --no-audit --no-fund --no-save --ignore-scripts \
 		--prefix "$(AZURITE)" azurite@3.35.0
 
-demo: $(STAMP)  ## back up a sample store, read a row and export a table
+demo: $(STAMP)  ## take a nightly backup, rescue a damaged cluster and undo an accident
 	PATH="$(CURDIR)/$(BIN):$$PATH" sh examples/demo.sh
 
 # Bytecode caching is always enabled, because the tests start about a thousand processes.
@@ -46,6 +46,10 @@ soak: $(STAMP)  ## run all tests with every combination and more random rounds (
 # BKCTL_CLUSTER_BIN names the programs to test; see CONTRIBUTING.md.
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
 	$(BIN)/pytest tests/integration -n 0 -vv -rsf
+
+# SETS selects data sets; see examples/real/README.md.
+real-data: $(STAMP)  ## record examples/real again, with the programs in BKCTL_CLUSTER_BIN
+	$(BIN)/python -m tests.integration.record $(SETS)
 
 check: format lint types imports collect  ## run all static checks and tests
 	$(MAKE) test ALL=1

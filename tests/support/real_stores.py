@@ -1,34 +1,53 @@
-"""Stores of a real TiKV, with its own backups as the truth; tests skip where they are not here."""
+"""Stores and backups of real clusters, with the answers of TiKV and TiDB as the truth.
+
+`examples/real/README.md` lists the data sets of the repository. Tests that name another one need
+a particular version or fault, and are skipped without BKCTL_SHARED.
+"""
 
 from __future__ import annotations
 
-import io
 import json
-import tarfile
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 import zstandard
 
-from tests.support.oracles import require_shared
+from examples.real_cluster import REAL, extract
+from tests.support.oracles import require_shared, session_folder
 
 
 def require_real(name: str) -> Path:
-    """The folder of a real cluster; skips the test without it."""
-    folder = require_shared() / "real" / name
+    """Return the directory of a data set, or skip the test without it."""
+    folder = REAL / name if (REAL / name).is_dir() else require_shared() / "real" / name
     if not folder.is_dir():
         pytest.skip(f"the real store {name} is not here")
     return folder
 
 
 def unpack(name: str, target: Path) -> list[Path]:
-    """Put a real cluster's data directories into `target`; give them in order."""
-    content = _read_zst(require_real(name) / "stores.tar.zst")
-    with tarfile.open(fileobj=io.BytesIO(content)) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
-        archive.extractall(target)
+    """Extract a cluster's data directories into `target`, and return them in order."""
+    extract(require_real(name) / "stores.tar.zst", target)
     return sorted(path for path in target.iterdir() if path.name.startswith("tikv"))
+
+
+@cache
+def real_backups(name: str = "shop") -> Path:
+    """Return a directory with br's backups of a cluster, which tests must not change."""
+    folder = session_folder(name)
+    extract(REAL / name / "backups.tar.zst", folder)
+    return folder
+
+
+def raw_backup() -> Path:
+    """Return br's backup of the RawKV keys from `k` to `l`: 1,000 pairs in two files."""
+    return real_backups("rawkv-v1") / "br-raw"
+
+
+def sql_moments(name: str = "shop") -> list[dict[str, Any]]:
+    """Return the tables as SQL showed them at several timestamps, oldest first."""
+    return json.loads(_read_zst(require_real(name) / "tables.json.zst"))["moments"]
 
 
 def truth(name: str) -> dict[str, Any]:
