@@ -6,16 +6,16 @@ import json
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import StorageError
 from bkctl.export.sources.from_chain import ChainContents
 from examples.make_store import END_TS, MID_TS, row_key
 from tests.restore.rows import rows_of
+from tests.support import real_stores
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
-from tests.support.oracles import require_shared
+from tests.support.real_stores import real_backups, sql_moments
 
 pytestmark = pytest.mark.thorough
 
@@ -110,26 +110,25 @@ def test_a_time_or_base_that_does_not_fit(
 
 
 def _real_source() -> tuple[object, ...]:
-    folder = require_shared() / "pitr"
+    folder = real_backups()
     return "--storage", folder / "full", "--log", folder / "log"
 
 
 @pytest.fixture(scope="module")
 def truth():
-    with zstandard.open(require_shared() / "pitr" / "truth.json.zst") as file:
-        return json.load(file)
+    return real_stores.truth("shop")
 
 
 def test_a_log_of_another_cluster_is_refused(tmp_path: Path, truth) -> None:
-    base_ts = truth["full"]["backup_ts"]
+    base_ts = truth["moments"]["full"]
     log = LogWriter(tmp_path / "log", base_ts, cluster_id=7).finish(base_ts + 1)
     outcome = bkctl("scan", *_real_source()[:2], "--log", log)
     assert outcome.code == 2
     assert "is of cluster 7" in outcome.stderr
 
 
-def test_tables_that_were_created_truncated_or_renamed(truth) -> None:
-    first, last = truth["moments"][1], truth["moments"][-1]
+def test_tables_that_were_created_truncated_or_renamed() -> None:
+    _, first, *_, last, _ = sql_moments()
     for name, table in last["tables"].items():
         if first["tables"].get(name, {}).get("table_id") == table["table_id"]:
             continue
@@ -140,10 +139,9 @@ def test_tables_that_were_created_truncated_or_renamed(truth) -> None:
 
 
 def test_an_ingested_index_is_refused_by_name(truth, tmp_path: Path) -> None:
-    event = next(each for each in truth["events"] if each["kind"] == "add index")
-    _, _, table, _, _, index, _ = event["statement"].split()
+    table, index = "shop.customers", "by_balance"
     restore = ("restore", *_real_source(), "--filter", table, "--to", tmp_path / "db", "--dry-run")
-    assert bkctl(*restore, "--at", event["after_ts"]).code == 0
+    assert bkctl(*restore, "--at", truth["moments"]["after_rename"]).code == 0
     outcome = bkctl(*restore)
     assert outcome.code == 2
     assert f"index `{index}` of table" in outcome.stderr
@@ -167,7 +165,7 @@ def test_an_export_into_the_log_is_refused(sample_chain: Path, log: Path) -> Non
 
 
 def test_transaction_that_began_before_the_base_backup(truth) -> None:
-    txn = truth["slow_transactions"][1]["start_ts"]
-    assert txn < truth["full"]["backup_ts"]
+    txn = truth["slow_txn"]
+    assert txn < truth["moments"]["full"]
     outcome = bkctl("changes", *_real_source(), "--txn", txn, "--json")
     assert [each["start_ts"] for each in outcome.document["transactions"]] == [str(txn)]

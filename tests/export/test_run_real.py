@@ -30,11 +30,11 @@ def pairs_in(folder: Path) -> dict[bytes, bytes]:
     return found
 
 
-@pytest.mark.parametrize("name", some("titan", soak=("encrypted",)))
+@pytest.mark.parametrize("name", some("txn-titan", soak=("txn-encrypted",)))
 def test_export_matches_the_checksum_of_a_backup_taken_by_tikv(tmp_path: Path, name: str) -> None:
     (store,) = unpack(name, tmp_path / "stores")
     said = next(each for each in truth(name)["windows"] if each["name"] == "full2")
-    key = ("--master-key", require_real(name) / "master.key") if name == "encrypted" else ()
+    key = ("--master-key", require_real(name) / "master.key") if name == "txn-encrypted" else ()
     export(tmp_path / "out", "--db", store, "--at", said["end_ts"], *key, *AS_STORED)
     found = pairs_in(tmp_path / "out")
     assert len(found) == said["total_kvs"]
@@ -47,7 +47,7 @@ def test_export_matches_the_checksum_of_a_backup_taken_by_tikv(tmp_path: Path, n
 @pytest.fixture(scope="module")
 def dead(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """Three stores, of which one died before the others; they are only read."""
-    return unpack("dead3", tmp_path_factory.mktemp("dead"))
+    return unpack("txn-three", tmp_path_factory.mktemp("dead"))
 
 
 @pytest.mark.parametrize("count", some(3, soak=(2,)))
@@ -56,13 +56,13 @@ def test_offline_cluster_export_has_all_acknowledged_writes(
 ) -> None:
     stores = (part for each in dead[:count] for part in ("--db", each))
     export(tmp_path / "out", *stores, *AS_STORED)
-    acked = {key: value for key, value, _ in acked_writes("dead3")}
+    acked = {key: value for key, value, _ in acked_writes("txn-three")}
     assert len(acked) == 600
     assert acked.items() <= pairs_in(tmp_path / "out").items()
 
 
-def test_regions_without_quorum_require_allow_minority(dead: list[Path], tmp_path: Path) -> None:
-    late = dead[2]
+def test_regions_without_quorum_require_allow_minority(tmp_path: Path) -> None:
+    late = unpack("dead3", tmp_path / "stores")[2]
     refused = export(tmp_path / "out", "--db", late, *AS_STORED, code=2)
     assert "--allow-minority" in refused.stderr
     done = export(tmp_path / "out", "--db", late, "--allow-minority", *AS_STORED, code=7)
@@ -72,19 +72,19 @@ def test_regions_without_quorum_require_allow_minority(dead: list[Path], tmp_pat
 
 
 def test_rawkv_export_has_exactly_the_visible_pairs(tmp_path: Path) -> None:
-    (store,) = unpack("raw-V2", tmp_path / "stores")
+    (store,) = unpack("rawkv-v2", tmp_path / "stores")
     refused = export(tmp_path / "out", "--db", store, code=2)
     assert "has only RawKV data and no transactional data; add --raw" in refused.stderr
     export(tmp_path / "out", "--db", store, "--raw", *AS_STORED)
-    assert pairs_in(tmp_path / "out") == raw_pairs("raw-V2")
+    assert pairs_in(tmp_path / "out") == raw_pairs("rawkv-v2")
 
 
 @pytest.mark.xdist_group("object-stores")
 def test_an_encrypted_store_is_uploaded_as_plaintext(tmp_path: Path, endpoints: Endpoints) -> None:
     """The files are encrypted only while they await upload."""
-    (store,) = unpack("encrypted", tmp_path / "stores")
+    (store,) = unpack("txn-encrypted", tmp_path / "stores")
     url = url_of("gcs", endpoints["gcs"], tmp_path.name)
-    key = "--master-key", require_real("encrypted") / "master.key"
+    key = "--master-key", require_real("txn-encrypted") / "master.key"
     export(url, "--db", store, *key, "--format", "csv")
     export(tmp_path / "out", "--db", store, *key, "--format", "csv")
     assert lines_in(url) == lines_in(str(tmp_path / "out"))

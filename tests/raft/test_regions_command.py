@@ -14,7 +14,7 @@ from tests.cluster.writes import KEYS
 from tests.raft.test_replica_selection import BEHIND, VOTERS, left_of, promote, region_of
 from tests.raft.test_replica_selection_simulated import play
 from tests.support.console import Outcome, bkctl
-from tests.support.real_stores import unpack
+from tests.support.real_stores import truth, unpack
 from tests.support.soak import some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
@@ -123,15 +123,17 @@ def test_options_of_one_store_are_refused_with_several(tmp_path: Path) -> None:
 
 
 def test_glob_pattern_selects_all_stores_of_a_real_cluster(tmp_path: Path) -> None:
-    first = unpack("dead3", tmp_path)[0]
+    first, known = unpack("txn-three", tmp_path)[0], truth("txn-three")
     document = bkctl("regions", "--db", f"{first.parent}/tikv*", "--json").document
-    assert [each["region_id"] for each in document["regions"]] == [28, 32, 24, 10, 12, 4]
+    assert [each["region_id"] for each in document["regions"]] == known["region_ids"]
     assert all(each["majority"] for each in document["regions"])
     assert (document["refused"], document["skipped"], document["gaps"]) == ([], [], [])
     shown = bkctl("regions", "--db", f"{first.parent}/tikv*", "--raft").stdout.splitlines()
     assert shown[0].split()[:3] == ["region", "store", "read"]
     rows = [line.split() for line in shown[1:-1]]
-    assert len([row for row in rows if row[2] == "chosen"]) == 6
-    assert {(row[0], row[1]) for row in rows} >= {("10", "1"), ("10", "2"), ("32", "2")}
+    assert len([row for row in rows if row[2] == "chosen"]) == len(known["region_ids"])
+    replicas = {(known["acked_region_id"], store_id) for store_id in known["store_ids"]}
+    replicas |= {(region_id, known["store_ids"][0]) for region_id in known["region_ids"]}
+    assert {(int(row[0]), int(row[1])) for row in rows} >= replicas
     alone = bkctl("regions", "--db", f"{first.parent}/tikv3", "--db", first, "--json").document
-    assert {each["store_id"] for each in alone["regions"]} <= {1, 2, 3}
+    assert {each["store_id"] for each in alone["regions"]} <= set(known["store_ids"])

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.thorough
 def test_stores_are_read_at_once_with_the_same_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    options = [SourceOptions(store) for store in unpack("dead3", tmp_path)]
+    options = [SourceOptions(store) for store in unpack("txn-three", tmp_path)]
     with open_stores(options, selects_replicas=True) as stores:
         expected = stores.choices
     together, read = threading.Barrier(len(options), timeout=60), RaftReplayer.read

@@ -7,8 +7,6 @@ from pathlib import Path
 
 from rocksdict import BlockBasedOptions, ChecksumType, DBCompressionType, Options, SstFileWriter
 
-SHARED = Path(__file__).parents[3] / "shared"
-
 
 def records(count: int, value_size: int = 40) -> list[tuple[bytes, bytes]]:
     """Return sorted records with common key prefixes, and values that compress to about half."""

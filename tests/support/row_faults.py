@@ -111,10 +111,10 @@ class Injected:
     is_in_row: bool
 
 
-def real_tables(folder: Path) -> list[RealTable]:
-    """Back up the real store of TiDB 8.5, and return its tables that have index entries."""
-    (store,) = unpack("tidb85", folder)
-    done = bkctl("backup", "--db", store, "--storage", folder / "b", "--name", "b", "--jobs", 1)
+def real_tables(folder: Path, name: str = "tidb85") -> list[RealTable]:
+    """Back up a real cluster of TiDB 8.5, and return its tables that have index entries."""
+    stores = unpack(name, folder)
+    done = bkctl("backup", "--db", *stores, "--storage", folder / "b", "--name", "b", "--jobs", 1)
     assert done.code == 0, done.stderr
     pairs, by_id = pairs_of(folder / "b", "b"), defaultdict(dict)
     for key, value in pairs:

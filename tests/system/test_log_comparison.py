@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import random
 import shutil
-import tarfile
 from collections import defaultdict
 from pathlib import Path
 
@@ -16,12 +15,14 @@ from bkctl.codec.tso import compose
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import part_of
+from examples.real_cluster import extract
 from tests.support.br import log_faults
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 from tests.support.inline_execution import inline
 from tests.support.oracles import require_shared
+from tests.support.real_stores import real_backups, require_real, truth
 from tests.support.soak import IS_SOAK, rounds
 from tests.support.ssh_hosts import SshHosts
 
@@ -38,20 +39,13 @@ def take(source: Path, folder: Path) -> Path:
 
 
 class Real:
-    """The real store and its log, and a repository with br's backup and bkctl's of the end."""
+    """The real stores and their log, and a repository with br's backup and bkctl's of the end."""
 
-    def __init__(self, folder: Path) -> None:
-        self.shared = require_shared() / "pitr"
-        self.log, self.store, self.repo = self.shared / "log", folder / "tikv1", folder / "repo"
-        with zstandard.open(self.shared / "truth.json.zst") as file:
-            self.moments = {each["label"]: each["ts"] for each in json.load(file)["moments"]}
-        with (
-            zstandard.open(self.shared / "stores.tar.zst") as file,
-            tarfile.open(fileobj=file, mode="r|") as archive,
-        ):
-            archive.extraction_filter = getattr(tarfile, "tar_filter", None)
-            archive.extractall(folder)
-        take(self.shared / "full", self.repo / "br")
+    def __init__(self, folder: Path, stores: Path, backups: Path, moments: dict[str, int]) -> None:
+        self.log, self.full, self.moments = backups / "log", backups / "full", moments
+        self.stores, self.repo = folder / "stores", folder / "repo"
+        extract(stores / "stores.tar.zst", self.stores)
+        take(self.full, self.repo / "br")
         with inline():
             self.back_up(self.repo, "end")
             self.back_up(folder / "own", "full")
@@ -61,14 +55,25 @@ class Real:
         self.tables = open_chain(LocalStorage(self.own), "end").tables()
 
     def back_up(self, repo: Path, label: str, *options: object) -> None:
-        source = "--db", self.store, "--region-map", "store", "--end-ts", self.moments[label]
+        source = "--db", self.stores, "--region-map", "store", "--end-ts", self.moments[label]
         outcome = bkctl("backup", *source, "--storage", repo, "--name", label, *options)
         assert outcome.code == 0, outcome.stderr
 
 
 @pytest.fixture(scope="module")
 def real(tmp_path_factory: pytest.TempPathFactory) -> Real:
-    return Real(tmp_path_factory.mktemp("pitr"))
+    moments = truth("shop")["moments"]
+    del moments["killed"]  # The log ends before it.
+    return Real(tmp_path_factory.mktemp("shop"), require_real("shop"), real_backups(), moments)
+
+
+@pytest.fixture(scope="module")
+def pitr(tmp_path_factory: pytest.TempPathFactory) -> Real:
+    """A cluster with one store, whose log covers all of its writes."""
+    shared = require_shared() / "pitr"
+    with zstandard.open(shared / "truth.json.zst") as file:
+        moments = {each["label"]: each["ts"] for each in json.load(file)["moments"]}
+    return Real(tmp_path_factory.mktemp("pitr"), shared, shared, moments)
 
 
 def compare(repo: Path, log: Path, *options: object) -> tuple[int, list[dict]]:
@@ -77,12 +82,12 @@ def compare(repo: Path, log: Path, *options: object) -> tuple[int, list[dict]]:
 
 
 def test_an_intact_log_equals_the_later_backup_and_the_store(real: Real) -> None:
-    code, (backup, store) = compare(real.repo, real.log, "--against", real.store)
+    code, (backup, store) = compare(real.repo, real.log, "--against", real.stores)
     assert code == 0
     assert [(e["base"], e["later"]) for e in (backup, store)] == [("br", "end"), ("end", None)]
     assert backup["handled"] == {
-        "dropped_table": ["bazaar.queue", "bazaar.legacy"],
-        "rebuilt_index": ["by_money of bazaar.members"],
+        "dropped_table": ["shop.queue", "crm.gone"],
+        "rebuilt_index": ["by_balance of shop.customers"],
     }
     assert (backup["undecided_keys"], store["undecided_keys"]) == (0, 0)
     assert 0 < backup["read_keys"] <= store["read_keys"]
@@ -115,41 +120,41 @@ def test_a_br_backup_is_checked_with_its_definitions(real: Real, tmp_path: Path)
         each.unlink()
     code, (found,) = compare(repo, log)
     assert code == 5
-    assert any(each["table"].startswith("bazaar.") for each in found["findings"])
+    assert any(each["table"].startswith("shop.") for each in found["findings"])
 
 
 def test_a_filtered_task_is_the_cause(real: Real, tmp_path: Path) -> None:
     tables = real.tables
     log = take(real.log, tmp_path / "log")
-    log_faults.keep_rows_of(log, next(e.id for e in tables if e.full_name == "bazaar.members"))
+    log_faults.keep_rows_of(log, next(e.id for e in tables if e.full_name == "shop.customers"))
     code, (found,) = compare(real.repo, log)
-    causes = {e["table"]: e["cause"] for e in found["findings"] if e["table"].startswith("bazaar.")}
-    assert (code, set(causes.values()), "bazaar.members" in causes) == (5, {"filter"}, False)
+    causes = {e["table"]: e["cause"] for e in found["findings"] if e["table"].startswith("shop.")}
+    assert (code, set(causes.values()), "shop.customers" in causes) == (5, {"filter"}, False)
 
 
-def test_stores_that_are_older_than_the_log(real: Real, tmp_path: Path) -> None:
+def test_stores_that_are_older_than_the_log(pitr: Real, tmp_path: Path) -> None:
     """The files of a copy are newer than its last commit, at which it must be compared."""
-    tables = real.tables
+    tables = pitr.tables
     table_id = next(each.id for each in tables if each.full_name == "bazaar.members")
-    late = real.moments["end"] + compose(3_600_000)
+    late = pitr.moments["end"] + compose(3_600_000)
     writer = LogWriter(tmp_path / "more", late)
     writer.put(row_key(table_id, 10**9), b"late", late, late + 1)
-    log = take(real.log, tmp_path / "log")
+    log = take(pitr.log, tmp_path / "log")
     shutil.copytree(writer.finish(late + 2) / "v1", log / "v1", dirs_exist_ok=True)
-    store = take(real.store, tmp_path / "store")
-    code, (found,) = compare(real.shared / "full", log, "--against", store)
+    store = take(pitr.stores, tmp_path / "store")
+    code, (found,) = compare(pitr.full, log, "--against", store)
     assert (code, found["complete"]) == (0, True)
-    assert real.moments["after_delete"] < found["end_ts"] < late
+    assert pitr.moments["after_delete"] < found["end_ts"] < late
 
 
 @pytest.mark.skipif(not IS_SOAK, reason="starts workers through SSH")
 def test_stores_on_their_own_hosts(real: Real, tmp_path: Path) -> None:
     log = take(real.log, tmp_path / "log")
     log_faults.remove_flush(log, random.Random(0))
-    source = "--storage", real.shared / "full", "--log", log, "--json", "--against"
-    local = bkctl("verify", *source, real.store)
+    source = "--storage", real.full, "--log", log, "--json", "--against"
+    local = bkctl("verify", *source, real.stores)
     with SshHosts(tmp_path / "home") as hosts:
-        hosts.add([real.store])
+        hosts.add(sorted(real.stores.iterdir()))
         env = {"HOME": str(hosts.home), "TIUP_HOME": "", "SSH_AUTH_SOCK": ""}
         remote = bkctl("verify", *source, "--topology", "prod", "--ssh-accept-new", env=env)
     assert remote.code == local.code == 5, remote.stdout
@@ -157,16 +162,16 @@ def test_stores_on_their_own_hosts(real: Real, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(rounds(3, 150)))
-def test_each_fault_is_found_with_its_rows(real: Real, tmp_path: Path, seed: int) -> None:
-    rng, log = random.Random(seed), take(real.log, tmp_path / "log")
+def test_each_fault_is_found_with_its_rows(pitr: Real, tmp_path: Path, seed: int) -> None:
+    rng, log = random.Random(seed), take(pitr.log, tmp_path / "log")
     FAULTS[seed % 3](log, rng)
     side = rng.choice(["br", "own", "store"]) if IS_SOAK else ["br", "own", "store"][seed]
-    repo = {"br": real.repo, "own": real.own, "store": real.shared / "full"}[side]
-    code, (found,) = compare(repo, log, *(("--against", real.store) if side == "store" else ()))
+    repo = {"br": pitr.repo, "own": pitr.own, "store": pitr.full}[side]
+    code, (found,) = compare(repo, log, *(("--against", pitr.stores) if side == "store" else ()))
 
-    times = real.moments["full"], found["end_ts"]
-    true, given = (real.base | log_faults.changes(each, *times) for each in (real.log, log))
-    tables = real.tables
+    times = pitr.moments["full"], found["end_ts"]
+    true, given = (pitr.base | log_faults.changes(each, *times) for each in (pitr.log, log))
+    tables = pitr.tables
     names = {i: name for table in tables for i, name in table.physical_names.items()}
     indexes = {(i, e.id): e.name for t in tables for i in t.physical_ids for e in t.indexes}
     wrong = defaultdict(list)

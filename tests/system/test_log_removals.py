@@ -12,13 +12,17 @@ from bkctl.codec.tso import format_ts
 from tests.restore.rows import rows_of
 from tests.support.console import bkctl
 from tests.support.oracles import require_shared
+from tests.support.real_stores import real_backups
 from tests.support.soak import IS_SOAK
 
 pytestmark = pytest.mark.thorough
 
 
-def take_log(folder: Path) -> Path:
-    shutil.copytree(require_shared() / "pitr/log", folder, copy_function=shutil.copyfile)
+def take_log(folder: Path, source: Path | None = None) -> Path:
+    """Copy a real log, and link its base backup beside it."""
+    source = source or real_backups()
+    folder.with_name("full").symlink_to(source / "full")
+    shutil.copytree(source / "log", folder, copy_function=shutil.copyfile)
     for each in (folder, *folder.rglob("*")):
         each.chmod(0o700)
     return folder
@@ -26,7 +30,7 @@ def take_log(folder: Path) -> Path:
 
 def run(command: str, log: Path, out: Path, *options: object) -> tuple[int, object]:
     """Return the exit code and the data of a command."""
-    source = ("--storage", require_shared() / "pitr/full", "--log", log, *options)
+    source = ("--storage", log.with_name("full"), "--log", log, *options)
     shutil.rmtree(out, ignore_errors=True)
     if command == "export":
         code = bkctl("export", *source, "--to", out, "--format", "csv", "--jobs", 1).code
@@ -36,10 +40,10 @@ def run(command: str, log: Path, out: Path, *options: object) -> tuple[int, obje
         code = bkctl("restore", *source, "--to", out, "--allow-gaps").code
         return code, rows_of(out) if out.exists() else None
     if command == "scan":
-        outcome = bkctl("scan", *source, "--start-key", "bazaar.members_r", "--limit", 0)
+        outcome = bkctl("scan", *source, "--start-key", "shop.customers_r", "--limit", 0)
     else:
         base = bkctl("show", *source[:2], "--json").document
-        extra = ("--format", "jsonl") if command == "changes" else ("--filter", "bazaar.*")
+        extra = ("--format", "jsonl") if command == "changes" else ("--filter", "shop.*")
         outcome = bkctl(command, *source, "--start-ts", base["end_ts"], *extra)
     return outcome.code, outcome.stdout
 
@@ -53,7 +57,7 @@ def test_every_single_removal(tmp_path: Path, command: str) -> None:
     assert (code, bool(truth)) == (0, True)
     files = sorted(each for each in log.rglob("*") if each.is_file())
     others = [each for each in files if each.suffix not in (".log", ".meta")]
-    for file in files if IS_SOAK else [*files[10::20], *others[1:]]:
+    for file in files if IS_SOAK else [*files[10 :: len(files) // 3], *others[1:]]:
         file.rename(aside)
         code, found = run(command, log, out)
         assert code in (2, 5) or (code, found) == (0, truth), file
@@ -73,7 +77,7 @@ def test_skip_damaged_reads_a_log_without_metadata(tmp_path: Path, command: str)
 
 
 def test_a_corrupt_file_costs_only_its_tables_and_later_times(tmp_path: Path) -> None:
-    log, out = take_log(tmp_path / "log"), tmp_path / "out"
+    log, out = take_log(tmp_path / "log", require_shared() / "pitr"), tmp_path / "out"
     _, truth = run("export", log, out)
     meta = sorted(log.glob("v1/backupmeta/*"))[11]
     group = Metadata.FromString(meta.read_bytes()).file_groups[0]
@@ -96,9 +100,9 @@ def test_a_corrupt_file_costs_only_its_tables_and_later_times(tmp_path: Path) ->
 def test_a_restore_lists_the_keys_of_a_damaged_log_as_lost(tmp_path: Path) -> None:
     log = take_log(tmp_path / "log")
     shutil.rmtree(log / "v1/backupmeta")
-    source = ("--storage", require_shared() / "pitr/full", "--log", log, "--skip-damaged")
-    target = ("--to", tmp_path / "out", "--filter", "bazaar.members", "--allow-gaps")
+    source = ("--storage", log.with_name("full"), "--log", log, "--skip-damaged")
+    target = ("--to", tmp_path / "out", "--filter", "shop.customers", "--allow-gaps")
     document = bkctl("restore", *source, *target, "--dry-run", "--json").document
     assert document["lost"]
-    assert all("bazaar.members" in each["tables"] for each in document["lost"])
+    assert all("shop.customers" in each["tables"] for each in document["lost"])
     assert document["uncertain"]

@@ -19,7 +19,7 @@ from bkctl.storage.base import ChangedError
 from examples.tikv_store import TikvStore
 from tests.support.backup_schedule import chain_shows, store_shows
 from tests.support.console import bkctl
-from tests.support.oracles import require_shared
+from tests.support.real_stores import real_backups
 from tests.system.test_year_of_cron import fill_disk
 from tests.tidb.made import MadeTidb
 
@@ -224,7 +224,7 @@ def test_status_shows_times_sizes_checks_and_age(site, tmp_path):
 
 
 def test_a_stopped_log_is_reported(site, monkeypatch):
-    log = require_shared() / "pitr" / "log"
+    log = real_backups() / "log"
     end = (int(site.run("status", "--log", log, "--json").document["log"]["end_ts"]) >> 18) / 1000
     for age, is_stalled in (600, False), (7200, True):
         monkeypatch.setattr(time, "time", lambda age=age: end + age)

@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.backup.parts.commands import Fleet
-from tests.support.real_stores import unpack
+from tests.support.real_stores import truth, unpack
 
-END_TS = 470684903272611843
+FIRST_ID, SECOND_ID, STALE_ID = truth("txn-three")["store_ids"]
+"""The IDs of tikv1, tikv2 and tikv3, which died first."""
+END_TS = truth("txn-three")["windows"][-1]["end_ts"]
 ACKED = {
     "end_ts": END_TS,
     "start_key": "7480000000000003",
@@ -20,13 +22,13 @@ ACKED = {
 
 
 @pytest.fixture(scope="session")
-def dead3(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    return unpack("dead3", tmp_path_factory.mktemp("dead3"))
+def stores(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    return unpack("txn-three", tmp_path_factory.mktemp("txn-three"))
 
 
 @pytest.fixture(scope="session")
-def taken_once(dead3: list[Path], tmp_path_factory: pytest.TempPathFactory) -> Fleet:
-    fleet = Fleet(dead3, tmp_path_factory.mktemp("taken") / "repository", **ACKED)
+def taken_once(stores: list[Path], tmp_path_factory: pytest.TempPathFactory) -> Fleet:
+    fleet = Fleet(stores, tmp_path_factory.mktemp("taken") / "repository", **ACKED)
     fleet.parts(0, 1, 2, 0)
     return fleet
 

@@ -24,7 +24,7 @@ from bkctl.source.plan import tidb_safe_point as stored_safe_point
 from bkctl.source.results import RangeFailure
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet, content
-from tests.backup.parts.conftest import ACKED, END_TS
+from tests.backup.parts.conftest import ACKED, END_TS, FIRST_ID, SECOND_ID, STALE_ID
 from tests.backup.parts.test_seal_real import ACKED as FIGURES
 from tests.backup.parts.test_seal_real import figures, options_of, window_of
 from tests.backup.parts.test_seal_refusals import rewrite, state_of
@@ -63,8 +63,8 @@ def begun(fleet: Fleet, number: int, *more: object) -> subprocess.CompletedProce
     )
 
 
-def test_stores_that_wait_need_only_one_run_each(dead3: list[Path], tmp_path: Path) -> None:
-    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+def test_stores_that_wait_need_only_one_run_each(stores: list[Path], tmp_path: Path) -> None:
+    fleet = Fleet(stores, tmp_path / "repository", **ACKED)
     with ThreadPoolExecutor() as threads:
         for done in threads.map(lambda number: begun(fleet, number, "--wait", "50s"), range(3)):
             assert done.returncode == 0, done.stderr
@@ -73,7 +73,7 @@ def test_stores_that_wait_need_only_one_run_each(dead3: list[Path], tmp_path: Pa
     for _ in range(3):
         if done_seal.code == 0:
             break
-        for number, store in enumerate((2, 3, 1)):
+        for number, store in enumerate((FIRST_ID, SECOND_ID, STALE_ID)):
             if any(f"(store {store})" in remedy for remedy in done_seal.document["remedies"]):
                 assert begun(fleet, number).returncode == 0
         done_seal = fleet.seal()
@@ -82,9 +82,9 @@ def test_stores_that_wait_need_only_one_run_each(dead3: list[Path], tmp_path: Pa
 
 
 def test_store_backup_after_gc_has_passed_is_rejected(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fleet = Fleet(dead3, tmp_path / "repository", end_ts=END_TS)
+    fleet = Fleet(stores, tmp_path / "repository", **ACKED)
     assert fleet.part(0).code == 0
     monkeypatch.setattr(stored_safe_point, "fallback_safe_point", lambda *_: END_TS + 1)
     assert fleet.part(1).code == 0  # the other store's replicas count, so nothing is read
@@ -93,21 +93,21 @@ def test_store_backup_after_gc_has_passed_is_rejected(
     assert "GC may have removed versions" in refused.stderr
 
 
-def test_waiting_for_other_stores_times_out(dead3: list[Path], tmp_path: Path) -> None:
-    done = Fleet(dead3, tmp_path / "repository", **ACKED).part(2, "--wait", "1s")
+def test_waiting_for_other_stores_times_out(stores: list[Path], tmp_path: Path) -> None:
+    done = Fleet(stores, tmp_path / "repository", **ACKED).part(2, "--wait", "1s")
     assert done.code == 3
-    assert "--part has not run for store 2, 3" in done.document["left"][0]
+    assert f"--part has not run for store {FIRST_ID}, {SECOND_ID}" in done.document["left"][0]
     assert "--wait timed out" in done.stderr
 
 
-def test_incremental_backup_continues_from_a_sealed_one(dead3: list[Path], tmp_path: Path) -> None:
+def test_incremental_backup_continues_from_a_sealed_one(stores: list[Path], tmp_path: Path) -> None:
     full, last = window_of("full1"), window_of("full2")
     storage = tmp_path / "repository"
-    first = Fleet(dead3, storage, name="a", incremental=True, end_ts=full["end_ts"])
+    first = Fleet(stores, storage, name="a", incremental=True, end_ts=full["end_ts"])
     first.parts(0, 1, 2, 0)
     sealed = first.seal().document
     assert (sealed["start_ts"], bool(sealed["contents"])) == (0, True)
-    second = Fleet(dead3, storage, name="b", incremental=True, end_ts=last["end_ts"])
+    second = Fleet(stores, storage, name="b", incremental=True, end_ts=last["end_ts"])
     second.parts(0, 1, 2, 0)
     done = second.seal()
     assert done.code == 0, done.stderr
@@ -170,16 +170,16 @@ def test_chain_continues_if_all_files_came_from_one_store(taken: Fleet) -> None:
     assert together.code == 0, together.stderr
 
 
-def test_seal_fails_if_the_base_is_no_longer_the_newest(dead3: list[Path], tmp_path: Path) -> None:
+def test_seal_fails_if_the_base_is_no_longer_the_newest(stores: list[Path], tmp_path: Path) -> None:
     storage = tmp_path / "repository"
     keys = {name: ACKED[name] for name in ("start_key", "end_key")}
     times = [window_of(name)["end_ts"] for name in ("full1", "full2", "acked")]
-    base = Fleet(dead3, storage, name="n0", end_ts=times[0], **keys)
+    base = Fleet(stores, storage, name="n0", end_ts=times[0], **keys)
     base.parts(0, 1, 0)
     assert base.seal().code == 0
-    late = Fleet(dead3, storage, name="late", incremental=True, end_ts=times[2], **keys)
+    late = Fleet(stores, storage, name="late", incremental=True, end_ts=times[2], **keys)
     late.parts(0)
-    between = Fleet(dead3, storage, name="between", incremental=True, end_ts=times[1], **keys)
+    between = Fleet(stores, storage, name="between", incremental=True, end_ts=times[1], **keys)
     between.parts(0, 1, 0)
     assert between.seal().code == 0
     done = late.seal()
@@ -199,8 +199,8 @@ def locked(stores: list[Path], storage: Path) -> Fleet:
 
 
 @pytest.fixture(scope="module")
-def decided_once(dead3: list[Path], tmp_path_factory: pytest.TempPathFactory) -> Fleet:
-    fleet = locked(dead3, tmp_path_factory.mktemp("decided") / "repository")
+def decided_once(stores: list[Path], tmp_path_factory: pytest.TempPathFactory) -> Fleet:
+    fleet = locked(stores, tmp_path_factory.mktemp("decided") / "repository")
     fleet.part(0)
     fleet.part(1)
     fleet.parts(2, 0, 1)
@@ -227,7 +227,7 @@ def test_offline_locks_are_resolved_as_on_a_single_machine(decided: Fleet) -> No
 
 def test_inferred_lock_outcomes_require_unchanged_raft_states(decided: Fleet) -> None:
     fleet = decided
-    state = state_of(fleet, 1)
+    state = state_of(fleet, STALE_ID)
     elsewhere = [
         structs.replace(each, last_term=each.last_term + 1)
         if each.start_key < b"\x70" and each.last_term
@@ -236,20 +236,20 @@ def test_inferred_lock_outcomes_require_unchanged_raft_states(decided: Fleet) ->
     ]
     assert elsewhere != list(state.replica_statuses)
     for changes in ({"is_live": True}, {"replica_statuses": tuple(elsewhere)}):
-        rewrite(fleet, 1, **changes)
+        rewrite(fleet, STALE_ID, **changes)
         done = fleet.seal()
         assert done.code == 3, done.stderr
         assert any(
             "has not backed up this range" in each["message"] for each in done.document["errors"]
         )
-        rewrite(fleet, 1, replica_statuses=state.replica_statuses, is_live=False)
+        rewrite(fleet, STALE_ID, replica_statuses=state.replica_statuses, is_live=False)
     assert fleet.seal().code == 0
 
 
 def test_unresolvable_locks_prevent_sealing(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fleet = locked(dead3, tmp_path / "repository")
+    fleet = locked(stores, tmp_path / "repository")
     asked = []
 
     def resolve(ask: AskCluster, failures: list[RangeFailure]) -> list[RangeFailure | None]:
@@ -260,25 +260,26 @@ def test_unresolvable_locks_prevent_sealing(
     monkeypatch.setattr(AskCluster, "__call__", resolve)
     monkeypatch.setattr("bkctl.source.locks._APPLY_SECONDS", 0.1)
     living = ("--pd", "pd:2379", "--gc-safe-point", "1", "--wait-locks", "0s")
-    with in_use(dead3[0]), in_use(dead3[1]):
-        codes = [begun(fleet, number).returncode for number in (0, 1, 0)]
-        codes.append(begun(fleet, 0, "--wait-locks", "1s").returncode)
-        codes.append(fleet.part(0, *living).code)
+    # The Region with the locks is assigned to the second store.
+    with in_use(stores[0]), in_use(stores[1]):
+        codes = [begun(fleet, number).returncode for number in (1, 0, 1)]
+        codes.append(begun(fleet, 1, "--wait-locks", "1s").returncode)
+        codes.append(fleet.part(1, *living).code)
     assert 4 in codes
     assert codes[-1] == codes[-2] == codes[-3]
-    assert set(asked) == {("pd:2379", truth("dead3")["cluster_id"], asked[0][2])}
+    assert set(asked) == {("pd:2379", truth("txn-three")["cluster_id"], asked[0][2])}
     done = fleet.seal()
     assert done.code == 4, done.stderr
     assert "after the lock's transaction has ended" in done.document["errors"][0]["message"]
     assert not (fleet.folder / "backupmeta").exists()
 
 
-def test_all_stores_use_the_same_encryption(dead3: list[Path], tmp_path: Path) -> None:
+def test_all_stores_use_the_same_encryption(stores: list[Path], tmp_path: Path) -> None:
     key = tmp_path / "key"
     key.write_text("ab" * 16)
     key.chmod(0o600)
     crypter = {"crypter.method": "aes128-ctr", "crypter.key_file": key}
-    fleet = Fleet(dead3, tmp_path / "repository", **ACKED, **crypter)
+    fleet = Fleet(stores, tmp_path / "repository", **ACKED, **crypter)
     fleet.parts(0, 1, 0)
     assert fleet.part(2, "--crypter.method", "plaintext").code == 2
     done = fleet.seal()
@@ -290,9 +291,9 @@ def test_all_stores_use_the_same_encryption(dead3: list[Path], tmp_path: Path) -
 def test_sealed_report_lists_the_per_store_backups(taken: Fleet) -> None:
     done = taken.seal()
     assert [(part["store_id"], part["ranges"]) for part in done.document["parts"]] == [
-        (1, 0),
-        (2, 1),
-        (3, 0),
+        (STALE_ID, 0),
+        (FIRST_ID, 1),
+        (SECOND_ID, 0),
     ]
     stored = json.loads((taken.folder / "report.json").read_text())
     assert stored["parts"] == done.document["parts"]

@@ -32,10 +32,10 @@ def test_running_store_needs_a_margin_after_end_ts() -> None:
     assert is_end_ts_safely_past(END_TS, END_MS + 10_000, is_live=True)
 
 
-def test_running_stores_can_be_backed_up_and_sealed(dead3: list[Path], tmp_path: Path) -> None:
-    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+def test_running_stores_can_be_backed_up_and_sealed(stores: list[Path], tmp_path: Path) -> None:
+    fleet = Fleet(stores, tmp_path / "repository", **ACKED)
     with ExitStack() as held:
-        for store in dead3:
+        for store in stores:
             held.enter_context(in_use(store))
         for number in (0, 1, 0):
             assert begun(fleet, number).returncode == 0
@@ -48,11 +48,11 @@ def test_running_stores_can_be_backed_up_and_sealed(dead3: list[Path], tmp_path:
 @pytest.mark.xdist_group("object-stores")
 @pytest.mark.parametrize("kind", some("gcs", soak=("s3", "azblob")))
 def test_stores_coordinate_through_a_bucket_with_retention(
-    dead3: list[Path], kind: str, endpoints: Endpoints
+    stores: list[Path], kind: str, endpoints: Endpoints
 ) -> None:
     with keeping(kind, endpoints[kind]) as url_of:
         url = url_of("fleet", "&retain=30d")
-        fleet = Fleet(dead3, Path("unused"), **ACKED)
+        fleet = Fleet(stores, Path("unused"), **ACKED)
         fleet.storage = url  # type: ignore[assignment]
         fleet.parts(0, 1, 0, 1)
         done = fleet.seal()
@@ -62,8 +62,8 @@ def test_stores_coordinate_through_a_bucket_with_retention(
         assert is_all_kept(url, fleet.name)
 
 
-def test_interrupted_store_backup_resumes(dead3: list[Path], tmp_path: Path) -> None:
-    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+def test_interrupted_store_backup_resumes(stores: list[Path], tmp_path: Path) -> None:
+    fleet = Fleet(stores, tmp_path / "repository", **ACKED)
     fleet.parts(0, 1)
     killed = beside(*_words(fleet, 0), script=_KILLED)
     assert killed.returncode == -9, killed.stderr
@@ -93,8 +93,8 @@ def _words(fleet: Fleet, number: int) -> list[object]:
     ]
 
 
-def test_suggested_commands_run_as_printed(dead3: list[Path], tmp_path: Path) -> None:
-    fleet = Fleet(dead3, tmp_path / "my repository", compression="lz4", **ACKED)
+def test_suggested_commands_run_as_printed(stores: list[Path], tmp_path: Path) -> None:
+    fleet = Fleet(stores, tmp_path / "my repository", compression="lz4", **ACKED)
     fleet.parts(1, 0)
     for _ in range(4):
         done = fleet.seal()

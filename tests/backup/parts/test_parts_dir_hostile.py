@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.backup.parts.commands import Fleet
+from tests.backup.parts.conftest import FIRST_ID
 from tests.backup.parts.test_seal_real import ACKED as FIGURES
 from tests.backup.parts.test_seal_real import figures
 from tests.support.soak import rounds, some
@@ -114,7 +115,7 @@ def signed(data: bytes) -> bytes:
 def test_invalid_state_file_is_rejected(taken_once: Fleet, tmp_path: Path, content: bytes) -> None:
     fleet = fresh(taken_once, tmp_path / "repository")
     for data in (content, signed(content)):
-        (fleet.folder / "parts/store-2.state").write_bytes(data)
+        (fleet.folder / f"parts/store-{FIRST_ID}.state").write_bytes(data)
         done = fleet.seal()
         assert done.code == 3, done.stderr
-        assert "store-2.state" in done.stderr
+        assert f"store-{FIRST_ID}.state" in done.stderr

@@ -19,7 +19,7 @@ from bkctl.errors import CancelledError
 from bkctl.source.plan import tidb_safe_point
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet
-from tests.backup.parts.conftest import ACKED, END_TS
+from tests.backup.parts.conftest import ACKED, END_TS, FIRST_ID, SECOND_ID, STALE_ID
 from tests.backup.parts.test_seal_refusals import rewrite, sealed, state_of
 from tests.remote.dask.stores import figures
 from tests.support.backup_schedule import chain_shows
@@ -46,62 +46,65 @@ def part(store: Path, storage: Path, wait: str, *more: object) -> Outcome:
 
 
 def test_round_is_taken_over_and_a_late_store_withdraws(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def die(*_: object) -> None:
         raise CancelledError(0)
 
     storage, told = tmp_path / "repository", tmp_path / "told"
-    for store in dead3[:2]:
+    for store in stores[:2]:
         # The store opens or joins the round, and dies after recording its state.
         with monkeypatch.context() as patch:
             patch.setattr(register.Joining, "joined", die)
             patch.setattr("bkctl.backup.parts.replica_selection.Waiting.for_change", die)
             assert part(store, storage, "1h").code >= 128
-    done = part(dead3[0], storage, "0s", "--json", "--on-success", f"cat > {told}")
+    done = part(stores[0], storage, "0s", "--json", "--on-success", f"cat > {told}")
     assert done.code == 0, done.stderr
-    assert [each["store_id"] for each in json.loads(told.read_text())["parts"]] == [2, 3]
-    assert "warning: store 1 was not read" in done.stderr
-    assert "warning: the backup on store 3 stopped before it had finished" in done.stderr
+    assert [each["store_id"] for each in json.loads(told.read_text())["parts"]] == [
+        FIRST_ID,
+        SECOND_ID,
+    ]
+    assert f"warning: store {STALE_ID} was not read" in done.stderr
+    assert f"warning: the backup on store {SECOND_ID} stopped before it had finished" in done.stderr
     told.unlink()
-    late = part(dead3[2], storage, "0s", "--on-success", f"cat > {told}")
+    late = part(stores[2], storage, "0s", "--on-success", f"cat > {told}")
     assert (late.code, "came too late" in late.stderr, told.exists()) == (0, True, False), (
         late.stderr
     )
     assert [path.parent.name for path in storage.glob("*/backup.lock")] == [done.document["name"]]
     # An hour later, the other stores have stopped taking backups, which must not go unnoticed.
     monkeypatch.setattr(run_round, "time", SimpleNamespace(time=lambda: time.time() + 3500))
-    assert part(dead3[2], storage, "0s").code == 3
+    assert part(stores[2], storage, "0s").code == 3
 
 
 def test_a_late_store_withdraws_if_an_earlier_round_had_a_longer_wait(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def die(*_: object) -> None:
         raise CancelledError(0)
 
     storage = tmp_path / "repository"
-    for wait, stores in (("2h", dead3[1:]), ("1h", dead3[:2])):
-        for store in stores:
+    for wait, present in (("2h", stores[1:]), ("1h", stores[:2])):
+        for store in present:
             with monkeypatch.context() as patch:
                 patch.setattr(register.Joining, "joined", die)
                 patch.setattr("bkctl.backup.parts.replica_selection.Waiting.for_change", die)
                 assert part(store, storage, wait).code >= 128
-        assert part(stores[0], storage, "0s").code == 0
-    late = part(dead3[2], storage, "0s")
+        assert part(present[0], storage, "0s").code == 0
+    late = part(stores[2], storage, "0s")
     assert (late.code, "warning: this store came too late" in late.stderr) == (0, True), late.stderr
 
 
 def test_store_alone_fails_and_its_stale_round_is_not_joined(
-    dead3: list[Path], tmp_path: Path
+    stores: list[Path], tmp_path: Path
 ) -> None:
-    runs = [part(store, tmp_path / "repository", "0s", "--json") for store in dead3[:2]]
+    runs = [part(store, tmp_path / "repository", "0s", "--json") for store in stores[:2]]
     assert [each.code for each in runs] == [3, 3], runs[1].stderr
     assert runs[0].document["name"] != runs[1].document["name"]
 
 
-def test_remedy_keeps_the_options_of_the_host(dead3: list[Path], tmp_path: Path) -> None:
-    fleet = Fleet(dead3, tmp_path / "repository", resolve_locks=True, wait_locks="1m", **ACKED)
+def test_remedy_keeps_the_options_of_the_host(stores: list[Path], tmp_path: Path) -> None:
+    fleet = Fleet(stores, tmp_path / "repository", resolve_locks=True, wait_locks="1m", **ACKED)
     limits = "--read-limit", "1000000000", "--priority", "normal"
     done = fleet.part(0, "--wait", "0s", "--log-format", "json", *limits)
     assert '"published"' not in done.stderr
@@ -112,10 +115,10 @@ def test_remedy_keeps_the_options_of_the_host(dead3: list[Path], tmp_path: Path)
 
 
 def test_seal_mentions_gc_if_ranges_of_a_running_cluster_are_missing(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bkctl.backup.parts.seal.may_be_collected", lambda *_: True)
-    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+    fleet = Fleet(stores, tmp_path / "repository", **ACKED)
     fleet.parts(1)
     assert "GC life time" not in fleet.seal().stderr
     monkeypatch.setattr(Quorum, "is_dead", False)
@@ -124,26 +127,26 @@ def test_seal_mentions_gc_if_ranges_of_a_running_cluster_are_missing(
 
 
 def test_safe_point_from_pd_is_checked_again_if_gc_is_not_held(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bkctl.clients.safe_point.fetch_gc_safe_point", lambda *_: END_TS - 1)
     monkeypatch.setattr("bkctl.clients.settled_tso.take_settled_tso", lambda *_, **__: None)
     monkeypatch.setattr(tidb_safe_point, "stored_safe_point", lambda _: END_TS + 1)
-    fleet = Fleet(dead3, tmp_path / "repository", allow_minority=True, **ACKED)
+    fleet = Fleet(stores, tmp_path / "repository", allow_minority=True, **ACKED)
     done = fleet.part(0, "--pd", "127.0.0.1:0", "--gc-ttl", "0s", "--no-resolve-locks")
     assert (done.code, "GC may have removed" in done.stderr) == (2, True), done.stderr
-    assert "--gc-ttl 0s" in shlex.join(state_of(fleet, 2).options)
+    assert "--gc-ttl 0s" in shlex.join(state_of(fleet, FIRST_ID).options)
     # The same holds if PD does not accept the service safe point.
     monkeypatch.setattr("bkctl.source.gc_hold.GcHold.begin", lambda *_, **__: False)
     done = fleet.part(0, "--pd", "127.0.0.1:0", "--gc-ttl", "25h", "--no-resolve-locks")
     assert (done.code, "GC may have removed" in done.stderr) == (2, True), done.stderr
-    assert "--gc-ttl 25h" in shlex.join(state_of(fleet, 2).options)
+    assert "--gc-ttl 25h" in shlex.join(state_of(fleet, FIRST_ID).options)
 
 
 def test_seal_says_once_that_gc_has_passed(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+    fleet = Fleet(stores, tmp_path / "repository", **ACKED)
     fleet.parts(1)
     monkeypatch.setattr(tidb_safe_point, "fallback_safe_point", lambda *_: END_TS + 1)
     assert fleet.part(0).code == 2
@@ -155,29 +158,30 @@ def test_seal_says_once_that_gc_has_passed(
 
 @pytest.mark.parametrize("is_offline", [False, True])
 def test_late_store_with_a_newer_log_does_not_undo_finished_ranges(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_offline: bool
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_offline: bool
 ) -> None:
     monkeypatch.setattr(Quorum, "is_dead", is_offline)
-    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+    fleet = Fleet(stores, tmp_path / "repository", **ACKED)
     fleet.parts(1, 0, 2)
     newer = [
-        replace(each, last_term=each.last_term + 1) for each in state_of(fleet, 1).replica_statuses
+        replace(each, last_term=each.last_term + 1)
+        for each in state_of(fleet, STALE_ID).replica_statuses
     ]
-    rewrite(fleet, 1, replica_statuses=tuple(newer))
+    rewrite(fleet, STALE_ID, replica_statuses=tuple(newer))
     sealed(fleet)
     report = json.loads((fleet.folder / "report.json").read_text())
     assert len(report["parts"]) == (2 if is_offline else 3)
 
 
 def test_final_range_keeps_the_recovery_point_of_its_own_snapshot(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def as_if_read_earlier(state: tuple[int, ...], *_: int) -> tuple[int, ...]:
         return as_final(state, 1, 2)
 
     monkeypatch.setattr(Quorum, "is_dead", False)
     monkeypatch.setattr("bkctl.backup.parts.part.as_final", as_if_read_earlier)
-    fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
+    fleet = Fleet(stores, tmp_path / "repository", **ACKED)
     fleet.parts(1, 0, 2)
     done = fleet.seal()
     assert (done.code, {each["through"] for each in done.document["covered"]}) == (0, {2})
@@ -208,7 +212,7 @@ def test_selected_tables_are_backed_up_incrementally(tmp_path: Path) -> None:
 
 
 def test_a_store_that_has_joined_is_waited_for_beyond_the_timeout(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage, slow_runs = tmp_path / "repository", []
 
@@ -217,35 +221,35 @@ def test_a_store_that_has_joined_is_waited_for_beyond_the_timeout(
 
     with monkeypatch.context() as patch:
         patch.setattr(run_round._Member, "run", die)
-        assert part(dead3[1], storage, "1h").code >= 128
+        assert part(stores[1], storage, "1h").code >= 128
     is_expected = run_round._Member._is_store_expected
 
     def finish_the_slow_store(member: run_round._Member) -> bool:
         if (expected := is_expected(member)) and not slow_runs:
             keys = "--start-key", ACKED["start_key"], "--end-key", ACKED["end_key"]
-            arguments = "--db", dead3[1], "--storage", storage, "--incremental", "--wait", "0s"
+            arguments = "--db", stores[1], "--storage", storage, "--incremental", "--wait", "0s"
             slow_runs.append(process("backup", "--part", *arguments, *keys))
         return expected
 
     monkeypatch.setattr(run_round._Member, "_is_store_expected", finish_the_slow_store)
-    done = part(dead3[0], storage, "0s")
+    done = part(stores[0], storage, "0s")
     assert done.code == 0, done.stderr
     assert len(slow_runs) == len(list(storage.glob("*/backupmeta"))) == 1
 
 
 def test_a_late_store_withdraws_if_the_missed_round_is_sealed_after_it_opened_its_own(
-    dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def die(*_: object) -> None:
         raise CancelledError(0)
 
     storage = tmp_path / "repository"
-    for store in dead3[:2]:
+    for store in stores[:2]:
         with monkeypatch.context() as patch:
             patch.setattr(register.Joining, "joined", die)
             patch.setattr("bkctl.backup.parts.replica_selection.Waiting.for_change", die)
             assert part(store, storage, "1h").code >= 128
-    assert part(dead3[0], storage, "0s").code == 0
+    assert part(stores[0], storage, "0s").code == 0
     (sealed_meta,) = storage.glob("*/backupmeta")
     hidden, run = sealed_meta.parent.rename(tmp_path / "missed"), run_round._Member.run
 
@@ -254,6 +258,6 @@ def test_a_late_store_withdraws_if_the_missed_round_is_sealed_after_it_opened_it
         return run(member)
 
     monkeypatch.setattr(run_round._Member, "run", seal_the_missed_round_and_run)
-    late = part(dead3[2], storage, "0s")
+    late = part(stores[2], storage, "0s")
     assert (late.code, "came too late" in late.stderr) == (0, True), late.stderr
     assert [path.parent for path in storage.glob("*/backup.lock")] == [sealed_meta.parent]

@@ -8,22 +8,16 @@ from typing import Any
 import pytest
 
 from tests.backup.parts.commands import Fleet, content
+from tests.backup.parts.conftest import FIRST_ID, SECOND_ID, STALE_ID
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import some
 from tests.system.real_tikv.test_power_loss import cut
 
 pytestmark = pytest.mark.thorough
 
-ACKED = 600, 146_700, f"{2079901543250119461:016x}"
 
-
-@pytest.fixture(scope="module")
-def stores(dead3: list[Path]) -> list[Path]:
-    return dead3
-
-
-def window_of(name: str) -> dict[str, Any]:
-    found: dict[str, Any] = next(w for w in truth("dead3")["windows"] if w["name"] == name)
+def window_of(name: str, data_set: str = "txn-three") -> dict[str, Any]:
+    found: dict[str, Any] = next(w for w in truth(data_set)["windows"] if w["name"] == name)
     return found
 
 
@@ -35,6 +29,9 @@ def options_of(window: dict[str, Any]) -> dict[str, Any]:
 
 def figures(report: Any) -> tuple[object, ...]:
     return report["total_kvs"], report["total_bytes"], report["crc64xor"]
+
+
+ACKED = figures(window_of("acked"))
 
 
 @pytest.mark.parametrize(
@@ -50,7 +47,7 @@ def test_sealed_backups_match_those_of_tikv(stores: list[Path], tmp_path: Path, 
     assert figures(report) == figures(window)
     together = fleet.together(0, 1, 2)
     assert content(report) == content(together)
-    assert [part["store_id"] for part in report["parts"]] == [1, 2, 3]
+    assert [part["store_id"] for part in report["parts"]] == [STALE_ID, FIRST_ID, SECOND_ID]
     assert {each["region_id"]: each["why"] for each in report["replicas"]} == {
         each["region_id"]: each["why"] for each in together["replicas"]
     }
@@ -70,24 +67,25 @@ def test_two_stores_have_all_acknowledged_writes_after_power_loss(tmp_path: Path
     stores = unpack("dead3", tmp_path)
     cut(stores[0] / "db/000018.log", 998_903)
     cut(stores[1] / "db/000018.log", 125_820)
-    fleet = Fleet(stores, tmp_path / "repository", **options_of(window_of("acked")))
+    fleet = Fleet(stores, tmp_path / "repository", **options_of(window_of("acked", "dead3")))
     fleet.parts(1, 0, 1)
     done = fleet.seal()
     assert done.code == 0, done.stderr
-    assert figures(done.document) == ACKED
+    assert figures(done.document) == (600, 146_700, f"{2079901543250119461:016x}")
 
 
-def test_one_store_alone_is_refused_with_the_remedy(stores: list[Path], tmp_path: Path) -> None:
-    fleet = Fleet(stores, tmp_path / "repository", **options_of(window_of("acked")))
+def test_one_store_alone_is_refused_with_the_remedy(tmp_path: Path) -> None:
+    stores = unpack("dead3", tmp_path)
+    fleet = Fleet(stores, tmp_path / "repository", **options_of(window_of("acked", "dead3")))
     fleet.parts(2)
     done = fleet.seal()
     assert done.code == 3
     assert not (fleet.folder / "backupmeta").exists()
     assert {error["kind"] for error in done.document["errors"]} == {"not_leader"}
     assert "1 of the Region's 3 voters are available" in done.document["errors"][0]["message"]
-    assert [remedy[:30] for remedy in done.document["remedies"]] == [
-        "on the machine of store 2: bkc",
-        "on the machine of store 3: bkc",
+    assert [remedy.partition(" backup")[0] for remedy in done.document["remedies"]] == [
+        "on the machine of store 2: bkctl",
+        "on the machine of store 3: bkctl",
     ]
     # Both of what is asked for make a majority with it.
     fleet.parts(1, 0)

@@ -15,15 +15,15 @@ from bkctl.backup.parts.state import PartState
 from bkctl.repository.backup_dir.checkpoint import write_checkpoints
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet
-from tests.backup.parts.conftest import ACKED, END_TS
+from tests.backup.parts.conftest import ACKED, END_TS, FIRST_ID, SECOND_ID
 from tests.backup.parts.test_seal_real import ACKED as FIGURES
 from tests.backup.parts.test_seal_real import figures
 from tests.support.console import bkctl
-from tests.support.real_stores import unpack
+from tests.support.real_stores import truth, unpack
 from tests.system.real_tikv.test_power_loss import cut
 
 # The store that tikv1 is, and that the acknowledged writes are read from.
-CHOSEN, FIRST = 2, 0
+CHOSEN, FIRST = FIRST_ID, 0
 
 
 def refused(fleet: Fleet, what: str, store: int = CHOSEN) -> None:
@@ -109,7 +109,7 @@ def test_state_written_before_end_ts_by_the_storage_clock_is_rejected(taken: Fle
 def test_store_of_another_cluster_is_rejected(taken: Fleet) -> None:
     ident = structs.replace(state_of(taken, CHOSEN).ident, cluster_id=1)
     rewrite(taken, CHOSEN, ident=ident)
-    refused(taken, "it belongs to cluster 1, not 77117")
+    refused(taken, f"it belongs to cluster 1, not {truth('txn-three')['cluster_id']}")
 
 
 def test_unapplied_committed_entries_are_rejected(taken: Fleet) -> None:
@@ -153,8 +153,8 @@ def test_corrupt_or_misplaced_state_file_is_rejected(taken: Fleet) -> None:
     whole = path.read_bytes()
     path.write_bytes(whole.replace(b'"last_index": ', b'"last_index": 1', 1))
     refused(taken, "its checksum is wrong")
-    shutil.copy(taken.folder / "parts/store-3.state", path)
-    refused(taken, "the state of a different store, store 3")
+    shutil.copy(taken.folder / f"parts/store-{SECOND_ID}.state", path)
+    refused(taken, f"the state of a different store, store {SECOND_ID}")
     taken.parts(FIRST)
     sealed(taken)
 
@@ -164,7 +164,7 @@ def test_checkpoint_with_files_of_another_store_is_rejected(taken: Fleet) -> Non
         (finished,) = PartsFolder(storage, taken.name).records(CHOSEN)
         files = []
         for file in finished.files:
-            name = f"3{file.name.removeprefix(str(CHOSEN))}"
+            name = f"{SECOND_ID}{file.name.removeprefix(str(CHOSEN))}"
             shutil.copy(taken.folder / file.name, taken.folder / name)
             files.append(structs.replace(file, name=name))
         folder = f"parts-done/store-{CHOSEN}"
@@ -192,10 +192,10 @@ def test_seal_writes_metrics_and_runs_hooks(taken: Fleet, tmp_path: Path) -> Non
 
 
 def test_range_backed_up_by_two_stores_is_used_once(taken: Fleet) -> None:
-    own, other = (taken.folder / f"parts-done/store-{number}" for number in (CHOSEN, 3))
+    own, other = (taken.folder / f"parts-done/store-{number}" for number in (CHOSEN, SECOND_ID))
     shutil.rmtree(other, ignore_errors=True)
     shutil.copytree(own, other)
-    (taken.folder / "3_10_5_doubled.sst").write_bytes(b"of another store")
+    (taken.folder / f"{SECOND_ID}_10_5_doubled.sst").write_bytes(b"of another store")
     sealed(taken)
 
 
@@ -236,7 +236,7 @@ def test_store_with_an_older_raft_log_is_rejected(taken: Fleet) -> None:
 
 @pytest.mark.thorough
 def test_corrupt_copy_of_a_store_is_rejected(taken: Fleet, tmp_path: Path) -> None:
-    copy = unpack("dead3", tmp_path)[FIRST]
+    copy = unpack("txn-three", tmp_path)[FIRST]
     log = copy / "raft-engine/0000000000000001.raftlog"
     cut(log, _last_sound(log) - 20_000)
     again = Fleet([copy], taken.storage, **ACKED)
@@ -332,15 +332,15 @@ def test_other_commands_treat_an_unsealed_backup_as_incomplete(taken: Fleet) -> 
     ],
 )
 def test_incompatible_options_are_rejected(
-    dead3: list[Path], tmp_path: Path, options: tuple[object, ...], what: str
+    stores: list[Path], tmp_path: Path, options: tuple[object, ...], what: str
 ) -> None:
-    done = Fleet(dead3, tmp_path / "repository", **ACKED).part(0, *options)
+    done = Fleet(stores, tmp_path / "repository", **ACKED).part(0, *options)
     assert (done.code, what in done.stderr) == (2, True), done.stderr
     assert not (tmp_path / "repository").exists()
 
 
-def test_part_takes_one_store_and_wait_requires_part(dead3: list[Path], tmp_path: Path) -> None:
-    done = Fleet(dead3, tmp_path / "repository", **ACKED).part(0, "--db", dead3[1])
+def test_part_takes_one_store_and_wait_requires_part(stores: list[Path], tmp_path: Path) -> None:
+    done = Fleet(stores, tmp_path / "repository", **ACKED).part(0, "--db", stores[1])
     assert (done.code, "specify one --db" in done.stderr) == (2, True)
-    plain = bkctl("backup", "--db", dead3[0], "--wait", "5m", "--region-map", "store")
+    plain = bkctl("backup", "--db", stores[0], "--wait", "5m", "--region-map", "store")
     assert (plain.code, "--wait requires --part" in plain.stderr) == (2, True)

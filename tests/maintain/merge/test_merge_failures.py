@@ -35,7 +35,8 @@ from tests.restore.directory.test_run import fingerprint
 from tests.sst.mutations import without_properties
 from tests.support.generated_stores import generated_stores
 from tests.support.handmade_backups import check_all, existing
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.oracles import read_oracle
+from tests.support.real_stores import raw_backup
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup, files_of
 
@@ -271,7 +272,7 @@ def test_an_incremental_whose_base_is_gone_is_refused(repository: Path) -> None:
 
 
 def test_a_raw_backup_alone_is_not_merged() -> None:
-    real = require_shared() / "br-raw-v5.2.1"
+    real = raw_backup()
     chain = plan_merge(MergeRequest(parse_storage(str(real)))).chain
     assert (len(chain.backups), chain.findings, chain.family) == (1, (), "default")
 

@@ -26,7 +26,9 @@ from tests.system.real_tikv.conftest import Unpacked
 
 pytestmark = pytest.mark.thorough
 
-NAMES = some("one", "raw-V2", soak=("dead3", "titan", "raw-V1", "raw-V1TTL"))
+NAMES = some(
+    "txn-titan", "rawkv-v2", soak=("one", "raw-V2", "dead3", "titan", "raw-V1", "raw-V1TTL")
+)
 NORMAL = eraftpb_pb2.EntryNormal
 
 ApplyState = raft_serverpb_pb2.RaftApplyState
@@ -127,7 +129,7 @@ def test_real_raft_log_matches_the_reference_reader(
 def test_committed_entries_are_the_same_on_all_replicas(unpacked: Unpacked, tmp_path: Path) -> None:
     entries: dict[tuple[int, int], bytes] = {}
     compared = 0
-    for _, log in logs_of(unpacked("dead3"), tmp_path):
+    for _, log in logs_of(unpacked("txn-three"), tmp_path):
         for region_id in log.region_ids():
             local = log.raft_local_state(region_id)
             assert local is not None
@@ -140,7 +142,7 @@ def test_committed_entries_are_the_same_on_all_replicas(unpacked: Unpacked, tmp_
 
 
 def test_only_needed_entries_of_a_real_log_are_kept(unpacked: Unpacked, tmp_path: Path) -> None:
-    (store,) = unpacked("one")
+    (store,) = unpacked("txn-titan")
     states = read_kv(store, tmp_path)
     keep = {region_id: state.applied_index for region_id, state in states.items()}
     with PinnedRaftEngine([store / "raft-engine"], copy_to=tmp_path) as pinned:

@@ -6,13 +6,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.support.real_stores import truth
+
 # What the records of tikv1, tikv2 and tikv3 say.
-STORE_IDS = (2, 3, 1)
+STORE_IDS = FIRST_ID, SECOND_ID, _ = truth("txn-three")["store_ids"]
 
 
-def write_cluster_file(path: Path, stores: Sequence[Path]) -> Path:
+def write_cluster_file(path: Path, stores: Sequence[Path], ids: Sequence[int] = STORE_IDS) -> Path:
     """A file for --cluster."""
-    lines = [f'{STORE_IDS[int(store.name[-1]) - 1]} = "{store}"' for store in stores]
+    lines = [f'{ids[int(store.name[-1]) - 1]} = "{store}"' for store in stores]
     path.write_text("\n".join(["[stores]", *lines, ""]))
     return path
 

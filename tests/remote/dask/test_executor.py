@@ -41,7 +41,14 @@ from tests.remote.dask.machines import (
     finished,
     is_gone,
 )
-from tests.remote.dask.stores import STORE_IDS, figures, window_options, write_cluster_file
+from tests.remote.dask.stores import (
+    FIRST_ID,
+    SECOND_ID,
+    STORE_IDS,
+    figures,
+    window_options,
+    write_cluster_file,
+)
 from tests.support.console import Outcome, bkctl
 from tests.support.real_stores import require_real, truth, unpack
 from tests.support.soak import IS_SOAK, some
@@ -53,14 +60,14 @@ pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("dask")]
 
 
 def window(name: str) -> dict[str, object]:
-    found: dict[str, object] = next(w for w in truth("dead3")["windows"] if w["name"] == name)
+    found: dict[str, object] = next(w for w in truth("txn-three")["windows"] if w["name"] == name)
     return found
 
 
 @pytest.fixture(scope="module")
 def stores(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """Not to be changed."""
-    return unpack("dead3", tmp_path_factory.mktemp("dead3"))
+    return unpack("txn-three", tmp_path_factory.mktemp("txn-three"))
 
 
 @pytest.fixture(scope="module")
@@ -125,7 +132,7 @@ def back_up(cluster: DaskCluster, file: Path, repository: Path, *options: object
     return bkctl(*asked_for(cluster, file, repository, *options))
 
 
-SLOW = ("--rate-limit", "2MiB", "--log-format", "json", "--progress", "plain")
+SLOW = ("--rate-limit", "64KiB", "--log-format", "json", "--progress", "plain")
 
 
 def begin_slowly(
@@ -169,7 +176,7 @@ def test_backups_match_those_of_a_local_run(
     tmp_path: Path,
     name: str,
 ) -> None:
-    workers(*(f"store-{store_id}=2" for store_id in (*STORE_IDS, 2)))
+    workers(*(f"store-{store_id}=2" for store_id in (*STORE_IDS, FIRST_ID)))
     file = write_cluster_file(tmp_path / "cluster.toml", stores)
     repository = tmp_path / name
     done = back_up(cluster, file, repository, *window_options(window(name)))
@@ -202,13 +209,13 @@ def test_locks_are_resolved_as_in_a_local_run(
 ) -> None:
     majority(workers)
     file = write_cluster_file(tmp_path / "cluster.toml", stores[:2])
-    end_ts = truth("dead3")["windows"][-1]["end_ts"] + (1 << 40)
+    end_ts = truth("txn-three")["windows"][-1]["end_ts"] + (1 << 40)
     options = ("--end-ts", end_ts, "--start-key", LOCKED, "--resolve-locks")
     done = back_up(cluster, file, tmp_path / "repository", *options)
     assert done.code == 0, done.stderr
     local = bkctl(
         "backup",
-        *(word for each in (0, 1) for word in ("--db", stores[each])),
+        *(word for each in (1, 0) for word in ("--db", stores[each])),
         "--region-map",
         "store",
         "--storage",
@@ -301,10 +308,10 @@ def test_directory_of_another_store_is_rejected(
 ) -> None:
     majority(workers)
     file = tmp_path / "cluster.toml"
-    file.write_text(f'[stores]\n3 = "{stores[0]}"\n')
+    file.write_text(f'[stores]\n{SECOND_ID} = "{stores[0]}"\n')
     done = back_up(cluster, file, tmp_path / "repository")
     assert done.code == 2
-    assert "is store 2; correct the path in the --cluster file" in done.stderr
+    assert f"is store {FIRST_ID}; correct the path in the --cluster file" in done.stderr
     assert cluster.private_folders == []
 
 
@@ -313,10 +320,10 @@ def test_invalid_store_path_is_reported_with_its_host(
 ) -> None:
     majority(workers)
     file = tmp_path / "cluster.toml"
-    file.write_text(f'[stores]\n3 = "{tmp_path / "none"}"\n')
+    file.write_text(f'[stores]\n{SECOND_ID} = "{tmp_path / "none"}"\n')
     done = back_up(cluster, file, tmp_path / "repository")
     assert done.code == 2
-    assert "store 3 on " in done.stderr
+    assert f"store {SECOND_ID} on " in done.stderr
     assert str(tmp_path / "none") in done.stderr
     assert len(done.stderr.splitlines()) == 1
 
@@ -337,7 +344,7 @@ def test_another_worker_finishes_the_ranges_of_a_lost_one(
     agents = agents_of(lost)
     assert agents
     lost.process.send_signal(signal.SIGKILL if how == "killed" else signal.SIGSTOP)
-    workers("store-2=2")
+    workers(f"store-{FIRST_ID}=2")
     done = finished(began)
     assert done.code == 0, done.stderr
     assert figures(done.report) == figures(window("full2"))
@@ -364,7 +371,7 @@ def taken(
         selects_replicas=True,
         storage=parse_storage(str(repository)),
         scope=Scope(int(str(window("full2")["end_ts"]))),
-        rate_limit=2 << 20,
+        rate_limit=64 << 10,
     )
     with Scheduler(cluster.executor.replace("dask", "tcp")) as scheduler:
         return take_backup(asked, listener, executor=DaskExecutor(scheduler, stores, grace=grace))
@@ -389,8 +396,8 @@ def test_ranges_fail_when_their_store_has_no_worker_left(
     messages = {error.message for error in report.errors}
     assert len(messages) == 1
     (message,) = messages
-    assert "store 2: the Dask worker that read it was lost" in message
-    assert "--resources store-2=2" in message
+    assert f"store {FIRST_ID}: the Dask worker that read it was lost" in message
+    assert f"--resources store-{FIRST_ID}=2" in message
     assert {error.kind for error in report.errors} == {"other"}
     assert not list(tmp_path.rglob("backupmeta"))
 
@@ -401,9 +408,10 @@ def test_store_without_a_worker_is_reported(
     stores: list[Path],
     tmp_path: Path,
 ) -> None:
-    workers("store-2=2")
+    workers(f"store-{FIRST_ID}=2")
     file = write_cluster_file(tmp_path / "cluster.toml", stores[:2])
-    with pytest.raises(UsageError, match=r"store 3: no Dask worker .* --resources store-3=2"):
+    message = f"store {SECOND_ID}: no Dask worker .* --resources store-{SECOND_ID}=2"
+    with pytest.raises(UsageError, match=message):
         taken(cluster, file, tmp_path / "repository", Quiet(), grace=1)
 
 
@@ -415,7 +423,7 @@ def test_another_version_is_refused(
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text("import bkctl; bkctl.__version__ = '0.0.9'")
     path = os.pathsep.join([str(tmp_path), str(Path(__file__).parents[3])])
-    workers("store-2=2", PYTHONPATH=path)
+    workers(f"store-{FIRST_ID}=2", PYTHONPATH=path)
     file = write_cluster_file(tmp_path / "cluster.toml", stores[:1])
     done = back_up(cluster, file, tmp_path / "repository")
     assert done.code == 2
@@ -456,11 +464,11 @@ def tls_settings(folder: Path) -> dict[str, str]:
 
 def test_encryption_key_is_sent_over_tls_and_never_logged(tmp_path: Path) -> None:
     """That of the backup; the store's own is one of its machine, which the worker reads there."""
-    (store,) = unpack("encrypted", tmp_path)
-    master_key = require_real("encrypted") / "master.key"
+    (store,) = unpack("txn-encrypted", tmp_path)
+    master_key = require_real("txn-encrypted") / "master.key"
     file = tmp_path / "cluster.toml"
     file.write_text(f'[[store]]\nid = 1\npath = "{store}"\nmaster-key = "{master_key}"\n')
-    asked = next(w for w in truth("encrypted")["windows"] if w["name"] == "full2")
+    asked = next(w for w in truth("txn-encrypted")["windows"] if w["name"] == "full2")
     secret = "5ec2e7" * 5 + "00"
     crypter = ("--crypter.method", "aes128-ctr", "--crypter.key", secret)
     with dask_cluster(tmp_path / "dask", tls=tls_settings(tmp_path)) as cluster:
@@ -597,12 +605,12 @@ def test_corrupt_stores_are_repaired_from_each_other(
     workers(*(f"store-{store_id}=1" for store_id in STORE_IDS))
     copies = [shutil.copytree(store, tmp_path / store.name) for store in stores]
     for path in (path for store in copies[:2] for path in (store / "db").glob("*.sst")):
-        if len(data := bytearray(path.read_bytes())) > 100_000:
+        if len(data := bytearray(path.read_bytes())) > 20_000:
             data[len(data) // 3] ^= 1
             path.write_bytes(data)
     file, wanted = (
         write_cluster_file(tmp_path / "cluster.toml", copies),
-        truth("dead3")["windows"][0],
+        truth("txn-three")["windows"][0],
     )
     done = back_up(cluster, file, tmp_path / "repository", *window_options(wanted))
     assert done.code == 0, done.stderr

@@ -24,11 +24,12 @@ from tests.remote.dask.machines import (
     gcs_on,
     network,
 )
-from tests.remote.dask.stores import STORE_IDS, figures, window_options, write_cluster_file
+from tests.remote.dask.stores import figures, window_options, write_cluster_file
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import rounds
 from tests.system.real_tikv.test_power_loss import cut, kv_log
 
+STORE_IDS = (2, 3, 1)
 ROUNDS = rounds(0, soak=12)
 
 pytestmark = [
@@ -95,12 +96,12 @@ class Site:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     folder = tmp_path_factory.mktemp("site")
+    stores = unpack("dead3", folder)
     with ExitStack() as stack:
         net = stack.enter_context(network())
-        stores = unpack("dead3", folder)
         cluster = stack.enter_context(dask_cluster(folder / "dask", net.add()))
         endpoint = stack.enter_context(gcs_on(cluster, net.add()))
-        file = write_cluster_file(folder / "cluster.toml", stores)
+        file = write_cluster_file(folder / "cluster.toml", stores, STORE_IDS)
         yield Site(net, cluster, net.add(), endpoint, stores, file)
 
 
@@ -118,7 +119,7 @@ def test_backups_from_three_stores_and_from_two_are_exact(site: Site) -> None:
         done = site.backup(f"all-{window['name']}", *window_options(window))
         assert done.code == 0, (window["name"], done.stderr)
         assert figures(done.report) == figures(window), window["name"]
-    two = write_cluster_file(site.cluster.folder / "two.toml", site.stores[:2])
+    two = write_cluster_file(site.cluster.folder / "two.toml", site.stores[:2], STORE_IDS)
     acked = next(w for w in truth("dead3")["windows"] if w["name"] == "acked")
     site.file, three = two, site.file
     done = site.backup("two", *window_options(acked))
@@ -133,7 +134,7 @@ def test_backup_is_exact_after_power_loss_on_two_stores(site: Site, tmp_path: Pa
     stores = unpack("dead3", tmp_path)
     cut(kv_log(stores[0]), 998_903)
     cut(kv_log(stores[1]), 125_820)
-    before, site.file = site.file, write_cluster_file(tmp_path / "cut.toml", stores[:2])
+    before, site.file = site.file, write_cluster_file(tmp_path / "cut.toml", stores[:2], STORE_IDS)
     acked = next(w for w in truth("dead3")["windows"] if w["name"] == "acked")
     done = site.backup("power-loss", *window_options(acked))
     site.file = before

@@ -23,7 +23,7 @@ from tests.storage.clouds import url_of
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import copy_real
 from tests.support.console import bkctl
-from tests.support.oracles import require_shared
+from tests.support.real_stores import require_real
 from tests.support.soak import IS_SOAK
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.made import index, number, row_key, row_v2
@@ -222,8 +222,8 @@ def test_a_corrupt_file_fails_an_export_alike(made, on_hosts, tmp_path):
 
 @soak
 def test_an_encrypted_backup_of_br_is_read_at_its_own_url(on_hosts, tmp_path):
-    source = "--storage", copy_real(tmp_path / "br", "br85/encrypted") / "encrypted"
-    key_file = require_shared() / "br85/key.hex"
+    source = "--storage", copy_real(tmp_path / "br", "encrypted") / "encrypted"
+    key_file = require_real("shop") / "backup.key"
     source += "--crypter.method", "aes256-ctr", "--crypter.key-file", key_file
     verified = on_hosts("verify", *source, "--level", "rows", "--no-against")
     exported = on_hosts("export", *source, "--to", tmp_path / "remote")

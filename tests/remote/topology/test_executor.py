@@ -40,7 +40,7 @@ def hosts(tmp_path):
 
 @pytest.fixture(scope="module")
 def stores(tmp_path_factory):
-    return unpack("dead3", tmp_path_factory.mktemp("it's $(true) `here`"))
+    return unpack("txn-three", tmp_path_factory.mktemp("it's $(true) `here`"))
 
 
 def run(hosts, *arguments, accepts_new=True):
@@ -54,7 +54,7 @@ def test_a_backup_needs_only_a_quorum_and_no_shared_directory(hosts, stores, tmp
     hosts.add([*stores[:2], tmp_path / "missing"])
     down_port = hosts.add(stores[2:])
     hosts.stop(1)
-    window, storage = truth("dead3")["windows"][0], ["--storage", tmp_path / "backups"]
+    window, storage = truth("txn-three")["windows"][0], ["--storage", tmp_path / "backups"]
     meta = yaml.safe_load((hosts.cluster_dir / "meta.yaml").read_text())
     meta["topology"]["pd_servers"] = [{"host": "127.0.0.1", "client_port": down_port}]
     (hosts.cluster_dir / "meta.yaml").write_text(yaml.safe_dump(meta))
@@ -159,8 +159,8 @@ def test_workers_need_credentials_and_end_with_a_killed_coordinator(hosts, store
     port = hosts.add(stores[:2])
     command = [sys.executable, "-m", "bkctl", "backup", "--topology", str(hosts.cluster_dir)]
     command += ["--ssh-accept-new", "--ssh-known-hosts", str(tmp_path / "known")]
-    command += ["--storage", str(tmp_path / "to"), "--rate-limit", "64KiB"]
-    command += map(str, window_options(truth("dead3")["windows"][0]))
+    command += ["--storage", str(tmp_path / "to"), "--rate-limit", "4KiB"]
+    command += map(str, window_options(truth("txn-three")["windows"][0]))
     environment = {**os.environ, "HOME": str(hosts.home)}
     with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as coordinator:
         try:

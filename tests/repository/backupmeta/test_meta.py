@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import hashlib
 import random
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -19,9 +18,8 @@ from bkctl.repository.backupmeta.meta import (
     open_end,
 )
 from bkctl.repository.backupmeta.stream_parser import MAX_INDEX_DEPTH
+from tests.support.oracles import require_shared
 from tests.support.plain_readers import decode_meta
-
-REAL = Path(__file__).parents[4] / "shared" / "br-raw-v5.2.1" / "backupmeta"
 
 U64 = st.integers(0, 2**64 - 1)
 FIGURE = st.integers(0, 2**63 - 1)
@@ -87,9 +85,8 @@ def test_ordinary_end_keys_are_unchanged(end_key: bytes) -> None:
 
 
 def test_a_real_backupmeta_is_read() -> None:
-    if not REAL.exists():
-        pytest.skip("the real backup br-raw-v5.2.1 is not at hand")
-    data = REAL.read_bytes()
+    real = require_shared() / "br-raw-v5.2.1" / "backupmeta"
+    data = real.read_bytes()
     meta = decode_meta(data, "backupmeta")
     assert meta.is_raw_kv
     assert meta.cluster_id == 7017629392171242369
@@ -106,7 +103,7 @@ def test_a_real_backupmeta_is_read() -> None:
         # That version recorded what it counted, but no checksum.
         assert (file.total_kvs, file.total_bytes, file.crc64xor) == (500, 42_500, 0)
         assert file.cf == "default"
-        assert sha256((REAL.parent / file.name).read_bytes()) == file.sha256
+        assert sha256((real.parent / file.name).read_bytes()) == file.sha256
     # What it wrote, no more and no less, is what is written again.
     assert len(encode_meta(meta)) == len(data) == 614
     assert decode_meta(encode_meta(meta), "again") == meta

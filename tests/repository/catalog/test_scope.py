@@ -20,6 +20,7 @@ from tests.support.br.table_backups import (
     row_key,
 )
 from tests.support.console import bkctl
+from tests.support.real_stores import sql_moments
 
 SHOP, CRM = {"shop.orders": 10, "shop.items": 11}, {"crm.people": 20}
 CLUSTER = {**SHOP, **CRM, "__TiDB_BR_Temporary_mysql.user": 4}
@@ -193,13 +194,22 @@ def test_real_chains_of_two_databases(tmp_path):
     assert kept(tmp_path, "--keep-last", 1) == {"shop", "crm", "shop-inc", "crm-inc"}
 
 
+def test_a_table_renamed_into_a_database_is_a_hole_in_its_real_chain(tmp_path):
+    copy_real(tmp_path, "shop", "crm", "shop-inc", "crm-inc")
+    assert bases(tmp_path) == {"shop-inc": "shop", "crm-inc": "crm"}
+    assert holes(tmp_path, "shop-inc") == []
+    (hole,) = holes(tmp_path, "crm-inc")
+    table_id = sql_moments()[-1]["tables"]["crm.notes"]["table_id"]
+    assert f"left out keys 748{table_id:015X} to" in hole
+
+
 @pytest.mark.thorough
 def test_the_ddl_history_of_a_real_backup_proves_a_drop(tmp_path):
     from bkctl.repository.catalog.listing import read_catalog
     from bkctl.repository.retention.dropped_tables import DropHistory
     from bkctl.storage.local import LocalStorage
 
-    storage = LocalStorage(copy_real(tmp_path, "br85/crm", "br85/full"))
+    storage = LocalStorage(copy_real(tmp_path, "crm", "later"))
     crm, full = read_catalog(storage).backups
     history = DropHistory(storage, (crm, full))
     dropped = [each.name for each in crm.facts.br_tables.tables if history.was_dropped(each, full)]

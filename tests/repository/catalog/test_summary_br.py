@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.br.table_backups import br_backup, copy_real
 from tests.support.console import bkctl
-from tests.support.oracles import require_shared
+from tests.support.real_stores import require_real
 
 SHOP = {"shop.orders": 10}
 OF_BR = (
@@ -65,16 +65,21 @@ def test_a_stray_sst_file_does_not_hide_a_missing_one(tmp_path):
 
 @pytest.fixture
 def key() -> tuple[object, ...]:
-    return "--crypter.method", "aes256-ctr", "--crypter.key-file", require_shared() / "br85/key.hex"
+    return (
+        "--crypter.method",
+        "aes256-ctr",
+        "--crypter.key-file",
+        require_real("shop") / "backup.key",
+    )
 
 
 @pytest.mark.thorough
 def test_an_encrypted_backup_is_read_as_br_wrote_it(tmp_path, key):
-    repository = copy_real(tmp_path / "r", "br85/encrypted", "br85/full")
+    repository = copy_real(tmp_path / "r", "encrypted", "later")
     assert bkctl("verify", "--all", "--level", "deep", "--storage", repository, *key).code == 0
     rows = [
-        bkctl("scan", name, "--storage", repository, "--start-key", "crm.parent_r", *key).stdout
-        for name in ("encrypted", "full")
+        bkctl("scan", name, "--storage", repository, "--start-key", "crm.contacts_r", *key).stdout
+        for name in ("encrypted", "later")
     ]
     assert rows[0] == rows[1] != ""
     assert bkctl("copy", repository, tmp_path / "copy", "encrypted", *key).code == 0
@@ -90,7 +95,7 @@ def test_an_encrypted_backup_is_read_as_br_wrote_it(tmp_path, key):
 
 @pytest.mark.parametrize("has_key", [False, True])
 def test_a_missing_or_wrong_key_is_named(tmp_path, has_key):
-    copy_real(tmp_path, "br85/encrypted")
+    copy_real(tmp_path, "encrypted")
     key = ("--crypter.method", "aes256-ctr", "--crypter.key", "ab" * 32) if has_key else ()
     expected = "with a different key" if has_key else "specify --crypter.method"
     for command in (
@@ -108,12 +113,12 @@ def test_a_missing_or_wrong_key_is_named(tmp_path, has_key):
 
 @pytest.mark.parametrize("name", ["datafile.000000001", "schema.000000002"])
 def test_corrupt_encrypted_metadata_is_detected(tmp_path, key, flip_bytes, name):
-    flip_bytes(copy_real(tmp_path, "br85/encrypted") / f"encrypted/backupmeta.{name}", 900, 1)
+    flip_bytes(copy_real(tmp_path, "encrypted") / f"encrypted/backupmeta.{name}", 900, 1)
     assert bkctl("verify", "--level", "size", "--storage", tmp_path, *key).code == 5
 
 
 def test_a_log_backup_is_listed_with_its_range_and_never_chosen(tmp_path):
-    copy_real(tmp_path, "pitr/full", "pitr/log")
+    copy_real(tmp_path, "full", "log")
     _, log = bkctl("list", "--storage", tmp_path, "--json").document["backups"]
     assert (log["state"], log["kind"], log["orphan"]) == ("log", "log", False)
     checkpoint = (tmp_path / "log/v1/global_checkpoint/1.ts").read_bytes()
@@ -133,7 +138,7 @@ def test_a_log_backup_is_listed_with_its_range_and_never_chosen(tmp_path):
 
 
 def test_verify_finds_a_missing_data_file_of_a_log_backup(tmp_path):
-    copy_real(tmp_path, "pitr/log")
+    copy_real(tmp_path, "log")
     verified = bkctl("verify", "--storage", tmp_path / "log", "--json")
     assert (verified.code, verified.document["files"]) == (0, len(list(tmp_path.rglob("*.log"))))
     min(tmp_path.rglob("*.log")).unlink()
@@ -141,7 +146,7 @@ def test_verify_finds_a_missing_data_file_of_a_log_backup(tmp_path):
 
 
 def test_the_copy_of_a_log_backup_is_brought_up_to_date(tmp_path):
-    source, target = copy_real(tmp_path / "source", "pitr/log"), tmp_path / "target"
+    source, target = copy_real(tmp_path / "source", "log"), tmp_path / "target"
     later = max((source / "log/v1/backupmeta").iterdir())
     shutil.move(later, tmp_path / "later")
     assert bkctl("copy", source, target).code == 0

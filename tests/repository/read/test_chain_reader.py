@@ -23,7 +23,7 @@ from tests.maintain.merge.chains import END, WEEK, generated_chain
 from tests.restore.rows import rows_of
 from tests.source.model import test_key_coverage as clusters
 from tests.source.worker.test_raw_range_api_v2 import RawHistory, take
-from tests.support.oracles import require_shared
+from tests.support.real_stores import raw_backup
 from tests.support.soak import rounds, some
 from tests.support.take_backup import backup, files_of
 
@@ -114,12 +114,12 @@ def test_api_v2_rawkv_data_is_read_as_of_the_end_timestamp(seed: int, tmp_path: 
 
 
 def test_a_real_rawkv_backup_of_br_is_read(tmp_path: Path) -> None:
-    with reading(require_shared() / "br-raw-v5.2.1") as reader:
+    with reading(raw_backup()) as reader:
         pairs = [(each.key, each.value) for each in reader.scan(b"", b"")]
         assert len(pairs) == 1000
         for key, value in pairs[::100]:
             assert reader.get(key).value == value
-        assert reader.get(b"test\0").state is KeyState.NOT_FOUND
+        assert reader.get(b"key\0").state is KeyState.NOT_FOUND
         assert reader.get(b"a").state is KeyState.NOT_COVERED
 
 

@@ -28,7 +28,8 @@ from examples.make_store import END_TS
 from tests.conftest import SampleStore
 from tests.support.generated_stores import generated_stores
 from tests.support.inline_execution import inline
-from tests.support.oracles import OracleLine, bench_tool, read_oracle, require_shared, require_tool
+from tests.support.oracles import OracleLine, bench_tool, read_oracle, require_tool
+from tests.support.real_stores import raw_backup
 from tests.support.take_backup import backup, regions_from
 
 STORES = ["mvcc-short", "mvcc-long"]
@@ -172,7 +173,7 @@ def test_a_timestamp_between_backups_selects_the_newest_earlier_backup(
 def test_a_real_raw_backup_is_restored_for_older_tools(tmp_path: Path) -> None:
     ldb = require_tool("ldb")
     real = tmp_path / "real"
-    shutil.copytree(require_shared() / "br-raw-v5.2.1", real)
+    shutil.copytree(raw_backup(), real)
     before = fingerprint(real)
     restored(real, tmp_path / "db")
     told = subprocess.run([ldb, f"--db={tmp_path / 'db'}", "scan"], capture_output=True, check=True)
@@ -182,7 +183,7 @@ def test_a_real_raw_backup_is_restored_for_older_tools(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("edge", [0, 250, 1000])
 def test_a_key_range_of_a_raw_backup_restores_only_its_keys(edge: int, tmp_path: Path) -> None:
-    real = require_shared() / "br-raw-v5.2.1"
+    real = raw_backup()
     restored(real, tmp_path / "all")
     keys = keys_of(tmp_path / "all", "default", is_raw=True)
     start_key, end_key = keys[edge // 4], keys[min(999, edge + 100)]

@@ -15,7 +15,7 @@ from tests.support.real_stores import unpack
 
 @pytest.mark.thorough
 def test_running_quorums_and_absent_stores(tmp_path: Path) -> None:
-    paths = unpack("dead3", tmp_path)
+    paths = unpack("txn-three", tmp_path)
     with open_stores([SourceOptions(path) for path in paths], selects_replicas=True) as stores:
         choices, ids = stores.choices, [source.ident.store_id for source in stores.sources]
     assert choices

@@ -12,7 +12,7 @@ from bkctl.store.datadir.store_ident import API_V1
 from tests.backup.incremental.test_content_digests_raw import KEYS, Pairs, read_out, restored, take
 from tests.maintain.merge.chains import merged, report_of
 from tests.support.console import bkctl
-from tests.support.oracles import require_shared
+from tests.support.real_stores import raw_backup
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -29,7 +29,7 @@ def exported(repository: Path, to: Path, *options: object) -> dict[bytes, bytes]
 
 
 def test_a_raw_backup_of_a_key_range_that_br_took_is_exported(tmp_path: Path) -> None:
-    repository = require_shared() / "br-raw-v5.2.1"
+    repository = raw_backup()
     assert len(exported(repository, tmp_path / "out", "--jobs", 2)) == 1000
 
 

@@ -24,7 +24,7 @@ from bkctl.sst.format.checksums import ChecksumType as StoredChecksum
 from bkctl.sst.format.corruption import Damage, DamageList
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.writer import Compression, SstWriter
-from tests.sst.rocks import SHARED, records, write_sst
+from tests.sst.rocks import records, write_sst
 from tests.sst.table_builder import (
     BytesReader,
     TableBuilder,
@@ -33,6 +33,7 @@ from tests.sst.table_builder import (
     varints,
 )
 from tests.support.plain_readers import block_entries
+from tests.support.real_stores import raw_backup
 from tests.support.soak import rounds
 
 Tune = Callable[[BlockBasedOptions, Options], None]
@@ -111,9 +112,7 @@ def test_every_flipped_bit_of_a_format_0_file_is_found() -> None:
 
 
 def test_every_flipped_bit_of_a_real_backups_footer_is_found() -> None:
-    files = sorted((SHARED / "br-raw-v5.2.1").glob("*.sst"))
-    if not files:
-        pytest.skip("the real backup is not at hand")
+    files = sorted(raw_backup().rglob("*.sst"))
     data = files[0].read_bytes()
     for bit in range(8 * (len(data) - 53), 8 * len(data)):
         assert verify(flipped(data, bit)), bit

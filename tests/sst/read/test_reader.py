@@ -21,8 +21,9 @@ from rocksdict import (
 from bkctl.errors import CorruptionError
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.read.reader import FileReader, SstReader
-from tests.sst.rocks import SHARED, records, write_sst
+from tests.sst.rocks import records, write_sst
 from tests.sst.table_builder import BytesReader, TableBuilder, internal
+from tests.support.oracles import require_shared
 from tests.support.plain_readers import block_entries
 
 Tune = Callable[[BlockBasedOptions, Options], None]
@@ -319,9 +320,8 @@ def test_a_file_of_rocksdbs_own_tool_is_read(tmp_path: Path) -> None:
 
 
 def test_a_real_backups_files_are_read() -> None:
-    files = sorted((SHARED / "br-raw-v5.2.1").glob("*.sst"))
-    if not files:
-        pytest.skip("the real backup is not at hand")
+    files = sorted((require_shared() / "br-raw-v5.2.1").glob("*.sst"))
+    assert files
     content = [pair for path in files for pair in read_all(path)]
     assert len(content) == 1000
     assert all(key.startswith(b"z") and value == b"A" * 64 for key, value in content)
@@ -329,9 +329,8 @@ def test_a_real_backups_files_are_read() -> None:
 
 
 def test_a_stores_files_are_read() -> None:
-    files = sorted((SHARED / "stores").glob("*/*.sst"))
-    if not files:
-        pytest.skip("the sample stores are not at hand")
+    files = sorted((require_shared() / "stores").glob("*/*.sst"))
+    assert files
     for path in files:
         assert read_all(path)
         with FileReader(path) as reader:

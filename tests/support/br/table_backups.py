@@ -7,13 +7,12 @@ import shutil
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-import pytest
-
 from bkctl.codec.proto import backup_pb2
 from bkctl.tidb.tablecodec import TablePart
 from tests.support.br.archives import BrArchive, schema
 from tests.support.handmade_backups import put
 from tests.support.oracles import require_shared
+from tests.support.real_stores import real_backups
 
 CREATE_TABLE, DROP_TABLE, ADD_INDEX, ADD_PARTITION, EXCHANGE_PARTITION = 3, 4, 7, 19, 42
 
@@ -59,11 +58,9 @@ def br_backup(
 
 
 def copy_real(repository: Path, *names: str) -> Path:
-    """Copy backups of the real br, such as `br85/shop`, into a repository."""
+    """Copy real backups, such as `shop-inc` or the shared `br85/crm`, into a repository."""
     for name in names:
-        source = require_shared() / name
-        if not source.is_dir():
-            pytest.skip(f"the real backup {name} is not here")
+        source = (require_shared() if "/" in name else real_backups()) / name
         shutil.copytree(source, repository / source.name, copy_function=shutil.copyfile)
     for path in repository.rglob("*/"):
         path.chmod(0o755)

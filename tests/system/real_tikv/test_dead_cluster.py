@@ -8,7 +8,7 @@ from tests.docs.blocks import blocks_of
 from tests.docs.host import Host
 from tests.support.console import bkctl
 from tests.support.oracles import ROOT
-from tests.support.real_stores import acked_writes
+from tests.support.real_stores import acked_writes, truth
 from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.thorough
 
 @pytest.fixture
 def stores(unpacked):
-    return unpacked("dead3")
+    return unpacked("txn-three")
 
 
 def test_the_parent_directory_of_all_stores_is_enough(stores, tmp_path):
@@ -24,7 +24,7 @@ def test_the_parent_directory_of_all_stores_is_enough(stores, tmp_path):
     done = bkctl("backup", "--db", stores[0].parent, "--storage", repository)
     assert done.code == 0, done.stderr
     assert "contains 3 stores, which are read as one cluster: tikv1, tikv2, tikv3" in done.stderr
-    newest = {key: value for key, value, _ in acked_writes("dead3")}
+    newest = {key: value for key, value, _ in acked_writes("txn-three")}
     found = bkctl("scan", "--storage", repository, "--limit", 0, "--json").document["pairs"]
     shown = {each["key"]: each["value"] for each in found}
     for key, value in newest.items():
@@ -44,7 +44,8 @@ def test_a_single_surviving_store_needs_allow_minority_and_is_flagged(stores, tm
     assert bkctl(*asked).code == 3
     done = bkctl(*asked, "--allow-minority", "--json")
     assert done.code == 7, done.stderr
-    assert len(done.document["minority"]) == 5
+    # The store has missed one split.
+    assert len(done.document["minority"]) == len(truth("txn-three")["region_ids"]) - 1
     assert done.document["complete_through"] == 0
 
 

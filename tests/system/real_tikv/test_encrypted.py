@@ -38,7 +38,7 @@ from tests.system.real_tikv.conftest import Unpacked
 
 pytestmark = pytest.mark.thorough
 
-NAME = "encrypted"
+NAME = "txn-encrypted"
 ROUNDS = rounds(10, soak=1000)
 RAFT_LOG_MAGIC = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5"
 COUNTS = ("total_kvs", "total_bytes", "crc64xor")
@@ -79,10 +79,7 @@ def opened(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
 
 def windows() -> list[dict[str, Any]]:
-    try:
-        return list(truth(NAME)["windows"])
-    except pytest.skip.Exception:
-        return []
+    return list(truth(NAME)["windows"])
 
 
 def take(store: Path, repository: Path, window: dict[str, Any], *options: object) -> Outcome:
@@ -129,7 +126,7 @@ def decrypted(store: Path, key: Path, plain: Path) -> Path:
     shutil.copytree(store / "db", plain / "db")
     shutil.copyfile(store / "last_tikv.toml", plain / "last_tikv.toml")
     for path in (plain / "db").iterdir():
-        info = infos.files.get(f"/var/lib/tikv/encrypted/{store.name}/db/{path.name}")
+        info = infos.files.get(f"/srv/tikv/txn-encrypted/{store.name}/db/{path.name}")
         if info is not None:
             data_key = keys.keys[info.key_id].key
             path.write_bytes(crypt(path.read_bytes(), "aes256-ctr", data_key, info.iv))
@@ -184,7 +181,7 @@ def test_rocksdb_reads_the_same_of_the_decrypted_store(
             found[-1][0]["raft"] = list(source.region_records())
             database.close()
     assert found[0] == found[1]
-    assert sum(map(len, found[0][0].values())) > 17_000
+    assert sum(map(len, found[0][0].values())) > 2500
 
 
 def test_the_last_acknowledged_write_is_backed_up(shown: Path, key: Path) -> None:
@@ -232,7 +229,7 @@ def test_missing_or_wrong_encryption_keys_give_a_one_line_error(
     wrong = tmp_path / "wrong.key"
     EncryptedStore.write_key_file(wrong, bytes(32))
     for options, told in (
-        ([], "--master-key FILE (" + str(store / "last_tikv.toml") + " names /var/lib/tikv"),
+        ([], "--master-key FILE (" + str(store / "last_tikv.toml") + " names /srv/tikv"),
         (["--master-key", wrong], "cannot be decrypted with the master key in"),
         (["--master-key", tmp_path / "none"], "the master key cannot be read (No such file"),
         (["--data-key", wrong], "its master key is held in a KMS (aws"),
@@ -256,7 +253,7 @@ def test_the_key_is_found_where_tikv_has_it(store: Path, key: Path, tmp_path: Pa
     config = store / "last_tikv.toml"
     named = f'path = "{shutil.copyfile(key, tmp_path / "own.key")}"'
     config.write_text(
-        config.read_text().replace('path = "/var/lib/tikv/encrypted/master.key"', named)
+        config.read_text().replace('path = "/srv/tikv/txn-encrypted/master.key"', named)
     )
     full = windows()[0]
     assert counts(take(store, tmp_path / "r", full)) == {name: full[name] for name in COUNTS}

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from examples.make_store import row_key
 from tests.maintain.merge.chains import END, generated_chain
 from tests.restore.into_cluster import Archive, restore
 from tests.support.console import bkctl
@@ -23,10 +24,9 @@ MIDDLE = 440000000000500000
 
 
 def test_a_restored_real_store_matches_tikvs_totals(unpacked: Unpacked, tmp_path: Path) -> None:
-    window = next(window for window in truth("one")["windows"] if window["name"] == "mid")
-    keys = ["--start-key", window["start_key"], "--end-key", window["end_key"]]
-    _backup(unpacked("one")[0], tmp_path, "--end-ts", window["end_ts"], *keys)
-    with Cluster(tmp_path, bounds=[b"b", b"hot/2"]) as cluster:
+    window = next(window for window in truth("txn-titan")["windows"] if window["name"] == "full2")
+    _backup(unpacked("txn-titan")[0], tmp_path, "--end-ts", window["end_ts"])
+    with Cluster(tmp_path, bounds=[row_key(100, 450), row_key(101, 50)]) as cluster:
         _restored(cluster, tmp_path)
         total, count, size = checksum(iter(cluster.contents().items()))
     expected = (window["total_kvs"], window["total_bytes"], window["crc64xor"])
@@ -43,7 +43,7 @@ def test_a_tidb_chain_is_verified_and_restored_to_pd(unpacked: Unpacked, tmp_pat
     assert sum(name.startswith("TiDB_DDL_") for name in cluster.placement.rule_groups) == 1
 
 
-@pytest.mark.parametrize(("name", "api_version"), [("raw-V1TTL", 1), ("raw-V2", 2)])
+@pytest.mark.parametrize(("name", "api_version"), [("rawkv-v1ttl", 1), ("rawkv-v2", 2)])
 def test_rawkv_data_is_restored(
     name: str, api_version: int, unpacked: Unpacked, tmp_path: Path
 ) -> None:

@@ -9,12 +9,15 @@ import pytest
 
 from tests.backup.parts.test_seal_real import figures
 from tests.support.console import bkctl
+from tests.support.real_stores import truth
 from tests.system.real_tikv.conftest import Unpacked
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 
 # Before the cluster's last writes, and before its locks.
-END = 470684891700000000
+END = truth("txn-three")["checkpoints"][1]
+# The stale store has missed one split.
+REGIONS = len(truth("txn-three")["region_ids"]) - 1
 
 
 def back_up(stores: list[Path], repository: Path, *given: object) -> tuple[int, str, str]:
@@ -27,14 +30,14 @@ def back_up(stores: list[Path], repository: Path, *given: object) -> tuple[int, 
 def test_a_backup_without_a_quorum_is_never_reported_as_complete(
     unpacked: Unpacked, tmp_path: Path
 ) -> None:
-    stores, repository = unpacked("dead3"), tmp_path / "repository"
+    stores, repository = unpacked("txn-three"), tmp_path / "repository"
     first = ("--name", "a", "--end-ts", END)
     assert back_up(stores[2:], repository, *first)[0] == 3
     assert back_up(stores[2:], repository, *first, "--resume", "--allow-minority")[0] == 2
     code, out, _ = back_up(
         stores[2:], repository, "--name", "b", "--end-ts", END, "--allow-minority"
     )
-    assert (code, len(json.loads(out)["minority"])) == (7, 5)
+    assert (code, len(json.loads(out)["minority"])) == (7, REGIONS)
     # What follows is compared with it, so that nothing it lacks stays hidden, and is no better.
     again = ("--incremental", "--end-ts", END + 1, "--name", "c", "--allow-minority")
     code, out, err = back_up(stores[2:], repository, *again)

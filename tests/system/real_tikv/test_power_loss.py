@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 
 ROUNDS = rounds(2, soak=200)
 MAX = (1 << 64) - 1
-STORES = some(("dead3", 1), soak=(("one", 0), ("dead3", 0), ("dead3", 2)))
+STORES = some(("txn-three", 1), soak=(("one", 0), ("dead3", 0), ("dead3", 1), ("dead3", 2)))
 
 
 def back_up(store: Path, name: str) -> tuple[int, Any, str]:

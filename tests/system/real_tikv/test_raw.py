@@ -19,7 +19,7 @@ pytestmark = pytest.mark.thorough
 
 @pytest.mark.parametrize(
     ("name", "jobs"),
-    some(("raw-V1", 1), ("raw-V1TTL", 2), soak=(("raw-V1", 2), ("raw-V1TTL", 1))),
+    some(("rawkv-v1", 1), ("rawkv-v1ttl", 2), soak=(("raw-V1", 2), ("raw-V1TTL", 1))),
 )
 def test_rawkv_totals_match_tikvs(unpacked: Unpacked, tmp_path: Path, name: str, jobs: int) -> None:
     (store,) = unpacked(name)
@@ -40,7 +40,7 @@ def test_rawkv_totals_match_tikvs(unpacked: Unpacked, tmp_path: Path, name: str,
 def test_an_api_v2_rawkv_backup_has_only_live_keys(
     unpacked: Unpacked, tmp_path: Path, jobs: int
 ) -> None:
-    (store,) = unpacked("raw-V2")
+    (store,) = unpacked("rawkv-v2")
     repository = tmp_path / "repo"
     options = ["--db", store, "--region-map", "store", "--raw", "--jobs", jobs, "--name", "b"]
     assert bkctl("backup", *options, "--storage", repository, "--keyspace", 0).code == 0
@@ -49,7 +49,7 @@ def test_an_api_v2_rawkv_backup_has_only_live_keys(
     assert bkctl("verify", *at, "--against", store, "--region-map", "store").code == 0
     assert bkctl("restore", *at, "--to", tmp_path / "restored").code == 0
     found = held(tmp_path / "restored", parse_timestamp("now"))
-    assert found == raw_pairs("raw-V2")
+    assert found == raw_pairs("rawkv-v2")
     for keyspace, told in ((0, found), (1, {})):
         target = tmp_path / f"keyspace-{keyspace}"
         assert bkctl("restore", *at, "--to", target, "--keyspace", keyspace).code == 0

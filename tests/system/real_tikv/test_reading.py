@@ -24,10 +24,10 @@ def backed_up(store: Path, tmp_path: Path, *options: object) -> str:
 
 
 def test_acknowledged_writes_are_read_one_by_one(unpacked: Unpacked, tmp_path: Path) -> None:
-    window = next(each for each in truth("one")["windows"] if each["name"] == "acked")
+    window = next(each for each in truth("txn-titan")["windows"] if each["name"] == "acked")
     keys = ("--start-key", window["start_key"], "--end-key", window["end_key"])
-    repository = backed_up(unpacked("one")[0], tmp_path, "--end-ts", window["end_ts"], *keys)
-    last = {key: (value, ts) for key, value, ts in acked_writes("one")}
+    repository = backed_up(unpacked("txn-titan")[0], tmp_path, "--end-ts", window["end_ts"], *keys)
+    last = {key: (value, ts) for key, value, ts in acked_writes("txn-titan")}
     with open_storage(parse_storage(repository)) as storage:
         reader = open_chain(storage)
         for key in sorted(last)[::7]:
@@ -35,7 +35,7 @@ def test_acknowledged_writes_are_read_one_by_one(unpacked: Unpacked, tmp_path: P
             assert (answer.value, answer.commit_ts) == last[key]
 
 
-@pytest.mark.parametrize("name", ["raw-V1", "raw-V1TTL"])
+@pytest.mark.parametrize("name", ["rawkv-v1", "rawkv-v1ttl"])
 def test_raw_pairs_are_read_as_they_were_put(name: str, unpacked: Unpacked, tmp_path: Path) -> None:
     repository = backed_up(unpacked(name)[0], tmp_path, "--raw")
     pairs = raw_pairs(name)

@@ -26,7 +26,7 @@ FIGURES = ("total_kvs", "total_bytes", "crc64xor")
 
 @pytest.fixture
 def store(unpacked: Unpacked) -> Path:
-    return unpacked("titan")[0]
+    return unpacked("txn-titan")[0]
 
 
 def run(*args: object) -> str:
@@ -58,7 +58,7 @@ def options(window: dict[str, Any]) -> list[object]:
 
 @pytest.mark.parametrize(("way", "jobs"), some(("columns", 2), ("rows", 1), soak=(("columns", 1),)))
 def test_backups_match_tikvs(tmp_path: Path, store: Path, way: str, jobs: int) -> None:
-    for window in truth("titan")["windows"]:
+    for window in truth("txn-titan")["windows"]:
         if window["name"] not in WINDOWS:
             continue
         at = ["--storage", tmp_path / "repo", "--name", window["name"], "--jobs", jobs]
@@ -70,7 +70,7 @@ def test_backups_match_tikvs(tmp_path: Path, store: Path, way: str, jobs: int) -
 
 @pytest.mark.usefixtures("at_once")
 def test_a_chain_is_verified_merged_and_restored(tmp_path: Path, store: Path) -> None:
-    windows = {window["name"]: window for window in truth("titan")["windows"]}
+    windows = {window["name"]: window for window in truth("txn-titan")["windows"]}
     incremental = windows["inc13"]
     full = {**windows["full1"], "end_key": incremental["end_key"]}
     at: list[object] = ["--storage", tmp_path / "repo"]

@@ -31,7 +31,9 @@ def doctor(store: Path) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.parametrize("name", some("tidb85", soak=("one", "titan", "dead3", "restarted")))
+@pytest.mark.parametrize(
+    "name", some("txn-titan", soak=("tidb85", "one", "titan", "dead3", "restarted"))
+)
 def test_the_rows_of_an_unlisted_file_are_saved(
     unpacked: Unpacked, tmp_path: Path, name: str
 ) -> None:
@@ -75,7 +77,7 @@ def test_other_replicas_replace_an_unlisted_file(unpacked: Unpacked, tmp_path: P
         assert done.code == 0, done.stderr
         return dict(done.document)
 
-    intact = unpacked("dead3")
+    intact = unpacked("txn-three")
     truth = backup(intact)
     for file in unlist.live_files(intact[0] / "db"):
         store = linked(intact[0], tmp_path / str(file.number))

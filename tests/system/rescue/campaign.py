@@ -38,6 +38,7 @@ from tests.system.rescue.rounds import Round, Settings, damages_of, play
 from tests.system.rescue.summary import summary
 
 WEIGHTS = {"one": 2, "titan": 3, "tidb85": 3, "dead3": 3, "encrypted": 3, "restarted": 3}
+IN_REPOSITORY = ("txn-three", "txn-titan", "txn-encrypted")
 """How often each set is chosen. Those that take longer are chosen less often.
 
 Only `restarted` has SST files of the lock and raft column families.
@@ -105,7 +106,7 @@ class Campaign:
 
 def set_of(seed: int, names: Sequence[str]) -> str:
     names = sorted(names)
-    return Random(seed).choices(names, [WEIGHTS[name] for name in names])[0]
+    return Random(seed).choices(names, [WEIGHTS.get(name, 3) for name in names])[0]
 
 
 def _seeds(text: str) -> range:
@@ -123,7 +124,7 @@ def _parse_arguments() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--seeds", "--seed", type=_seeds, nargs="+", required=True, metavar="A-B")
-    add("--sets", nargs="+", choices=list(WEIGHTS), default=list(WEIGHTS))
+    add("--sets", nargs="+", choices=[*WEIGHTS, *IN_REPOSITORY], default=list(WEIGHTS))
     add("--jobs", type=int, default=2, help="the number of rounds to play at a time")
     add("--log", type=Path, help="append the rounds to this file instead of printing them")
     add("--keep", type=_absolute, help="play one round in this new directory, and keep its files")

@@ -79,7 +79,7 @@ def play(result: Round, intact: Path, truth: Truth, folder: Path, settings: Sett
     if changed := sorted({name for name, _ in before.items() ^ _state(root).items()}):
         result.violations["source-changed"] = ", ".join(changed)
     is_confined = len({damage.store for damage in result.damages}) == 1
-    if result.set == "dead3" and is_confined and (result.saved < 1 or result.stale):
+    if result.set in ("dead3", "txn-three") and is_confined and (result.saved < 1 or result.stale):
         result.violations["replica-unused"] = "only one store of three is damaged"
     if settings.with_ldb and result.set in _LDB_SETS:
         _repair_with_ldb(result, truth, folder)

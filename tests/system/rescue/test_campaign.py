@@ -9,16 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.real_stores import require_real
+from tests.support.oracles import require_shared
 from tests.support.soak import IS_SOAK, rounds
 
 pytestmark = pytest.mark.thorough
 
 
 def test_the_command_that_the_doctor_prints_keeps_every_guarantee() -> None:
-    require_real("titan")
+    if IS_SOAK:
+        require_shared()
     count = rounds(2, 100)
-    options = ["--seeds", f"1-{count}", *([] if IS_SOAK else ["--sets", "titan"])]
+    options = ["--seeds", f"1-{count}", *([] if IS_SOAK else ["--sets", "txn-titan"])]
     done = subprocess.run(
         [sys.executable, "-m", "tests.system.rescue.campaign", "--jobs", "1", *options],
         cwd=Path(__file__).parents[3],

@@ -17,17 +17,16 @@ from tests.tidb.stores import pairs_of
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 
-STORE_IDS = (2, 3, 1)
 BEFORE = 200_000
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> tuple[list[Path], int, Moment]:
     """Real stores, in all of which a TiDB has written the same."""
-    facts = truth("dead3")
+    facts = truth("txn-three")
     end_ts = min(facts["checkpoints"])
-    stores = unpack("dead3", tmp_path)
-    for path, store_id in zip(stores, STORE_IDS, strict=True):
+    stores = unpack("txn-three", tmp_path)
+    for path, store_id in zip(stores, facts["store_ids"], strict=True):
         with TikvStore(path / "db", store_id, facts["cluster_id"]) as store, store.batched():
             tidb = MadeTidb(store, end_ts - BEFORE, first_id=5000)
             for name in ("one", "two"):

@@ -32,21 +32,21 @@ def test_br_saves_only_the_rows_and_public_indexes_of_its_tables(tmp_path):
 
 @pytest.fixture(scope="module")
 def against(tmp_path_factory):
-    (store,) = unpack("tidb85", tmp_path_factory.mktemp("tidb85"))
-    return "--against", store, "--region-map", "store", "--json"
+    stores = unpack("shop", tmp_path_factory.mktemp("shop"))
+    return "--against", stores[0].parent, "--region-map", "store", "--json"
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("name", some("crm-inc", soak=("crm", "shop", "shop-inc", "full")))
+@pytest.mark.parametrize("name", some("shop-inc", soak=("crm", "shop", "full", "later")))
 def test_the_real_backups_of_br_equal_their_store(one_process, tmp_path, against, name):
-    copy_real(tmp_path, *{f"br85/{name}", f"br85/{name.removesuffix('-inc')}"})
+    copy_real(tmp_path, *{f"{name}", f"{name.removesuffix('-inc')}"})
     outcome = bkctl("verify", name, "--storage", tmp_path, *against)
     assert (outcome.code, outcome.document["differences"]["total"]) == (0, 0)
 
 
 @pytest.mark.thorough
 def test_keys_that_are_missing_within_the_scope_differ(one_process, tmp_path, against):
-    real = open_chain(LocalStorage(copy_real(tmp_path / "real", "br85/crm")), "crm")
+    real = open_chain(LocalStorage(copy_real(tmp_path / "real", "crm")), "crm")
     table, keys = next(
         (table, keys)
         for table in real.tables()

@@ -29,7 +29,7 @@ from tests.support.handmade_backups import (
     put,
     write_record,
 )
-from tests.support.oracles import require_shared
+from tests.support.real_stores import raw_backup
 from tests.support.take_backup import backup, files_of
 from tests.verify.files.test_metadata import overwrite
 
@@ -301,9 +301,9 @@ def test_a_check_can_be_cancelled(made: MadeBackup) -> None:
 
 
 def test_a_real_cluster_backup_is_valid() -> None:
-    shared = require_shared()
-    files = list(files_of(shared, "br-raw-v5.2.1"))
-    backup_dir = existing(shared, "br-raw-v5.2.1")
+    repository = raw_backup().parent
+    files = list(files_of(repository, "br-raw"))
+    backup_dir = existing(repository, "br-raw")
     assert check_files(backup_dir, files, is_raw=True) == []
 
 

@@ -18,8 +18,8 @@ from bkctl.verify.files.metadata import check_metadata
 from examples.make_store import MID_TS
 from tests.conftest import SampleStore
 from tests.support.handmade_backups import MadeBackup, check_all, existing, put
-from tests.support.oracles import require_shared
 from tests.support.plain_readers import decode_meta
+from tests.support.real_stores import raw_backup
 from tests.support.soak import rounds
 from tests.support.take_backup import backup
 
@@ -73,7 +73,7 @@ def test_a_backup_just_taken_has_nothing_wrong(taken: Path) -> None:
 
 
 def test_a_br_backup_is_valid_without_report_and_lock_file() -> None:
-    description = check_metadata(existing(require_shared(), "br-raw-v5.2.1"))
+    description = check_metadata(existing(raw_backup().parent, "br-raw"))
     assert description.findings == ()
     assert description.report is None
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.console import bkctl
 from tests.support.oracles import require_shared
 from tests.support.row_faults import FAULTS, KINDS, inject, real_tables, write_archive
-from tests.support.soak import rounds
+from tests.support.soak import rounds, some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
@@ -17,8 +17,9 @@ def verify(storage, *words):
     return bkctl("verify", *words, "--storage", storage, "--level", "rows", "--jobs", 1, "--json")
 
 
-def test_each_fault_is_found_with_its_index_and_row(tmp_path):
-    tables = real_tables(tmp_path)
+@pytest.mark.parametrize("name", some("shop", soak=("tidb85",)))
+def test_each_fault_is_found_with_its_index_and_row(tmp_path, name):
+    tables = real_tables(tmp_path, name)
     cases = itertools.cycle(itertools.product(FAULTS, KINDS))
     count, kinds = rounds(len(KINDS), 280), set()
     # Without the soak, a step of 11 takes each kind once, and every fault.
