@@ -21,7 +21,8 @@ class SkipSummary:
 
     def pytest_deselected(self, items: list[pytest.Item]) -> None:
         for item in items:
-            kinds = (kind for mark, kind in _DESELECTED.items() if item.get_closest_marker(mark))
+            marks = (mark for mark in _DESELECTED if f"not {mark}" in item.config.option.markexpr)
+            kinds = (_DESELECTED[mark] for mark in marks if item.get_closest_marker(mark))
             self._deselected[next(kinds, "deselected")] += 1
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
