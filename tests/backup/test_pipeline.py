@@ -154,6 +154,7 @@ def test_files_are_split_only_between_batches(tmp_path: Path) -> None:
 
 
 def test_file_ends_after_the_default_cf_value_that_fills_it(tmp_path: Path) -> None:
+    sstsum = bench_tool("sstsum")
     history, limit = History(), 20_000
     for i in range(700):
         key = b"k%05d" % i
@@ -172,7 +173,7 @@ def test_file_ends_after_the_default_cf_value_that_fills_it(tmp_path: Path) -> N
     # No value lies in another pair than what refers to it.
     for pair in pairs.values():
         files = [str(tmp_path / "r" / "b" / file.name) for file in pair]
-        subprocess.run([bench_tool("sstsum"), "txn", *files], capture_output=True, check=True)
+        subprocess.run([sstsum, "txn", *files], capture_output=True, check=True)
 
 
 def _regions(store: Path) -> list[dict[str, str]]:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from tests.export.exported import RealTidb
 from tests.export.shop import Shop, make_shop
-from tests.support.real_stores import require_real, unpack
+from tests.support.real_stores import sql_moments, unpack
 from tests.support.take_backup import backup
 
 
@@ -23,10 +21,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Shop:
 @pytest.fixture(scope="session")
 def real_tidb(tmp_path_factory: pytest.TempPathFactory) -> RealTidb:
     """Return a real TiDB's store, which must not be modified, and its tables' SQL results."""
-    packed = (require_real("tidb") / "tables.json.zst").read_bytes()
-    said = json.loads(zstandard.ZstdDecompressor().stream_reader(packed).read())
     (store,) = unpack("tidb", tmp_path_factory.mktemp("tidb"))
-    return RealTidb(store, said["moments"][-1]["tables"])
+    return RealTidb(store, sql_moments("tidb")[-1]["tables"])
 
 
 @pytest.fixture(scope="session")

@@ -16,7 +16,7 @@ from bkctl.repository.locking.owner import Holder, this_process
 from bkctl.storage.local import LocalStorage
 from tests.repository.catalog.test_listing import report
 from tests.support.console import bkctl
-from tests.support.oracles import require_shared
+from tests.support.real_stores import raw_backup, truth
 
 
 @pytest.fixture
@@ -102,13 +102,14 @@ def test_a_missing_repository_is_an_error(tmp_path: Path) -> None:
 
 
 def test_a_single_backup_of_br_is_listed() -> None:
-    real = require_shared() / "br-raw-v5.2.1"
+    real = raw_backup()
+    size = truth("rawkv-v1")["raw"]["total_bytes"]
     outcome = bkctl("list", "--storage", real)
-    assert "br-raw-v5.2.1" in outcome.stdout
-    assert "total: 1 complete backup, 12.0 KiB, 2 files, 1,000 kvs" in outcome.stdout
+    assert "br-raw" in outcome.stdout
+    assert "total: 1 complete backup, 14.7 KiB, 2 files, 1,000 kvs" in outcome.stdout
     (entry,) = bkctl("list", "--storage", real, "--json").document["backups"]
-    assert (entry["start_key"], entry["end_key"]) == (b"test".hex(), b"u".hex())
-    assert (entry["files"], entry["total_kvs"], entry["total_bytes"]) == (2, 1000, 85_000)
+    assert (entry["start_key"], entry["end_key"]) == ("6B", "6C")
+    assert (entry["files"], entry["total_kvs"], entry["total_bytes"]) == (2, 1000, size)
 
 
 def begun(storage: LocalStorage, name: str, holder: Holder) -> None:

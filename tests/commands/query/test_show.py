@@ -14,7 +14,7 @@ from examples.make_store import MID_TS
 from tests.conftest import SampleStore
 from tests.repository.catalog.test_listing import report
 from tests.support.console import bkctl
-from tests.support.oracles import require_shared
+from tests.support.real_stores import raw_backup, truth
 
 
 @pytest.fixture
@@ -81,15 +81,15 @@ def test_a_failed_run_shows_its_errors_skipped_regions_and_gaps(tmp_path: Path) 
 
 
 def test_a_single_backup_of_br_is_shown() -> None:
-    real = require_shared() / "br-raw-v5.2.1"
+    real = raw_backup()
+    size = truth("rawkv-v1")["raw"]["total_bytes"]
     told = bkctl("show", "--storage", real).stdout
-    assert "test to u of default" in told
-    assert "ratio 6.92" in told
-    document = bkctl("show", "br-raw-v5.2.1", "--storage", real, "--json").document
-    assert (document["files"], document["total_kvs"], document["total_bytes"]) == (2, 1000, 85_000)
-    assert document["raw_ranges"] == [
-        {"start_key": b"test".hex(), "end_key": b"u".hex(), "cf": "default"}
-    ]
+    assert "k to l of default" in told
+    stored = sum(path.stat().st_size for path in real.rglob("*.sst"))
+    assert f"ratio {size / stored:.2f}" in told
+    document = bkctl("show", "br-raw", "--storage", real, "--json").document
+    assert (document["files"], document["total_kvs"], document["total_bytes"]) == (2, 1000, size)
+    assert document["raw_ranges"] == [{"start_key": "6B", "end_key": "6C", "cf": "default"}]
     assert document["report"] is None
 
 

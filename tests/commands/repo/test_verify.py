@@ -20,7 +20,7 @@ from examples.tikv_store import TikvStore
 from tests.clients.fake_pd import answering, fake_pd
 from tests.conftest import SampleStore
 from tests.support.console import Outcome, bkctl, process
-from tests.support.oracles import require_shared
+from tests.support.real_stores import raw_backup
 from tests.support.soak import IS_SOAK
 from tests.support.take_backup import backup
 from tests.verify.against.chains import Chain
@@ -322,9 +322,9 @@ def test_progress_and_damage_go_to_stderr(repository: Path) -> None:
 
 
 def test_the_real_backup_of_a_cluster_is_valid() -> None:
-    done = process("verify", "br-raw-v5.2.1", "--storage", require_shared(), "--level", "deep")
+    done = process("verify", "br-raw", "--storage", raw_backup().parent, "--level", "deep")
     assert done.returncode == 0
-    assert done.stdout.startswith("br-raw-v5.2.1: valid (level deep, 2 files, 12.0 KiB read, ")
+    assert done.stdout.startswith("br-raw: valid (level deep, 2 files, 14.7 KiB read, ")
 
 
 def test_an_interrupt_stops_verify_without_extra_output(repository: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from collections.abc import Callable, Iterator
@@ -12,7 +11,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import zstandard
 
 from bkctl.tidb.schema.ddl import quoted
 from tests.export import awkward
@@ -21,7 +19,7 @@ from tests.export.mariadb import Server, running
 from tests.export.recipes import BY_HAND, CLIENT, LIGHTNING, SCRIPT, recipe, run
 from tests.export.shop import Shop
 from tests.export.tidb_server import running_tidb
-from tests.support.real_stores import require_real, unpack
+from tests.support.real_stores import sql_moments, unpack
 
 pytestmark = pytest.mark.thorough
 
@@ -78,10 +76,8 @@ def store(server: Server, make_store: Callable[[], Path]) -> Path:
 @pytest.fixture(scope="module")
 def tidb85(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
     """The store of a real TiDB 8.5, and SQL's answers at its last moment."""
-    packed = (require_real("tidb85") / "tables.json.zst").read_bytes()
-    answers = json.loads(zstandard.ZstdDecompressor().stream_reader(packed).read())
     (unpacked,) = unpack("tidb85", tmp_path_factory.mktemp("tidb85"))
-    return unpacked, answers["moments"][-1]
+    return unpacked, sql_moments("tidb85")[-1]
 
 
 @RECIPES

@@ -11,8 +11,8 @@ from bkctl.maintain.merge.merge import MergeRequest, MergeResult, merge
 from bkctl.repository.backup_dir.report import Report
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.storage.url import parse_storage
-from tests.support.take_backup import Quiet, backup, files_of, with_sst_format
 from tests.support.generated_stores import END, FIRST, generated_stores
+from tests.support.take_backup import Quiet, backup, files_of, with_sst_format
 
 WEEK = [0, *(FIRST + day * (END - FIRST) // 7 for day in range(1, 7)), END]
 """The time window of the generated stores cut into seven: a full backup and six incrementals."""

@@ -371,13 +371,13 @@ def test_a_run_stopped_in_the_middle_shows_no_value_and_no_key(
         end_ts=window["end_ts"],
         end_key=bytes.fromhex(window["end_key"]),
         jobs=2,
+        compression=Compression("none"),
+        cipher=Cipher("aes256-ctr", bytes(range(32))),
     )
     asked = structs.replace(
         asked,
         source=SourceOptions(shown, work_dir, master_key=key),
         load_regions=lambda source: load_region_map("store", source, None),
-        compression=Compression("none"),
-        cipher=Cipher("aes256-ctr", bytes(range(32))),
     )
     listener = Stopping(look)
     report = take_backup(asked, listener)

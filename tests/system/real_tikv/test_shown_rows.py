@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any
 
 import pytest
-import zstandard
 
 from tests.support.console import bkctl
-from tests.support.real_stores import require_real
+from tests.support.real_stores import real_backups, sql_moments
 from tests.system.real_tikv.conftest import Unpacked
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
@@ -37,12 +35,10 @@ def found_in(repository: Path, name: str) -> Rows:
 
 
 def test_rows_are_shown_as_sql_gives_them(unpacked: Unpacked, tmp_path: Path) -> None:
-    packed = (require_real("tidb") / "tables.json.zst").read_bytes()
-    said = json.loads(zstandard.ZstdDecompressor().stream_reader(packed).read())
     (store,) = unpacked("tidb")
     source = ("--db", store, "--region-map", "store", "--resolve-locks", "--progress", "none")
     compared = 0
-    for number, moment in enumerate(said["moments"]):
+    for number, moment in enumerate(sql_moments("tidb")):
         to = ("--storage", tmp_path / "backups", "--name", f"b{number}", "--end-ts", moment["ts"])
         assert bkctl("backup", *source, *to, *(["--incremental"] if number else [])).code == 0
         shown = found_in(tmp_path / "backups", f"b{number}")
@@ -57,3 +53,12 @@ def test_rows_are_shown_as_sql_gives_them(unpacked: Unpacked, tmp_path: Path) ->
             )
             compared += len(rows)
     assert compared > 10_000
+
+
+def test_the_rows_of_a_br_backup_are_shown_as_sql_gives_them() -> None:
+    moment = next(each for each in sql_moments() if each["label"] == "after_delete")
+    shown = found_in(real_backups(), "later")
+    assert "crm.kinds" in moment["tables"]
+    for name, table in moment["tables"].items():
+        found = Counter(tuple(row[column] for column in table["columns"]) for row in shown[name])
+        assert found == Counter(tuple(map(plain, row)) for row in table["rows"]), name
