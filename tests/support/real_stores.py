@@ -51,19 +51,19 @@ def sql_moments(name: str = "shop") -> list[dict[str, Any]]:
 
 
 def truth(name: str) -> dict[str, Any]:
-    """What TiKV's own backup endpoint said of the cluster."""
+    """Return the totals that TiKV's own backup endpoint reported for the cluster."""
     document: dict[str, Any] = json.loads((require_real(name) / "truth.json").read_bytes())
     return document
 
 
 def raw_pairs(name: str) -> dict[bytes, bytes]:
-    """The live pairs of a raw cluster."""
+    """Return the live key-value pairs of a RawKV cluster."""
     document = json.loads(_read_zst(require_real(name) / "raw.json.zst"))
     return {bytes.fromhex(key): bytes.fromhex(value) for key, value in document["live"].items()}
 
 
 def acked_writes(name: str) -> list[tuple[bytes, bytes, int]]:
-    """(key, value, commit_ts) of each write that was acknowledged last, in that order."""
+    """Return (key, value, commit_ts) of the last writes that the cluster acknowledged, in order."""
     lines = _read_zst(require_real(name) / "acked.tsv.zst").decode().splitlines()
     fields = (line.split() for line in lines)
     return [(bytes.fromhex(key), bytes.fromhex(value), int(ts)) for key, value, ts in fields]

@@ -78,7 +78,7 @@ class RealTable:
         return [self.info["cols"][each["offset"]] for each in index["idx_cols"]]
 
     def kinds(self, index: dict[str, Any]) -> set[str]:
-        """Return the kinds that an index is of."""
+        """Return the categories that an index belongs to."""
         collations = [each["type"]["Collate"] for each in self.columns(index)]
         kinds = {
             "unique": index["is_unique"],
