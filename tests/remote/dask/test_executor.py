@@ -56,7 +56,7 @@ from tests.support.take_backup import Quiet
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
 
-pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("dask")]
+pytestmark = pytest.mark.thorough
 
 
 def window(name: str) -> dict[str, object]:

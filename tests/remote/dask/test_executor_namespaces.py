@@ -33,7 +33,6 @@ STORE_IDS = (2, 3, 1)
 ROUNDS = rounds(0, soak=12)
 
 pytestmark = [
-    pytest.mark.xdist_group("namespaces"),
     pytest.mark.skipif(not ROUNDS, reason="takes minutes; a soak runs it"),
 ]
 

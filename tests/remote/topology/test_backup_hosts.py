@@ -29,7 +29,7 @@ from tests.support.ssh_hosts import SshHosts
 from tests.tidb.made import index, number, row_key, row_v2
 from tests.tidb.stores import START_TS, opened
 
-pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("backup_hosts")]
+pytestmark = pytest.mark.thorough
 soak = pytest.mark.skipif(not IS_SOAK, reason="starts further workers through SSH")
 
 KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "11" * 16
@@ -72,19 +72,12 @@ def environment(hosts):
 @contextlib.contextmanager
 def deployed(folder, stores):
     """Yield a function that runs a command with --topology; all of them share one deployment."""
-    with SshHosts(folder) as hosts, contextlib.ExitStack() as stack:
+    with SshHosts(folder) as hosts:
         for store in stores:
             hosts.add([store])
-        start, started = executor.topology_executor, []
-
-        def start_once(*arguments):
-            if not started:
-                started.append(stack.enter_context(start(*arguments)))
-            return contextlib.nullcontext(started[0])
 
         def run(*arguments):
-            with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(executor, "topology_executor", start_once)
+            with hosts.shared_workers():
                 options = "--topology", "prod", "--ssh-accept-new", "--json"
                 return bkctl(*arguments, *options, env=environment(hosts))
 
