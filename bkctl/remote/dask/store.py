@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from uuid import uuid4
 
 from msgspec import Struct, structs
@@ -38,6 +38,8 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 if TYPE_CHECKING:
     from bkctl.raft.raft_log.excerpt import Excerpt, LogEnd
+
+_Settings = TypeVar("_Settings", bound=Struct)
 
 
 class RemoteStoreFacts(Struct, frozen=True):
@@ -269,13 +271,19 @@ class WorkerStore:
             self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)
         return structs.replace(job, task=self._tasks[1])
 
-    def _local_task(self, task: ScanTask, number: int) -> ScanTask:
+    def _with_copies(self, settings: _Settings) -> _Settings:
+        """Return `settings` with the paths of this machine's copies of the coordinator's files."""
         copies: dict[str, Any] = {
             name: self._received[value]
-            for name, value in structs.asdict(task).items()
+            for name, value in structs.asdict(settings).items()
             if isinstance(value, Path) and value in self._received
         }
-        task = structs.replace(task, **copies)
+        return structs.replace(settings, **copies)
+
+    def _local_task(self, task: ScanTask, number: int) -> ScanTask:
+        task = self._with_copies(task)
+        if task.consumer is not None:
+            task = structs.replace(task, consumer=self._with_copies(task.consumer))
         if self._folder is not None:
             return self._writing_here(task, self._folder, self._folder)
         source = self._source
