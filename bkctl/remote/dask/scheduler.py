@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import logging
 import pickle
+import pkgutil
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -205,19 +206,24 @@ class Scheduler:
         this bkctl version.
         """
         answer = self.run([worker.address], bridge.about).get(worker.address)
-        if isinstance(answer, ModuleNotFoundError | AttributeError):
+        version: object = answer.version if isinstance(answer, bridge.About) else None
+        if isinstance(answer, Exception):
+            # Another release may lack that module, but every worker can unpickle this function.
+            versions = self.run([worker.address], pkgutil.resolve_name, "bkctl:__version__")
+            version = versions.get(worker.address)
+        if isinstance(version, ModuleNotFoundError | AttributeError):
             raise UsageError(
-                f"Dask worker {worker}: bkctl {__version__} is not installed ({answer}); install "
+                f"Dask worker {worker}: bkctl {__version__} is not installed ({version}); install "
                 "it there from a checkout of that version: pip install '.[dask]'"
+            )
+        if isinstance(version, str) and version != __version__:
+            raise UsageError(
+                f"Dask worker {worker} runs bkctl {version}, but this machine runs "
+                f"{__version__}; install the same version on all machines"
             )
         if not isinstance(answer, bridge.About):
             raise BkctlError(
                 f"Dask worker {worker} does not answer; check that it is running and reachable"
-            )
-        if answer.version != __version__:
-            raise UsageError(
-                f"Dask worker {worker} runs bkctl {answer.version}, but this machine runs "
-                f"{__version__}; install the same version on all machines"
             )
         return answer
 
