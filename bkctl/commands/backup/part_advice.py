@@ -86,11 +86,15 @@ def describe_run(run: NeededRun, url: str, name: str) -> str:
 
 def _shared_values(run: NeededRun) -> dict[str, object]:
     """Return the option values for a backup's settings, most of which are named after an option."""
+    from bkctl.sst.write.writer import DEFAULT_SST_MAX_SIZE
+
     settings = run.settings
     values: dict[str, object] = {
         name.replace("-", "_").replace(".", "_"): None if value == "" else value
         for name, value in settings.all.items()
     }
+    if values.get("sst_max_size") == DEFAULT_SST_MAX_SIZE:  # The option's default has a unit.
+        del values["sst_max_size"]
     return values | {
         "part": None,
         "store_id": None,

@@ -184,3 +184,7 @@ def test_a_backup_of_an_earlier_release_gets_its_options_from_the_shared_setting
         "--compression-level 0 --sst-max-size 4096 --crypter.method aes128-ctr "
         "--pd 'http://***@a:1' --wait 60s --crypter.key-file FILE"
     )
+
+
+def test_the_default_file_size_is_not_advised() -> None:
+    assert "--sst-max-size" not in advice((), BackupOptions().files.format().settings())
