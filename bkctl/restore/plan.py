@@ -23,7 +23,7 @@ from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_damage import ChainDamage, chain_damage, keys_to_take
-from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
 from bkctl.repository.read.chain_salvage import ChainSalvage
 from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss, losses_within
 from bkctl.repository.read.repaired_chain import Repairs, Replacement
@@ -80,6 +80,11 @@ class RestoreRequest(Struct, frozen=True):
     partial: bool = False
     skips_damaged: bool = False
     work_dir: Path | None = None
+
+    @property
+    def backup(self) -> BackupChoice:
+        """The options that select the backup and decrypt it."""
+        return BackupChoice(self.storage, self.name, self.at, self.store_id, self.cipher)
 
 
 class RestorePlan(Struct, frozen=True):

@@ -202,23 +202,20 @@ def open_reader(
 
     --log is applied to the key range that `window` returns; see `replayed` for `skips_damaged`.
     """
-    from bkctl.repository.read.chain_reader import open_chain
+    from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
 
-    spec, at = backups.spec(cipher), backups.at
+    backup = BackupChoice(backups.spec(cipher), name, backups.at, backups.store_id, cipher)
     with ExitStack() as stack:
         if log_backup.log_url is not None:
             from bkctl.pitr.replay.backup import ReplayRequest, select_keys
 
-            request = ReplayRequest(
-                spec, name, at, backups.store_id, cipher, select_keys(None, window)
-            )
+            request = ReplayRequest(backup, select_keys(None, window))
             replay = stack.enter_context(
                 replayed(log_backup, request, allow_gaps=True, skips_damaged=skips_damaged)
             )
-            spec, name, at = replay.storage, replay.name, None
-        storage = stack.enter_context(open_storage(spec))
-        reader = open_chain(storage, name, at, store_id=backups.store_id, cipher=cipher)
+            backup = BackupChoice(replay.storage, replay.name, None, backups.store_id, cipher)
+        reader = backup.open(stack.enter_context(open_storage(backup.storage)))
         warn_of_skipped(reader.passed_over, reader.warnings)
         yield reader
 

@@ -206,7 +206,6 @@ def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes
     if not keys.named and keys.keyspace is None:
         return keys.window()
     from bkctl.repository.catalog.listing import read_catalog
-    from bkctl.repository.read.chain_reader import open_chain
     from bkctl.repository.read.chain_salvage import salvaging
     from bkctl.storage.url import open_storage
 
@@ -215,7 +214,7 @@ def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes
         if not keys.named:
             chain = read_catalog(storage).resolve(name, at, store_id=store_id)
             return keys.window_of(None, None, is_raw=chain[-1].facts.mode == "raw")
-        reader = open_chain(storage, name, at, store_id=store_id, cipher=request.cipher)
+        reader = request.backup.open(storage)
         skips_damaged = request.skips_damaged
         with salvaging(reader, request.work_dir) if skips_damaged else nullcontext() as salvage:
             reader = reader if salvage is None else salvage.schema_reader()[0]
@@ -231,11 +230,7 @@ def with_older_keys(
     from bkctl.pitr.replay.fill import FillRequest
 
     wanted = FillRequest(
-        request.storage,
-        request.name,
-        request.at,
-        request.store_id,
-        request.cipher,
+        request.backup,
         *locate_older(fill_from, request.storage),
         select_keys(request.tables, keys.window_among),
         request.skips_damaged,
@@ -259,11 +254,7 @@ def with_log(
             "specify the time that the interrupted restore used"
         )
     wanted = ReplayRequest(
-        request.storage,
-        request.name,
-        request.at,
-        request.store_id,
-        request.cipher,
+        request.backup,
         select_keys(request.tables, keys.window_among),
         Indexes.REBUILD if has_tidb else Indexes.READ,
         request.work_dir,

@@ -40,6 +40,7 @@ def open_chain_contents(
     the backup that the interrupted export was reading.
     """
     from bkctl.export.sources.from_chain import chain_contents
+    from bkctl.repository.read.chain_reader import BackupChoice
 
     backups, log_backup, fill_from = options.backups, options.log_backup, options.fill_from
     names, at, tls = options.names, options.at, options.tls.make() if options.pd else None
@@ -67,9 +68,8 @@ def open_chain_contents(
             if request.resume:
                 name, at = _resumed_point(destination, name, at)
             select = select_keys(request.tables)
-            wanted = ReplayRequest(
-                spec, name, at, backups.store_id, cipher, select, Indexes.IGNORE, request.work_dir
-            )
+            backup = BackupChoice(spec, name, at, backups.store_id, cipher)
+            wanted = ReplayRequest(backup, select, Indexes.IGNORE, request.work_dir)
             wanted = structs.replace(wanted, check=partial(_check_stop, stop))
             advice = "Select other tables with --filter, or pass --allow-gaps to export the rest"
             replay = stack.enter_context(
@@ -94,7 +94,9 @@ def open_chain_contents(
                 name, _ = _resumed_point(destination, None, None)
             older = locate_older(fill_from, spec)
             fill = FillRequest(
-                *(spec, name, at, backups.store_id, cipher, *older, select_keys(request.tables)),
+                BackupChoice(spec, name, at, backups.store_id, cipher),
+                *older,
+                select_keys(request.tables),
                 request.skips_damaged,
                 request.work_dir,
                 partial(_check_stop, stop),

@@ -36,7 +36,7 @@ from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.backupmeta.table_meta import TableNotes
-from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_reader import BackupChoice, ChainReader, open_chain
 from bkctl.repository.read.table_key_ranges import keys_of_tables
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
@@ -48,7 +48,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TABLE, table_prefix
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    pass
 
 # A log backup task observes only TiDB's keys.
 LOGGED_KEYS = META_KEYS | KeySet((KeyRange(TABLE, b"u"),))
@@ -67,17 +67,13 @@ class Indexes(Enum):
 class ReplayRequest(Struct, frozen=True):
     """Selects a base backup, a point in time and the keys to replay.
 
-    - `name`: the base backup; by default, the newest one that ends at or before `at`.
-    - `at`: the TSO to replay to; by default, the log's checkpoint.
+    - `backup.name`: the base backup; by default, the newest one that ends at or before `at`.
+    - `backup.at`: the TSO to replay to; by default, the log's checkpoint.
     - `select`: returns the keys that the command reads, given the tables at that time.
     - `check`: called regularly, and raises to stop the work.
     """
 
-    storage: StorageSpec
-    name: str | None
-    at: int | None
-    store_id: int | None
-    cipher: Cipher | None
+    backup: BackupChoice
     select: Callable[[Sequence[TableInfo]], KeySet]
     indexes: Indexes = Indexes.READ
     work_dir: Path | None = None
@@ -127,16 +123,16 @@ def replaying(
     Raise UsageError if the time or the base backup does not fit the log, and DamagedBackupError if
     a backup or the log is corrupt.
     """
-    at = log.range.end_ts if request.at is None else request.at
+    at = log.range.end_ts if request.backup.at is None else request.backup.at
     log.check_covers(at, at)
     with PrivateFolder("bkctl-log-", request.work_dir) as temporary:
-        with open_storage(request.storage) as storage:
+        with open_storage(request.backup.storage) as storage:
             base = open_chain(
                 storage,
-                request.name,
-                at if request.name in (None, LATEST) else None,
-                store_id=request.store_id,
-                cipher=request.cipher,
+                request.backup.name,
+                at if request.backup.name in (None, LATEST) else None,
+                store_id=request.backup.store_id,
+                cipher=request.backup.cipher,
             )
             window = LogWindow(
                 log.needed_through(at), check_base(base, log, at), at, request.work_dir
@@ -270,7 +266,7 @@ class _Replayer:
         with temp_file_errors(folder.parent):
             self._publish(folder, files.files, covered, uncovered, selected)
         return ReplayedBackup(
-            replace(request.storage, overlay=str(folder)),
+            replace(request.backup.storage, overlay=str(folder)),
             folder.name,
             tuple(gaps),
             frozenset(gap.index for gap in rebuilt if gap.index),

@@ -40,7 +40,7 @@ from bkctl.repository.backupmeta.table_meta import TableNotes
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.chain_damage import chain_damage, keys_of
-from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_reader import BackupChoice, ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.storage.base import Storage
@@ -50,7 +50,7 @@ from bkctl.tidb.schema.table_info import NOT_NULL, read_model
 from bkctl.tidb.tablecodec import META_KEYS, hash_range, string_key
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    pass
 
 NAME_PREFIX = "filled-"
 # TiDB takes the IDs of tables and DDL jobs from this counter, and has taken more since the older
@@ -127,7 +127,7 @@ def _find_obstacle(table: TableInfo, older: TableInfo | None) -> str:
 
 
 class FillRequest(Struct, frozen=True):
-    """Selects a backup, as `open_chain` does, and the older backup to fill it from.
+    """Selects a backup, and the older backup to fill it from.
 
     - `older`, `older_name`: that backup's repository and name; by default, the newest that fits.
     - `select`: returns the keys that the command reads, given the tables.
@@ -135,11 +135,7 @@ class FillRequest(Struct, frozen=True):
     - `check`: called regularly, and raises to stop the work.
     """
 
-    storage: StorageSpec
-    name: str | None
-    at: int | None
-    store_id: int | None
-    cipher: Cipher | None
+    backup: BackupChoice
     older: StorageSpec
     older_name: str | None
     select: Callable[[Sequence[TableInfo]], KeySet]
@@ -164,9 +160,8 @@ def filling(request: FillRequest) -> Iterator[Filled]:
     """
     with PrivateFolder("bkctl-fill-", request.work_dir) as temporary:
         with ExitStack() as stack:
-            storage = stack.enter_context(open_storage(request.storage))
-            name, at, cipher = request.name, request.at, request.cipher
-            base = open_chain(storage, name, at, store_id=request.store_id, cipher=cipher)
+            storage = stack.enter_context(open_storage(request.backup.storage))
+            base = request.backup.open(storage)
             if base.newest[1].is_raw_kv:
                 raise UsageError(
                     f"{base.newest[0].where}: cannot fill a backup of RawKV data; omit --fill-from"
@@ -206,14 +201,14 @@ def _find_older(
         # The URL is that of an incremental backup, whose base backups are next to it.
         spec, name = _split_url(request.older)
         return stack.enter_context(open_storage(spec)), [name]
-    return storage, _choose_older(storage, base, is_same=request.older == request.storage)
+    return storage, _choose_older(storage, base, is_same=request.older == request.backup.storage)
 
 
 def _open_older(
     request: FillRequest, base: ChainReader, storage: Storage, name: str
 ) -> ChainReader:
     """Open the backup chain to fill from, and check that it is older and of the same cluster."""
-    older = open_chain(storage, name, cipher=request.cipher)
+    older = open_chain(storage, name, cipher=request.backup.cipher)
     own, (backup_dir, meta) = base.newest[1], older.newest
     problem = ""
     if own.cluster_id and meta.cluster_id and meta.cluster_id != own.cluster_id:
@@ -297,7 +292,7 @@ class _Filler:
         if (holes - match.refused - self._in_older) & older.coverage.scope:
             warnings.append(f"backup {older.backups[-1]} does not have all of the lost keys")
         if not filled:
-            return Filled(request.storage, base.backups[-1], tuple(warnings))
+            return Filled(request.backup.storage, base.backups[-1], tuple(warnings))
         with temp_file_errors(folder.parent):
             folder.mkdir()
         files = BackupFiles(folder, base.end_ts, request.check)
@@ -322,7 +317,9 @@ class _Filler:
         )
         with temp_file_errors(folder.parent):
             publish_temporary(folder, base, files.files, report, self._table_notes(folder))
-        return Filled(replace(request.storage, overlay=str(folder)), folder.name, tuple(warnings))
+        return Filled(
+            replace(request.backup.storage, overlay=str(folder)), folder.name, tuple(warnings)
+        )
 
     def _holes(self, wanted: KeySet) -> KeySet:
         """Return the `wanted` keys that the backup should have, but does not."""

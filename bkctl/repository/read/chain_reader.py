@@ -61,6 +61,7 @@ from bkctl.tidb.tablecodec import SCHEMA_KEYS
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.storage.url import StorageSpec
     from bkctl.tidb.schema.meta_reader import TableInfo
     from bkctl.tidb.schema.named_keys import NamedKeys
 
@@ -337,6 +338,20 @@ class ChainReader:
         if self.cipher is not None:
             self.chain.check_key(self.cipher)
         raise DamagedBackupError(str(error)) from error
+
+
+class BackupChoice(Struct, frozen=True):
+    """Selects a backup in a repository, and has its key; the fields are those of `open_chain`."""
+
+    storage: StorageSpec
+    name: str | None = None
+    at: int | None = None
+    store_id: int | None = None
+    cipher: Cipher | None = None
+
+    def open(self, storage: Storage) -> ChainReader:
+        """Open the backup's chain in `storage`, which the caller has opened from `self.storage`."""
+        return open_chain(storage, self.name, self.at, store_id=self.store_id, cipher=self.cipher)
 
 
 def open_chain(

@@ -14,6 +14,7 @@ from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
 from bkctl.pitr.replay.witnesses import Witness
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.schema.ingest_record import IngestRecord
@@ -80,7 +81,7 @@ class Scene:
     def gaps(self, at: int = END_TS, salvage: LogSalvage | None = None) -> str:
         """Return the reasons for which a replay lacks keys."""
         spec = StorageSpec("local", str(self.folder / "repo"))
-        request = ReplayRequest(spec, "base", at, None, None, select_keys(None))
+        request = ReplayRequest(BackupChoice(spec, "base", at), select_keys(None))
         log = self._open().salvaging(salvage) if salvage else self._open()
         with replaying(request, log, self.cluster) as replay:
             self.warnings = replay.warnings
