@@ -38,7 +38,7 @@ class Change(Struct, frozen=True, gc=False):
 
 
 class ChangeBatch(Struct, frozen=True):
-    """Changes of one table or partition that were committed under the same definition."""
+    """Row changes of one table or partition, all committed under the same table definition."""
 
     table_id: int
     definition: Definition
@@ -48,9 +48,9 @@ class ChangeBatch(Struct, frozen=True):
 def select_tables(
     history: History, tables: Sequence[PhysicalTable], wanted: TableFilter | None
 ) -> list[PhysicalTable]:
-    """Return those of a history's tables and partitions that a filter selects.
+    """Return the tables and partitions among `tables` that the filter `wanted` selects.
 
-    Raise UsageError if there are none, or if the definition of one cannot be read.
+    Raise UsageError if nothing is selected, or if a selected table's definition cannot be read.
     """
     if not tables and not any(history.schemas()[1]):
         raise UsageError(

@@ -1,4 +1,4 @@
-"""Lists the DDL statements that finished in a history."""
+"""Lists the DDL statements that finished during the time range of a change history."""
 
 from __future__ import annotations
 

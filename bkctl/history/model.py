@@ -22,7 +22,8 @@ class Version(Struct, frozen=True, gc=False, array_like=True):
     """One committed transaction's put, delete or lock of a key.
 
     `value` is None for a delete. If `is_lock` is set, the transaction only locked the key, and
-    `value` has no meaning. `start_ts` identifies the transaction, and is 0 in a net difference.
+    `value` has no meaning. `start_ts` identifies the transaction, and is 0 if the version comes
+    from comparing two backups.
     """
 
     commit_ts: int
@@ -32,10 +33,10 @@ class Version(Struct, frozen=True, gc=False, array_like=True):
 
 
 class KeyHistory(Struct, frozen=True, gc=False, array_like=True):
-    """A raw user key's value at the start of a time range, and its versions in it, oldest first.
+    """The versions of a raw user key in a time range, oldest first, and its value `before` them.
 
     A row can have more versions than fit in memory, so `versions` can be read only once, and only
-    until the next key is requested. `doubt` says why `before` may be wrong, if it may.
+    until the next key is requested. `doubt`, unless empty, says why `before` may be wrong.
     """
 
     key: bytes
@@ -88,7 +89,7 @@ class HasGaps(Protocol):
 
 @runtime_checkable
 class SearchesAhead(Protocol):
-    """A history that can search many key ranges for changes at the cost of a few."""
+    """A history that finds changes faster if it is told in advance which key ranges are needed."""
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:
         """Announce the disjoint ranges of later `changed` calls, so they are searched together."""
@@ -98,7 +99,7 @@ class SearchesAhead(Protocol):
 class OmitsLocks(Protocol):
     """A history whose `changed` can leave out the keys that were only locked.
 
-    It never does so for a single key, or for the table mysql.tidb.
+    Such keys are always included in a read of a single key or of the table mysql.tidb.
     """
 
     def lock_reader(self, end: bytes) -> Callable[[bytes], Iterator[Version]]:

@@ -47,7 +47,7 @@ class Definition(Struct, frozen=True, dict=True, eq=False):
 
 
 class PhysicalTable(Struct):
-    """The definitions under which a table ID or partition ID held rows, oldest first.
+    """A table ID or partition ID, with the successive definitions of its table, oldest first.
 
     `until` is the time at which the ID went out of use, or None if it is in use at the end.
     """
@@ -57,7 +57,7 @@ class PhysicalTable(Struct):
     until: int | None = None
 
     def at(self, ts: int) -> Definition:
-        """Return the definition at a timestamp, or the first one if the ID was not public yet."""
+        """Return the table definition in effect at `ts`, or the earliest if `ts` precedes all."""
         found = bisect_right(self.definitions, ts, key=lambda each: each.since)
         return self.definitions[max(found - 1, 0)]
 
@@ -67,7 +67,10 @@ class PhysicalTable(Struct):
         return "the table's rows were exchanged with another table" if len(ids) > 1 else ""
 
     def describe_conversion(self, since: Definition) -> str:
-        """Return why the newest definition cannot decode rows of an older one, or "" if it can."""
+        """Return why the newest table definition cannot decode rows written under `since`.
+
+        Return "" if it can decode them.
+        """
         if exchange := self.describe_exchange(since):
             return exchange
         *older, newest = self.definitions[self.definitions.index(since) :]
@@ -90,7 +93,10 @@ class PhysicalTable(Struct):
 
 
 class _Event(Struct, frozen=True):
-    """A new definition under a database ID and table ID, or None if the table was removed."""
+    """A DDL change at `ts`: a table's new definition, or None in `table` if it was removed.
+
+    `ids` has the database ID and the table ID.
+    """
 
     ts: int
     ids: tuple[int, int]
@@ -110,8 +116,9 @@ def physical_tables(
 ) -> list[PhysicalTable]:
     """Return the tables and partitions that existed at some time in a history, in key order.
 
-    Tables that never had a name that is `wanted` may be omitted, unless `with_foreign_keys` is set
-    and they have one, or their name in lowercase is in `also`.
+    A table may be omitted if the filter `wanted` matches none of the names that it has had. It is
+    always included if its lowercase name is in `also`, or if `with_foreign_keys` is set and the
+    table has a foreign key.
     """
     changes = _read_meta_changes(history)
     needed = ALL_TABLES if wanted is None else _needed(wanted, changes, with_foreign_keys, also)

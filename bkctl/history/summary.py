@@ -59,7 +59,10 @@ class Transactions:
     def __init__(
         self, database: sqlite3.Connection, batches: Iterable[ChangeBatch], net_ts: int | None
     ) -> None:
-        """Count the changes. With `net_ts`, they all count as one transaction at that time."""
+        """Count the row changes in `batches` per transaction, and store the counts in `database`.
+
+        If `net_ts` is set, all changes count as a single transaction that committed at that time.
+        """
         self._database = database
         database.execute(
             "CREATE TABLE counts (commit_ts, start_ts, name, operation, columns, rows,"
@@ -107,7 +110,11 @@ class Transactions:
 
 
 def _counts(batch: ChangeBatch, net_ts: int | None) -> Iterator[tuple[object, ...]]:
-    """Yield a batch's rows for the table `counts`, with the updated columns in JSON."""
+    """Count a batch's row changes by transaction and operation.
+
+    Yield (commit_ts, start_ts, table name, operation, updated columns as JSON, number of rows).
+    `net_ts`, if set, replaces each commit_ts.
+    """
     name = batch.definition.info.full_name
     operations = [each.operation for each in batch.changes]
     updates = list(compress(batch.changes, map(UPDATE.__eq__, operations)))

@@ -64,7 +64,7 @@ def json_lines(batch: ChangeBatch) -> bytes:
 def _json_images(
     definition: Definition, keys: list[bytes], images: list[bytes | None]
 ) -> Iterable[object]:
-    """Return a JSON object with the columns of each image, or None where there is no image."""
+    """Decode each stored row value in `images` into a JSON object; an absent row stays None."""
     stored = [each for each in images if each is not None]
     if not stored:
         return images

@@ -57,9 +57,9 @@ def backup_history(
 ) -> Iterator[History]:
     """Yield the difference between the newest backups at or before `start_ts` and `end_ts`.
 
-    An `end_ts` of None means the newest backup. The history has the backups' own times. Raise
-    UsageError unless there are two such backups of one cluster. Filtered backups count if they have
-    all of the `tables`.
+    An `end_ts` of None means the newest backup. The result's time range runs from one backup's
+    timestamp to the other's. Backups with a table filter qualify if they have all of `tables`.
+    Raise UsageError unless there are two such backups of one cluster.
     """
     old, new = (
         open_chain(storage, at=ts, store_id=store_id, cipher=cipher, tables=tables)
@@ -221,7 +221,7 @@ class _NetHistory:
 
 
 def _aligned(old: _Pairs, new: _Pairs) -> _Differences:
-    """Yield each key of two sorted streams with its value in both."""
+    """Join two sorted key-value streams into (key, old value, new value); None means absent."""
     waiting = next(old, None)
     for key, value in new:
         while waiting is not None and waiting[0] < key:

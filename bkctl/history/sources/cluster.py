@@ -156,7 +156,7 @@ class _Cursor:
         self._pair: tuple[bytes, bytes] | None = (b"", b"")
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the first pair at or after `key`, which must not be below an earlier one."""
+        """Return the first key-value pair at or after `key`. Calls must not seek backward."""
         if self._pair is None or self._pair[0] >= key:
             return self._pair
         for pair in islice(self._pairs, _MOST_SKIPPED):

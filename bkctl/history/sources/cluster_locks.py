@@ -28,7 +28,8 @@ class ClusterLocks:
     def clear(self, start: bytes, end: bytes) -> None:
         """Resolve the locks in `[start, end)`, so that all commits up to `end_ts` are visible.
 
-        Raise KeyIsLockedError if a transaction neither ends in time nor can be pushed.
+        Raise KeyIsLockedError if a transaction does not end in time, and its `min_commit_ts` cannot
+        be pushed past `end_ts`.
         """
         deadline, pause = time.monotonic() + DEFAULT_LOCK_WAIT_SECONDS, _FIRST_PAUSE
         while True:

@@ -1,4 +1,4 @@
-"""Reads the write CF records of a running cluster's changed keys, and few others.
+"""Reads the write CF records of a running cluster's changed keys, skipping most unchanged keys.
 
 TiKV tells how many keys of a range have changed, but not which. A range is therefore read only
 until it has cost a fixed number of records per changed key. Its remainder is cut into parts, and
@@ -55,7 +55,7 @@ class ClusterScan:
         self._shown_at = time.monotonic()
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:
-        """Register disjoint key ranges, so that a `search` for one searches all of them at once."""
+        """Announce disjoint key ranges, so that the first `search` for any of them covers all."""
         self._expected = set(ranges) - self._spans.keys()
 
     def search(self, keys: KeyRange) -> list[ChangedRange]:
@@ -103,7 +103,11 @@ class ClusterScan:
     def _read_front(
         self, span: ChangedRange, changed: int
     ) -> Generator[Page, None, list[ChangedRange]]:
-        """Yield the records of a span's first keys, and return the spans that remain to be read."""
+        """Yield write CF records from the start of `span`; return the key ranges left to read.
+
+        `changed` is the number of changed keys in `span`. The scan can stop early once it has read
+        too many records per changed key.
+        """
         upper, last, read = encode(span.end), b"", 0
         for keys, values in self.pages("write", encode(span.start), upper):
             read += len(keys)

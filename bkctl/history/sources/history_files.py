@@ -49,10 +49,11 @@ _ENCODER, _DECODER = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(list[_En
 
 
 class HistoryWriter(AllVersionsConsumer, frozen=True):
-    """Writes the keys that have a version in (`start_ts`, `end_ts`].
+    """Writes the history of each key that changed in (`start_ts`, `end_ts`] to a temporary file.
 
-    For a range with `takes_all`, it instead writes all keys as of `start_ts`, without versions.
-    If the stores `may_lack_values` because of GC, a missing value is written as an empty one.
+    If the scanned key range has `takes_all` set, the file instead gets every key's value as of
+    `start_ts`, without versions. With `may_lack_values`, a value that GC has removed is written as
+    an empty value.
     """
 
     may_lack_values: bool = False
@@ -134,7 +135,10 @@ def _with_hot_keys_divided(
 
 
 def _in_chunks(entries: Iterable[tuple[KeyHistory, bytes | None]]) -> Iterator[list[KeyHistory]]:
-    """Group key histories into chunks of about `_CHUNK_BYTES`, by the size of the paired values."""
+    """Group key histories into lists of about `_CHUNK_BYTES`.
+
+    Each entry is a key history and the stored value whose length counts as its size.
+    """
     chunk, size = list[KeyHistory](), 0
     for entry, value in entries:
         chunk.append(entry)

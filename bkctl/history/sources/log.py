@@ -163,9 +163,10 @@ class _LogHistory:
                 yield KeyHistory(key, before, rest or versions, doubt)
 
     def _doubt(self, key: bytes, known_at: int | None, versions: Sequence[Version]) -> str:
-        """Return why a key's before image may be wrong, or "".
+        """Return why a key's value at `start_ts` may be wrong because of ingested rows, or "".
 
-        `known_at` is the time of that image, 0 for the base's, or None if the key seems absent.
+        `known_at` is the commit time of that value: 0 if it comes from the base backup, or None if
+        the key appears not to have existed.
         """
         if (row := row_of(key)) is None or (verdict := self._verdict(row[0], known_at)) is None:
             return ""

@@ -32,9 +32,10 @@ def remains_of(keys: Iterable[KeyHistory], start_ts: int, safe_point: int) -> It
 
 
 def split_oldest(key: KeyHistory, safe_point: int) -> tuple[Version | None, Iterator[Version]]:
-    """Return the write whose predecessor GC may have removed, if any, and the versions after it.
+    """Split a key's versions into the oldest write, if its old value is unknown, and the rest.
 
-    Versions that have lost their value are left out.
+    The old value is unknown if GC up to `safe_point` may have removed it; otherwise the first
+    result is None. Versions whose own value GC has removed are left out.
     """
     versions = (each for each in key.versions if each.value != b"")
     for each in () if key.before else versions:

@@ -1,4 +1,4 @@
-"""Refuses a time range that GC has reached, and keeps GC away from one that is being read."""
+"""Rejects a time range that GC has reached, and blocks GC while a time range is being read."""
 
 from __future__ import annotations
 

@@ -52,9 +52,10 @@ class StoreSnapshots:
     def first_portion(
         self, wanted: Iterable[KeyRange], *, takes_all: bool
     ) -> tuple[KeySet, list[BackupRange]]:
-        """Return the first keys of `wanted` that fit into one scan, and the ranges to scan.
+        """Plan one scan of limited size, starting at the first of the key ranges `wanted`.
 
-        Without `takes_all`, the ranges that cannot have changed are left out.
+        Return the keys that the scan accounts for, and the ranges to read. Unless `takes_all` asks
+        for unchanged keys too, ranges that cannot have changed are not read.
         """
         taken: list[KeyRange] = []
         ranges: list[BackupRange] = []
@@ -107,13 +108,16 @@ class StoreSnapshots:
 
 
 def unreadable(keys: KeySet, reason: str, kind: str) -> BkctlError:
-    """Return the error for keys whose history cannot be read because of a failure of this kind."""
+    """Return the exception to raise because the changes of `keys` cannot be read.
+
+    It is a CorruptionError if the error category `kind` is corruption, or else a RangesFailedError.
+    """
     error = CorruptionError if kind == CorruptionError.kind else RangesFailedError
     return error(f"cannot read the changes of keys {keys} from the stores: {reason}")
 
 
 def raw_keys(brange: BackupRange) -> KeyRange:
-    """Return the raw user keys of a range."""
+    """Return the bounds of `brange` as unencoded user keys."""
     return KeyRange(brange.raw_start_key, brange.raw_end_key)
 
 

@@ -62,8 +62,8 @@ _KEPT_BYTES, _KEPT_PORTIONS = 256 << 20, 64
 class Portion:
     """The key histories from one scan of `keys`, in files that are deleted with this object.
 
-    `errors` are the key ranges that could not be read. They are raised only if these keys are
-    requested, because a scan reads ahead.
+    `errors` has the key ranges that could not be read, each with its exception. A scan reads ahead,
+    so an exception is raised only when its keys are requested.
     """
 
     def __init__(
@@ -110,7 +110,10 @@ class RecentPortions:
         self._kept: list[Portion] = []
 
     def find(self, raw_key: bytes, *, takes_all: bool) -> Portion | None:
-        """Return the cached scan result that covers `raw_key` and has the same `takes_all`."""
+        """Return the cached scan result that covers `raw_key`, or None.
+
+        `takes_all` selects a scan of all keys instead of a scan of the changed keys.
+        """
         for each in reversed(self._kept):
             if each.takes_all == takes_all and raw_key in each.keys:
                 self._kept.remove(each)
@@ -223,7 +226,11 @@ class StoreHistory:
             keys = KeyRange(part.end_key, keys.end_key)
 
     def _scan(self, keys: KeyRange, *, takes_all: bool) -> Portion:
-        """Scan the start of `keys`, and read ahead into the next ranges that `expect` announced."""
+        """Scan a limited amount of data from the start of `keys`, and return the key histories.
+
+        With `takes_all`, return all keys as of `start_ts`. Otherwise return the changed keys, and
+        read ahead into the key ranges that `expect` announced.
+        """
         if not self._is_stale and have_released(self._snapshots.job.stores):
             self._is_stale = self._has_released = True
         if self._is_stale:
@@ -305,7 +312,10 @@ class StoreHistory:
         return snapshots
 
     def _time_range(self, *, is_live: bool) -> tuple[Scope, list[str]]:
-        """Return the time range that the stores can show, with notes on how it may fall short."""
+        """Return the time range to read, and warnings if it may lack requested commits.
+
+        `is_live` means that TiKV is running on at least one of the stores.
+        """
         end_ts, notes = self._wanted_end, list[str]()
         self._wants_all = end_ts is None and not is_live
         if is_live or end_ts is None:

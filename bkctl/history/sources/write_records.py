@@ -70,7 +70,8 @@ def history_batches(
 ) -> Iterator[list[KeyHistory]]:
     """Yield the results of `key_histories` in batches of a few MiB, which are never empty.
 
-    A hot key has a batch of its own, and is the only kind whose versions are not a list.
+    A key with too many versions for memory gets a batch of its own, and its versions are an
+    iterator. The versions of all other keys are lists.
     """
     pieces = _regrouped(_selected(records.writes, start_ts, end_ts))
     for hot_key, group in groupby(pieces, itemgetter(0)):
@@ -134,7 +135,7 @@ def _in_small_batches(batches: Iterable[Batch]) -> Iterator[Batch]:
 def _regrouped(batches: Iterable[Batch]) -> Iterator[tuple[bytes, Batch]]:
     """Regroup write CF records so that a key spans batches only if it has very many versions.
 
-    Yield each with the data key of the hot key, or else with an empty key.
+    Yield (data key, batch) for each batch of such a key, and (b"", batch) for all other batches.
     """
     held: Batch | None = None
     hot_key = b""

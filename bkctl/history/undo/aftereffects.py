@@ -1,4 +1,4 @@
-"""Finds the damage that can remain although all rows of a table are reverted."""
+"""Warns of problems that an undo leaves: reused table names, and rows that TTL will delete."""
 
 from __future__ import annotations
 

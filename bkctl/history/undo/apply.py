@@ -1,9 +1,10 @@
 """Runs the statements of an undo in short transactions, while other clients keep writing.
 
-A transaction takes further groups until its time is up. If it meets a lock, it is rolled back, and
-a smaller one queues for that lock. A statement that finds other values than expected is a conflict,
-and leaves its entire group alone. A group is tried again after the others if it meets a lasting
-lock, or a duplicate value, which the others may free.
+Statements that must commit together form a group. A transaction runs groups until its time limit.
+If it meets another client's lock, it is rolled back, and a smaller transaction waits for that lock.
+If a statement finds unexpected values, that is a conflict, and its entire group is skipped. A group
+that meets a long-held lock or a duplicate unique value is retried after the remaining groups, which
+may free the value.
 """
 
 from __future__ import annotations
@@ -130,6 +131,7 @@ class UndoApplier:
         """Yield the plan's statement groups in batches, sorted by their foreign key checks.
 
         Rows with the same parent row then share a transaction, which locks the parent only once.
+        With `backward`, the plan is read from its end.
         """
         for action, batches in groupby(self._plan.batches(backward=backward), self._action_of):
             if action is None:
@@ -217,8 +219,8 @@ class UndoApplier:
 
         If `offered` is None, run the entire plan. Wait for the lock of the step `awaited` first.
 
-        If any groups fail, commit nothing, and return them. A commit would record a lock on a row
-        that a statement did not change, which could look like a write to the next undo.
+        If any groups fail, commit nothing, and return the failure of each. A commit would leave
+        Lock records on unchanged rows, which a later undo could mistake for writes.
         """
         taken, rows = list[StatementGroup](), 0
         with self._sql.transaction() as transaction:

@@ -58,9 +58,10 @@ class ColumnChanges:
         return RowDecision(current, CONVERTED, list(range(len(self._sql.columns))))
 
     def unfilled(self, outcome: DecidedRow) -> list[int]:
-        """Return the positions of added columns in which a re-inserted row has only the default.
+        """Return the positions of the columns whose backfill a deleted row missed.
 
-        Only columns that later updates have filled in other rows count.
+        These columns were added by DDL and then filled by updates of other rows, but the row that
+        the undo re-inserts has only their default values.
         """
         wanted = outcome.decision.wanted
         if not (self._filled and wanted and outcome.before) or (outcome.after and outcome.current):

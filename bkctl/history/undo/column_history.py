@@ -135,14 +135,17 @@ def _same_number(number: Decimal, column: Column) -> str:
 
 
 def _converts(column: Column) -> str:
-    """Return the name of the column that a hidden one such as `_Col$_price_0` replaces, or ""."""
+    """Return the name of the column that MODIFY COLUMN is converting into `column`, or "".
+
+    For example, TiDB's hidden column `_Col$_price_0` replaces `price`.
+    """
     if column.state == PUBLIC or not column.name.folded.startswith(_CHANGING):
         return ""
     return column.name.folded.removeprefix(_CHANGING).rpartition("_")[0]
 
 
 def _successors(old: Table, new: Table) -> Iterator[tuple[Column, Column | None]]:
-    """Yield each column that the next definition lacks, and the one that it was converted to."""
+    """Yield each column of `old` that `new` lacks, with its converted column or None if dropped."""
     before, after = ({each.id: each for each in data_columns(one)} for one in (old, new))
     replaced = {each.id: _converts(each) for each in old.cols or ()}
     came = {replaced.get(id) or after[id].name.folded: after[id] for id in after.keys() - before}

@@ -23,9 +23,10 @@ HAS_CHILDREN = "child rows of a foreign key refer to this row"
 class Role(IntEnum):
     """The part that one of a row's values plays in a unique index or a foreign key.
 
-    - `UNIQUE`: its key, or its value in a unique index.
-    - `RELATED`: the values from which TiDB computes its entry in a unique index.
-    - `PARENT` and `CHILD`: a value that a foreign key refers to, and the reference.
+    - `UNIQUE`: the row's key, or its value in a unique index.
+    - `RELATED`: the values from which TiDB computes the row's entry in a unique index.
+    - `PARENT`: a value that a foreign key refers to.
+    - `CHILD`: a foreign key value that refers to a parent row.
     """
 
     UNIQUE = 0
@@ -49,7 +50,7 @@ class Reference(Struct, frozen=True):
 
 
 class _Constraint(Struct, frozen=True):
-    """A unique index or one side of a foreign key.
+    """The columns of a unique index, or the referencing or referenced columns of a foreign key.
 
     Values are compared only between constraints with the same `name`. `parts` are pairs of a column
     position and a prefix length.
@@ -151,7 +152,7 @@ def _finding(source: str, columns: Sequence[str], values: Sequence[str]) -> str:
 def _fold(column: Column, literal: str, length: int) -> str:
     """Normalize a literal by collation and prefix length, so that equal index values match.
 
-    The rules for letters only approximate TiDB's collations, and TiDB has the last word.
+    The folding of letters only approximates TiDB's collations; TiDB still enforces the constraint.
     """
     if column.type.kind not in TEXTS or not literal.endswith("'"):
         return literal

@@ -22,7 +22,10 @@ _RESERVE = 16
 
 
 class Counters:
-    """The ID counters of a table. Without `live`, only its newest known definition is used."""
+    """Checks whether an undo would exhaust a table's AUTO_INCREMENT, AUTO_RANDOM or row IDs.
+
+    `live` queries the running TiDB. Without it, only the newest known table definition is used.
+    """
 
     def __init__(self, table: PhysicalTable, live: LiveTables | None) -> None:
         self._info, self._live = table.definitions[-1].info, live

@@ -61,8 +61,8 @@ class RowDecision(Struct, frozen=True):
     If the row has a conflict, `reason` explains it, and `conflicting` has the column positions.
 
     - `is_settled`: another client has already deleted the row.
-    - `is_uncertain`: the row may be reverted only if none of its columns is written meanwhile.
-    - `kept`: the other columns, which were written later and keep their values.
+    - `is_uncertain`: the row may be reverted only if no column has changed since the planning.
+    - `kept`: the positions of the columns that only later writes changed, which keep their values.
     """
 
     wanted: Row | None
@@ -74,7 +74,11 @@ class RowDecision(Struct, frozen=True):
 
 
 class _StackEntry(Struct, frozen=True, gc=False):
-    """A write on a history stack. `previous` is the row before it, or () for merged writes."""
+    """One entry in the chronological list of writes to a row or column.
+
+    `is_selected` means that the write is to be reverted. `previous` is the row before the write, or
+    () if the entry stands for several writes that were merged to save memory.
+    """
 
     ts: int
     is_selected: bool
@@ -86,8 +90,8 @@ class _StackEntry(Struct, frozen=True, gc=False):
 class RowHistory:
     """Tracks the writes to one row in bounded memory, and decides how to revert the row.
 
-    `before` is the row before the first selected write, which was committed at `since`, and
-    `after` the row after the last one. `since` is 0 if no write is selected.
+    `before` is the row before the first write to revert, and `after` the row after the last such
+    write. `since` is the commit time of the first write to revert, or 0 if there is none.
     """
 
     def __init__(self, automatic: Set[int]) -> None:
@@ -110,7 +114,7 @@ class RowHistory:
         self._reversal: Write | None = None
 
     def add(self, write: Write) -> None:
-        """Record the next write."""
+        """Record a write to the row. Writes must be added in commit order."""
         # If an undo is itself undone, the selected writes are back.
         is_selected = write.author == Author.SELECTED or self._repeats_selected(write)
         if is_selected:
@@ -185,7 +189,7 @@ class RowHistory:
             _append(self._touches, entry)
 
     def _take_back(self, write: Write) -> None:
-        """Remove from the history the writes that `write`, a write of an earlier undo, reverted."""
+        """Forget the recorded writes that an earlier undo has already reverted with `write`."""
         old, new = write.before, write.after
         replaced_at = self._whole[-1].ts if self._whole else 0
         if old and new and old != new and self._can_reset(old, new, replaced_at, write.ts):

@@ -1,9 +1,9 @@
 """Groups the rows that can be reverted only together, and finds those that cannot be reverted.
 
-Rows are tied if they hand a key or a unique value over to each other, or if a transaction may have
-exchanged them. A conflict in one leaves the entire group alone. A row is also left alone if it
-needs a unique value that is in use or a parent row that is gone, or if other rows refer to it. That
-can in turn affect further rows, so the checks are repeated until nothing changes.
+Rows form a group if a key or a unique value passes between them, or if a transaction may have
+swapped them. A conflict in any row means that the entire group is skipped. A row is also skipped if
+it needs a unique value that is in use or a parent row that is gone, or if other rows refer to it.
+That can in turn affect further rows, so the checks are repeated until nothing changes.
 
 Only rows that were written in the history are known. That suffices, because any other row already
 had its values when the selected transactions ran.
@@ -150,8 +150,8 @@ class DependencyResult(Struct, frozen=True):
     """The decision for a row, after its dependencies on other rows have been resolved.
 
     - `group`: the same number for rows that depend on each other, or 0.
-    - `blocked`: None, or why the row is left alone; "" if its own decision is the reason.
-    - `is_donor`: whether another row takes a unique value that this one gives up.
+    - `blocked`: why the row is skipped ("" if for its own conflict), or None if it is not skipped.
+    - `is_donor`: whether another row takes a unique value that this row gives up.
     """
 
     outcome: DecidedRow
@@ -202,7 +202,8 @@ class Dependencies:
     ) -> None:
         """Record that a write has, or may have, removed the foreign key values `tokens` from a row.
 
-        `excluded_table` names the table if the write is selected, but the table is not reverted.
+        `excluded_table` is the row's table if `write` belongs to a transaction to revert, but the
+        table is excluded from the undo. Otherwise it is "".
         """
         for role, token in tokens:
             if role is Role.PARENT or excluded_table:

@@ -1,8 +1,9 @@
 """Matches the rows before a transaction with the rows after it, by their column values.
 
-A value is distinctive if at most one row that the transaction wrote had it before, and at most one
-has it afterwards. If both exist, it links them. A unique index identifies rows, and so does a
-column that links many of them, and at least half. Pairs and unrelated rows always need many links.
+A column value links an old row to a new row if, among the rows that the transaction wrote, exactly
+one row had it before and exactly one row has it afterwards. A link identifies a row if it comes
+from a unique index, or from a column that links many rows, and at least half of them. The results
+"paired" and "unrelated" always require many links.
 
     key   before    after
     1     ann, 10   ann, 0    stayed: it has kept its key and an identifying value
@@ -95,7 +96,9 @@ _FIND_PAIRS = """
 def weigh_evidence(writes: TableWrites, *, is_net: bool) -> None:
     """Match old rows with new rows by their values, and store the result in the scratch database.
 
-    Read the transactions in the table `examined`, and fill `stayed`, `pairs` and `unrelated`.
+    The transactions to examine are in the SQLite table `examined`. The results go to `stayed` (rows
+    that kept their key), `pairs` (rows that moved or were replaced) and `unrelated` (rows without a
+    match). `is_net` means that the writes are the difference between two backups.
     """
     database = writes.database
     if not database.execute("SELECT 1 FROM examined").fetchone():

@@ -28,7 +28,7 @@ _TIMES = kinds.MOMENTS | {kinds.TIME}
 
 
 class Expressions:
-    """The generated columns and the partition expression of a table. Names are folded.
+    """A table's generated columns and partition expression. Column names are in lowercase.
 
     These attributes tell which of the stored data can depend on the time zone:
 
@@ -64,7 +64,7 @@ class Expressions:
         )
 
     def inputs(self, name: str) -> frozenset[str]:
-        """Return the ordinary columns that a generated column depends on; for others, `{name}`."""
+        """Return the ordinary columns from which column `name` is generated, or else `{name}`."""
         if name in self._inputs:
             return self._inputs[name]
         column = self.columns[name]
@@ -110,12 +110,15 @@ class Expressions:
         return _typed(column, row[name])
 
     def yields_stored_value(self, name: str, row: Literals) -> str:
-        """Return a condition that holds if TiDB would compute the value that a row has stored."""
+        """Return a SQL condition that recomputing column `name` gives the value stored in `row`."""
         computed = self.value(name, row, is_recomputed=True)
         return f"{exact_value(self.columns[name], computed)} <=> {row[name]}"
 
     def yields_index_value(self, name: str, prefix: int, row: Literals, indexed: str) -> str:
-        """Return a condition that holds if TiDB would put the literal `indexed` into an index."""
+        """Return a SQL condition that recomputing column `name` gives the index value `indexed`.
+
+        `prefix` is the index's prefix length, or negative if it indexes the entire value.
+        """
         computed = self.value(name, row)
         if self.columns[name].type.kind in kinds.TEXTS:
             computed = _sort_key(computed if prefix < 0 else f"LEFT({computed}, {prefix})")

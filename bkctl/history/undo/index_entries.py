@@ -26,7 +26,7 @@ _PLAIN_VALUE, _ID_SIZE = 9, 8
 
 
 class ChangedIndexEntries:
-    """The entries that were written or deleted in a history. Each index is read on first use."""
+    """Looks up the index entries that changed in a time range. Each index is read on first use."""
 
     def __init__(self, history: History, database: sqlite3.Connection) -> None:
         self._history, self._database = history, database
@@ -40,7 +40,7 @@ class ChangedIndexEntries:
     def find(
         self, table: Table, index: Index, row_key: bytes, ts: int
     ) -> list[bytes | None] | None:
-        """Return the values in a row's entry at a timestamp, or None if the history lacks it."""
+        """Return the column values of a row's entry in `index` as of `ts`, or None if unknown."""
         physical_id = table_of(row_key)
         assert physical_id is not None
         part = TablePart(table.id if index.is_global else physical_id, index.id)
@@ -68,7 +68,7 @@ class ChangedIndexEntries:
 
 
 def _lifetimes(entry: KeyHistory) -> Iterator[tuple[int, int, bytes]]:
-    """Yield each value of a key with the times at which it was written and replaced."""
+    """Yield (time written, time replaced, value) for each value that an index key has had."""
     since, value = 0, entry.before
     for version in entry.versions:
         if version.is_lock:

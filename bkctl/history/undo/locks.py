@@ -1,8 +1,9 @@
 """Takes the locks of an undo's transaction, so that other clients wait as little as possible.
 
-A transaction waits only for its first lock. If it cannot get another one, it is rolled back, which
-ends any deadlock before TiDB would choose a victim. Guards lock parent rows, which the application
-needs for each child that it writes, so they run once each, just before the commit.
+A transaction waits only for its first lock. If a later lock is unavailable, the transaction is
+rolled back, which ends any deadlock before TiDB would choose a victim. Foreign key checks (guards)
+lock parent rows, which the application needs for each child row that it writes, so each check runs
+only once, just before the commit.
 """
 
 from __future__ import annotations
@@ -38,9 +39,10 @@ class LockedError(StatementRejectedError):
 
 
 class UndoLocks:
-    """The locks of one transaction. Its methods raise LockedError if they do not get one.
+    """Acquires the row locks of one undo transaction; raises LockedError if a lock is unavailable.
 
-    `guards` is the number of different guards so far, which are kept in the scratch `database`.
+    Foreign key checks are saved in the scratch `database` until just before the commit. `guards` is
+    the number of distinct checks saved so far.
     """
 
     def __init__(self, transaction: SqlTransaction, database: sqlite3.Connection) -> None:
@@ -138,7 +140,8 @@ def lock_of(step: Step) -> str:
 def running(transaction: SqlTransaction, step: Step) -> Iterator[None]:
     """Set a step's session variables during the block; convert lock conflicts to LockedError.
 
-    Any error but a rejection ends the session, and with it the settings.
+    The variables are reset after success or after TiDB rejects a statement. Any other error ends
+    the session, so no reset is needed.
     """
     try:
         if step.settings:

@@ -161,8 +161,9 @@ def find_moves(writes: TableWrites, *, is_net: bool, has_opaque_index: bool) -> 
 
     Also record the writes that may be moves, and the writes that are known not to be.
 
-    A net difference `is_net` has no transactions, so its uncertain writes do not depend on each
-    other. With `has_opaque_index`, it is unknown whether an insert has replaced a deleted row.
+    `is_net` means that the writes are the difference between two backups. Transactions are then
+    unknown, so possible moves do not depend on each other. `has_opaque_index` means that a unique
+    index has values that bkctl cannot compute, so any insert may have replaced a deleted row.
     """
     database, sql = writes.database, writes.sql
     can_move = sql.is_clustered or sql.is_partitioned or has_opaque_index

@@ -59,7 +59,8 @@ def plan_undo(
 ) -> None:
     """Add the statements and conflicts for the `wanted` tables to `plan`.
 
-    Without the running TiDB's tables `live`, rows that depend on the time zone are conflicts.
+    `live` queries the running TiDB. If it is None, rows whose stored data depends on the session
+    time zone are reported as conflicts.
     """
     tables = physical_tables(history, wanted, with_foreign_keys=True)
     changed, surveyed = {}, by_name(select_tables(history, tables, wanted))
@@ -326,6 +327,8 @@ class _Planner:
         """Record a row's unique values and foreign key values in the dependency graph.
 
         `states` has the row before the writes to revert, after them, now, and after the undo.
+        `is_exchanged` means that a later transaction may have swapped the row with another row.
+        `lost_at` is then the time of the change to revert, if the row has a conflict.
         """
         if is_exchanged:
             last = states[-1] or states[-2]

@@ -32,7 +32,7 @@ def substitute(row_id: int) -> int:
 
 
 def has_substitutes(history: History, table: PhysicalTable) -> bool:
-    """Return whether a history has written a row under a substitute ID."""
+    """Return whether an earlier undo re-inserted a row of `table` under a replacement row ID."""
     model = table.definitions[-1].model
     if model.is_clustered or not model.max_shard_row_id_bits:
         return False
@@ -40,7 +40,7 @@ def has_substitutes(history: History, table: PhysicalTable) -> bool:
 
 
 def rows_by_original_id(history: History, table: PhysicalTable) -> Iterator[KeyHistory]:
-    """Yield the history of each changed row, including the versions under its substitute ID."""
+    """Yield each changed row's history, including versions under a row ID that an undo assigned."""
     rows, others = TablePart(table.id), _substituted(history, table)
     other = next(others, None)
     for own in history.changed(rows.prefix + _FIRST_POSITIVE, rows.end):

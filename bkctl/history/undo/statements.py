@@ -1,7 +1,8 @@
 """Builds the statements that turn a row from its current values into the wanted ones.
 
-A row has the columns that a statement can set, and then the stored generated columns. Its last
-field is its place: its key in hexadecimal, a space, and the condition that selects it.
+A `Row` is a tuple of SQL literals: first the columns that a statement can set, then the stored
+generated columns. Its last field locates the row: the key in hexadecimal, a space, and the SQL
+condition that selects the row.
 """
 
 from __future__ import annotations
@@ -95,12 +96,15 @@ class TableStatements:
         }
 
     def sources_of(self, names: Iterable[str]) -> list[int]:
-        """Return the positions of these columns, or of those from which they are generated."""
+        """Return the positions of the columns `names`; a generated column stands for its inputs."""
         known = (name for name in names if name in self.expressions.columns)
         return sorted({self.places[one] for name in known for one in self.expressions.inputs(name)})
 
     def unique_indexes(self) -> list[list[int]]:
-        """Return the column positions of each unique index that lacks the full clustered key."""
+        """Return the column positions of each unique index.
+
+        Partial indexes are omitted, and so are indexes that contain the clustered primary key.
+        """
         found = (
             self.sources_of(each.name.folded for each in index.columns)
             for index in self.model.indexes
@@ -180,7 +184,10 @@ class TableStatements:
         )
 
     def describe(self, columns: Iterable[int], *rows: Row | None) -> list[Values]:
-        """Return the values of `columns` before the change, after it and now, for a report."""
+        """Return the name and values of each column at the positions `columns`, for a report.
+
+        `rows` are the row before the change to revert, after that change, and now.
+        """
         return [
             Values(self.columns[n].name.text, *(for_utc(row[n]) if row else None for row in rows))
             for n in columns
@@ -199,9 +206,10 @@ class TableStatements:
     ) -> list[Step]:
         """Return the statements that change a row from `current` to `wanted` in `time_zone`.
 
-        A row that moves, or for which `replaces` is set, is deleted and inserted again, so that
-        rows can exchange unique values in any order. If it `is_uncertain`, an update expects the
-        current values in all columns.
+        If the row's key changes or `replaces` is set, the row is deleted and inserted again, so
+        that rows can exchange unique values in any order. With `is_uncertain`, an UPDATE requires
+        all columns to have their `current` values. `after` is the row after the unwanted change,
+        for conflict reports.
         """
         everything, rows = range(len(self.columns)), (after, current, wanted)
         if current and wanted and not replaces and self.can_update(current, wanted):
@@ -312,8 +320,8 @@ def _agree(one: Row, other: Row, columns: Iterable[int]) -> bool:
 def _key_comparison(column: Column) -> str:
     """Return the start of a SQL comparison on a key column: its quoted name and `=` or `<=>`.
 
-    With `=`, TiDB would put the constant in place of a text column in the rest of the condition,
-    so the exact comparison would miss a change of its trailing spaces.
+    Text columns need `<=>`. With `=`, TiDB would propagate the constant into the rest of the WHERE
+    clause, and a byte-exact comparison there would miss changed trailing spaces.
     """
     name = quoted(column.name.text)
     return f"{name} {'=' if exact_value(column) == name else '<=>'}"

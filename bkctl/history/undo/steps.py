@@ -78,11 +78,11 @@ class Step(Struct, frozen=True, array_like=True):
     - `statement`: changes the row only if it has the expected values.
     - `reverted`: a condition that holds if the row has the wanted values; empty for a delete.
     - `values`: the columns that the statement writes, for reporting a conflict.
-    - `outcome`: how the plan has counted the row; empty for its second statement.
-    - `counted_as`: how the plan has counted a conflict in this row, if it has one.
-    - `settings`: assignments to the session variables that the statement needs otherwise.
+    - `outcome`: the row's category in the plan's counts; empty for a row's second statement.
+    - `counted_as`: the category under which the row's conflict is counted, if it has a conflict.
+    - `settings`: the session variable assignments that the statement needs.
     - `check`: a query that must find a row after the statement, or "".
-    - `problem`: for a guard, which has only a check, what it means if that finds no row.
+    - `problem`: for a step that only checks a foreign key, the message if `check` finds no row.
     """
 
     action: Action
@@ -113,7 +113,7 @@ class StatementGroup(Struct, frozen=True):
 
 
 class UndoPlan:
-    """The statements that have not run yet, the conflicts, and row counts by table and outcome."""
+    """An undo's pending SQL statements, its conflicts, and its row counts by table and outcome."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self.database = database
@@ -162,7 +162,7 @@ class UndoPlan:
             )
 
     def add_conflict(self, conflict: Conflict, *, is_counted: bool = True) -> None:
-        """Add a conflict. A row that is listed under two keys is counted once."""
+        """Add a conflict. Pass `is_counted=False` if its row is counted under another key."""
         outcome = "overwritten" if conflict.is_overwritten else "conflicts"
         self.counts[conflict.table][outcome] += is_counted
         self.database.execute("INSERT INTO conflicts VALUES (?)", (_ENCODER.encode(conflict),))
@@ -238,7 +238,7 @@ class UndoPlan:
             yield msgspec.msgpack.decode(stored, type=LaterWrite)
 
     def total(self, outcome: str) -> int:
-        """Return the number of rows with an outcome in all tables."""
+        """Return the number of rows counted in the category `outcome`, summed over all tables."""
         return sum(each[outcome] for each in self.counts.values())
 
 

@@ -121,7 +121,11 @@ def _find_obstacle(
     *,
     is_copy: bool,
 ) -> str:
-    """Return why rows that were changed under `definitions` cannot be reverted, or ""."""
+    """Return why the changes to a table or partition cannot be reverted, or "" if they can.
+
+    `definitions` are the table definitions under which the changes were committed. `is_copy` means
+    that DDL copied the rows there during the time range.
+    """
     first, gone = table.definitions[0], "the table was dropped, truncated or repartitioned"
     is_original = first.since <= history.start_ts
     if not request.txns and is_original and table.until and table.until <= request.end_ts:

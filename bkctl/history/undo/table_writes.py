@@ -137,7 +137,10 @@ class TableWrites:
         return bool(self.database.execute(query, (int(Author.OTHER),)).fetchone())
 
     def decoded(self, query: str) -> Iterator[tuple[Row | None, Row | None, Sequence[Any]]]:
-        """Run `query` as `batches` does; yield the decoded old row, new row and other fields."""
+        """Query the stored writes, and yield each decoded old row, new row and remaining fields.
+
+        `query` must first select the key and stored value of the old row, then of the new row.
+        """
         for batch in self.batches(query):
             yield from self._decode(batch)
 
@@ -166,7 +169,7 @@ class TableWrites:
             yield rows.get((each[0], each[1])), rows.get((each[2], each[3])), each[4:]
 
     def by_row(self) -> Iterator[RowWrite]:
-        """Yield the writes of each row in the order of their commits, wherever it has moved."""
+        """Yield the writes grouped by row and in commit order, following rows that changed key."""
         self.has_moves = self._follow_moves()
         for before, after, rest in self.decoded(_WITH_MOVES if self.has_moves else _IN_PLACE):
             identity, doubt, ts, author, is_lock, is_uncertain, id, txn, is_unrelated, hides = rest

@@ -151,9 +151,10 @@ class LogBackup:
     ) -> Iterator[LogVersion]:
         """Yield the commits in (`after_ts`, `through_ts`] of the raw keys `[start_key, end_key)`.
 
-        They come in key order, and then oldest first. An empty `end_key` is unbounded. All parts
-        are checked before the first version is yielded. Raise UsageError if the log does not cover
-        the times or a key is wrong, DamagedBackupError if the log is corrupt, or StorageError.
+        They come in key order, and then oldest first. An empty `end_key` is unbounded. All needed
+        log data is verified before the first version is yielded. Raise UsageError if the log does
+        not cover the time range or an encryption key is wrong, DamagedBackupError if the log is
+        corrupt, or StorageError.
         """
         self.check_covers(after_ts, through_ts)
         if after_ts >= through_ts:

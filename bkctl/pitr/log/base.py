@@ -26,9 +26,10 @@ def open_base(
     store_id: int | None = None,
     cipher: Cipher | None = None,
 ) -> ChainReader:
-    """Open the newest chain of the log's cluster that ends between the log's start and `ts`.
+    """Open the newest backup chain onto which `log` can be replayed up to `ts`.
 
-    Raise UsageError if there is none, DamagedBackupError if it is corrupt, or StorageError.
+    The chain must be of the log's cluster, and end between the log's start and `ts`. Raise
+    UsageError if there is none, DamagedBackupError if it is corrupt, or StorageError.
     """
     try:
         catalog = read_catalog(storage)
@@ -58,7 +59,7 @@ def open_base(
 
 
 def earliest_base_end(storage: Storage, log: LogBackup, store_id: int | None = None) -> int:
-    """Return the end of the oldest backup that the log continues, or 0 if there is none."""
+    """Return the end timestamp of the oldest backup onto which `log` can be replayed, or 0."""
     bases = usable_bases(read_catalog(storage), log)
     ends = (each.facts.end_ts or 0 for each in bases if store_id is None or each.is_of(store_id))
     return min(ends, default=0)

@@ -1,10 +1,11 @@
-"""Replace the parts that br has deleted after a compaction with the compaction's SST files.
+"""Read a log compaction's SST files in place of the original log data that br has deleted.
 
     v1/compactions/NAME/metas/*.cmeta    the subcompactions: their source parts and SST files
     v1/compactions/NAME/outputs/*.sst    all records of the sources, sorted, without duplicates
 
-`tikv-ctl compact-log-backup` deletes nothing, so the original parts are read until a compaction is
-in BASE or one of its sources is gone. It never compacts schemas.
+`tikv-ctl compact-log-backup` deletes nothing, so the original data is read until br has merged the
+compaction into `v1/migrations/BASE`, or a source file is gone. TiDB's meta keys are never
+compacted.
 """
 
 from __future__ import annotations
@@ -37,9 +38,10 @@ _FILES_AT_A_TIME, _SAMPLES = 32, 16
 
 
 class LostLogRecords(Struct, frozen=True):
-    """Records of `times` are lost, because of what `problem` says about the file `name`.
+    """A time range `times` in which a log backup has lost records.
 
-    They may be of any table, and also of the schemas if `has_schemas`.
+    `problem` says what is wrong with the file `name`. The records may belong to any table and, if
+    `has_schemas` is set, to TiDB's meta keys.
     """
 
     name: str
@@ -48,7 +50,7 @@ class LostLogRecords(Struct, frozen=True):
     has_schemas: bool = False
 
     def describe(self, log: LogRange) -> str:
-        """Return the problem, and which parts of a log's range it leaves usable."""
+        """Return a message that states the loss and which times of the log remain usable."""
         first, last = max(self.times.first, log.start_ts + 1), min(self.times.last, log.end_ts)
         usable = [LogRange(log.start_ts, first - 1), LogRange(last, log.end_ts)]
         ranges = " and ".join(each.describe() for each in usable if each.start_ts < each.end_ts)
@@ -59,7 +61,10 @@ class LostLogRecords(Struct, frozen=True):
 
 
 class Compactions:
-    """The compactions and edits of a log that starts at `start_ts` and has the files `metadata`."""
+    """Tracks which log data files br has deleted, and which compacted SST files replace them.
+
+    `metadata` names the log's `.meta` files, and `start_ts` is the start of the log.
+    """
 
     def __init__(
         self,
@@ -82,7 +87,7 @@ class Compactions:
         self._folders: dict[str, Collection[str]] = {}
 
     def new_parts(self, times: TimestampRange) -> Iterator[LogPart]:
-        """Yield the SST files that a read of `times` needs, except those of earlier calls."""
+        """Yield the compacted SST files needed to read `times` that no earlier call has yielded."""
         edits = [each for each in self._unchecked if each.times.overlaps(times)]
         self._unchecked = [each for each in self._unchecked if not each.times.overlaps(times)]
         executed = [each for each in edits if self._was_executed(each)]
@@ -103,15 +108,21 @@ class Compactions:
                     yield from sst_parts(each)
 
     def replaces(self, path: str) -> bool:
-        """Return whether the SST files of `new_parts` stand in for the data file `path`."""
+        """Return whether the data file `path` is deleted, and compacted SST files replace it.
+
+        Only the SST files that `new_parts` has yielded so far are considered.
+        """
         return path in self._replaced and not self._exists(path)
 
     def holes(self, times: TimestampRange) -> list[LostLogRecords]:
-        """Return the records of `times` that br deleted without a copy. Call `new_parts` first."""
+        """Return the losses in `times` where br deleted log data that no compaction has copied.
+
+        Call `new_parts` for `times` first.
+        """
         return [each for each in (*self._holes, *self._lost_base) if each.times.overlaps(times)]
 
     def check_not_merged(self) -> None:
-        """Raise StorageError if br has changed BASE, and so the metadata, since it was read."""
+        """Raise StorageError if br has merged migrations since the log's metadata was read."""
         if self._storage.stat(self._backup_dir.object_name(BASE)) != self._migrations.base:
             raise StorageError(
                 f"{self._backup_dir.where}: br is removing compacted files from the log backup; "
@@ -133,7 +144,7 @@ class Compactions:
             self._holes.append(LostLogRecords(compaction.folder or BASE, problem, compaction.times))
 
     def _hole_of(self, edit: Edit) -> LostLogRecords | None:
-        """Return the records that a migration deleted and no compaction has, or None."""
+        """Describe the loss if `edit` deleted log data that no compaction has; else return None."""
         if any(each.times.overlaps(edit.times) for each in self._complete):
             return None
         if edit.meta in self._metadata:
@@ -154,9 +165,10 @@ class Compactions:
 
     @cached_property
     def _lost_base(self) -> list[LostLogRecords]:
-        """The evidence that BASE is lost: a compaction without a migration and without sources.
+        """The losses of log data that a missing `v1/migrations/BASE` file implies.
 
-        A running or interrupted compaction has no migration either, but its sources exist.
+        The sign is a compaction that no migration mentions and whose source files are gone. A
+        running or interrupted compaction has no migration either, but its source files exist.
         """
         if self._migrations.base and self._migrations.base.size:
             return []
@@ -201,7 +213,10 @@ class Compactions:
 def list_subcompactions(
     storage: Storage, backup_dir: BackupDir, compaction: Compaction
 ) -> tuple[list[str], str]:
-    """Return the `.cmeta` files of a compaction, and a problem unless they are all of them."""
+    """Return the names of a compaction's `.cmeta` files, and a message if some are missing.
+
+    The message is "" if the files match the size or hash that the migration records.
+    """
     sizes = _list(storage, backup_dir, compaction.folder)
     hashes = [int(match[1], 16) for match in map(_HASH_IN_NAME.search, sizes) if match]
     if compaction.size:
@@ -236,10 +251,10 @@ def read_subcompactions(backup_dir: BackupDir, name: str) -> list[LogFileSubcomp
 
 
 def sst_parts(subcompaction: LogFileSubcompaction) -> Iterator[LogPart]:
-    """Describe the SST files of a subcompaction as parts.
+    """Yield a `LogPart` for each SST file of a subcompaction, so that it is read like log data.
 
-    TiKV 8.5 does not store whether the sources add or remove versions. A removal has an empty
-    value, and readers skip such records, so all count as adding.
+    TiKV 8.5 does not store whether the source files put or delete records. All SST files are
+    treated as puts, which is safe: a delete has an empty value, and readers skip such records.
     """
     meta = subcompaction.meta
     for file in subcompaction.sst_outputs:

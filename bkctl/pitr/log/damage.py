@@ -51,12 +51,12 @@ class Bounds(Struct, frozen=True):
         return self._within(info.min_ts, info.max_ts, info.start_key[:-TS_SIZE], end)
 
     def of_file(self, file: DataFile) -> Bounds | None:
-        """Return these bounds narrowed to those in a data file's name, or None if disjoint."""
+        """Narrow these bounds to what a data file's name allows; return None if nothing remains."""
         keys = _keys_of_file(file)
         return self._within(file.min_ts, file.max_ts, encode(keys.start_key), encode(keys.end_key))
 
     def entries(self, reader: PartReader, parts: Iterable[LogPart]) -> Iterator[list[bytes]]:
-        """Yield the records of `parts` that are within the bounds."""
+        """Yield batches of the log records in `parts` within these bounds, encoded for sorting."""
         bounds = self.min_ts, self.max_ts, self.start, self.end
         for part, records in reader.read(parts):
             yield sortable(records, *bounds, is_write=part.is_write)
@@ -68,9 +68,10 @@ class Bounds(Struct, frozen=True):
 
 
 class Missing(Struct, frozen=True):
-    """The data file `path` has records from `ts` on that the log's metadata lacks.
+    """Records from `ts` on that exist only in the data file `path`, which no `.meta` file lists.
 
-    `what` describes the file. `part` has the records, or is None if they cannot be read.
+    `what` is the problem, for messages. `part` locates the records in the file, or is None if they
+    cannot be read.
     """
 
     path: str
@@ -81,9 +82,10 @@ class Missing(Struct, frozen=True):
 
 
 class DamageCheck:
-    """Finds the damage that affects a read. With `salvage`, it is recorded there, and not raised.
+    """Finds the lost or corrupt log files that affect a read.
 
-    `listed` returns the records of the write CF, or of the default CF, that the metadata leads to.
+    Damage is recorded in `salvage`, or raised if that is None. `listed(bounds, is_write)` returns
+    the write CF or default CF records of the data files that the `.meta` files list.
     """
 
     def __init__(
@@ -100,7 +102,11 @@ class DamageCheck:
     def missing(
         self, files: Iterable[UnlistedFile], bounds: Bounds, *, is_write: bool = True
     ) -> Iterator[Missing]:
-        """Yield the commits, or else the long values, within `bounds` that only `files` have."""
+        """Yield a finding wherever the unlisted `files` may have records that listed files lack.
+
+        Only records within `bounds` are compared: write CF records if `is_write` is set, or else
+        default CF records.
+        """
         for unlisted in files:
             file = unlisted.file
             for part in unlisted.parts:
@@ -118,7 +124,10 @@ class DamageCheck:
                 yield Missing(file.path, own.min_ts, f"{_UNLISTED} {what}", _keys_of_file(file))
 
     def recovered(self, files: Iterable[UnlistedFile], bounds: Bounds) -> Iterator[LogPart]:
-        """Yield the commits that only `files` have; raise DamagedLogError unless salvaging."""
+        """Yield the sections of the unlisted `files` that have commits missing from listed files.
+
+        Such commits indicate a lost `.meta` file, so raise DamagedLogError unless salvaging.
+        """
         for each in self.missing(files, bounds):
             problem = f"the log file {each.path} {each.what}"
             if self._salvage is None:
@@ -221,9 +230,10 @@ def _keys_of_file(file: DataFile) -> KeyRange:
 
 
 def _first_unmatched(unlisted: Entries, listed: Entries, work_dir: Path | None) -> int | None:
-    """Return the least timestamp of a Put, Delete or value that only `unlisted` has, if any.
+    """Return the lowest timestamp of a log record in `unlisted` but not in `listed`, or None.
 
-    Locks and rollbacks change no row, and TiKV does not log them again after a restart.
+    Only Puts, Deletes and default CF values are compared. Locks and rollbacks change no row, and
+    TiKV does not log them again after a restart.
     """
 
     def marked(entries: Entries, mark: bytes) -> Iterator[list[bytes]]:
@@ -250,7 +260,10 @@ def _key_size(entry: bytes) -> int:
 
 
 class _SpareValues:
-    """Looks up long values, in key order, among `entries`, which it reads at the first lookup."""
+    """Looks up default CF values in log data files that no `.meta` file lists.
+
+    Lookups must be in key order. The records `entries` are read at the first lookup.
+    """
 
     def __init__(self, entries: Entries, work_dir: Path | None) -> None:
         self._sorted = chain.from_iterable(sort_batches(entries, work_dir))
@@ -270,9 +283,10 @@ class _SpareValues:
 
 
 class LogSalvage:
-    """The damage that reads have skipped. `warnings` name damage without known keys.
+    """Collects the log backup damage that reads have skipped instead of failing.
 
-    `has_spare_values` says whether a long value came from a file that no metadata lists.
+    `warnings` describes damage whose keys are unknown. `has_spare_values` says whether a default CF
+    value came from a data file that no `.meta` file lists.
     """
 
     def __init__(self) -> None:
@@ -281,7 +295,7 @@ class LogSalvage:
         self.has_spare_values = False
 
     def add(self, keys: KeyRange, reason: str) -> None:
-        """Record that `keys` may lack changes. Those of one reason and table become one range."""
+        """Record that `keys` may lack changes. Ranges with the same table and reason are merged."""
         group = reason, table_of(keys.start_key), keys.start_key[:1]
         old = self._keys.get(group, keys)
         end = old.end_key and keys.end_key and max(old.end_key, keys.end_key)
@@ -294,7 +308,7 @@ class LogSalvage:
         return sorted(found, key=lambda each: (each.keys.start_key, each.reason))
 
     def uncertain(self, selected: KeySet) -> Iterator[UncoveredKeys]:
-        """Yield the `selected` keys that may be wrong. A loss of meta keys concerns them all."""
+        """Yield the ranges of `selected` that may be wrong: all, if TiDB meta keys were lost."""
         meta = [each for each in self.losses if META_KEYS.within(each.keys)]
         losses = [each for each in self.losses if not META_KEYS.within(each.keys)]
         if meta:

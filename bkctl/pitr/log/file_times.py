@@ -75,7 +75,8 @@ def times_of(name: str) -> TimestampRange:
 def likely_times_of(name: str) -> TimestampRange | None:
     """Estimate the time range of a `.meta` file that TiKV 8.5.2 or older named, or return None.
 
-    Only the names of the data files can show that no other `.meta` file is needed.
+    The estimate is not a guarantee. A caller that skips files by it must check, by the names of the
+    data files, that it has missed nothing.
     """
     if (match := _RESOLVED.search(name)) is None:
         return None

@@ -28,7 +28,7 @@ class LogKeys:
     master_key: bytes | None = field(default=None, repr=False)
 
     def cipher(self, info: FileEncryptionInfo, where: str) -> Cipher | None:
-        """Return the cipher of a part, or None if the part is not encrypted.
+        """Return the cipher for the log data that `info` describes, or None if it is plaintext.
 
         Raise UsageError if the key is missing or does not fit, and CorruptionError if `info` is
         invalid.

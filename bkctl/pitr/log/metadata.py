@@ -20,9 +20,10 @@ _PUT = 1
 
 
 class LogPart(Struct, frozen=True):
-    """A part of the data file `path`, whose size is `file_size`, or 0 if that is unknown.
+    """A section of a log data file, with the records of one Region, table and CF from one flush.
 
-    A compaction's SST file is one part. If `keys` is set, only these encoded keys of it are read.
+    `file_size` is the size of the file `path`, or 0 if unknown. A compaction's SST file is a single
+    part; if `keys` is set, only this range of encoded keys is read from it.
     """
 
     path: str
@@ -47,7 +48,7 @@ class LogPart(Struct, frozen=True):
 
     @property
     def adds_versions(self) -> bool:
-        """Whether the part adds records. The others only clean up, as after a rollback."""
+        """Whether the records are puts into their CF, not deletes such as a rollback's cleanup."""
         return self.info.type == _PUT
 
 
@@ -58,7 +59,7 @@ def list_metadata(storage: Storage, backup_dir: BackupDir) -> list[str]:
 
 
 def read_parts(backup_dir: BackupDir, name: str) -> list[LogPart]:
-    """Return the parts that the `.meta` file `name` lists.
+    """Return the data file sections (`LogPart`) that the `.meta` file `name` lists.
 
     Raise CorruptionError if the file is corrupt, and UsageError if its version is unknown.
     """

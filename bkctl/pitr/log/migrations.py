@@ -39,7 +39,10 @@ class Compaction(Struct, frozen=True):
 
 
 class Edit(Struct, frozen=True):
-    """Allows br to delete `files`, and to rewrite or delete `meta`, which lists them."""
+    """A migration's entry that lets br delete the log data files `files`.
+
+    br may also rewrite or delete `meta`, the `.meta` file that lists them.
+    """
 
     migration: str
     meta: str
@@ -48,7 +51,7 @@ class Edit(Struct, frozen=True):
 
 
 class Migrations(Struct, frozen=True):
-    """The content of all migrations.
+    """The compactions, file deletions and restores recorded in a log's `v1/migrations`.
 
     `base` is the file BASE, if it exists, and `restores` are the paths of `extbackupmeta` files.
     """

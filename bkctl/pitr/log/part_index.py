@@ -1,4 +1,4 @@
-"""Select the parts of a br log backup by key range and time.
+"""Select the sections of a br log backup's data files (parts) by key range and time.
 
 A log can have millions of parts, so they are indexed in a temporary SQLite database, which moves to
 an unnamed file when it outgrows its cache. Each `.meta` file is parsed at most once, and not at all
@@ -41,9 +41,10 @@ _SELECT = """
 
 
 class PartIndex:
-    """The parts that add versions, among those of the `.meta` files `names` and `compactions`.
+    """An index of the log's data file sections (`LogPart`) by key range and time.
 
-    `has_guesses` says whether `load` skips files by names that do not prove their times.
+    It covers the sections with puts in the `.meta` files `names` and in `compactions`.
+    `has_guesses` says whether `load` skips `.meta` files by times only estimated from their names.
     """
 
     def __init__(self, backup_dir: BackupDir, names: list[str], compactions: Compactions) -> None:
@@ -60,7 +61,7 @@ class PartIndex:
             self._db.executescript(_SCHEMA)
 
     def add(self, names: Iterable[str]) -> None:
-        """Include the `.meta` files `names`, which may be known already."""
+        """Register the `.meta` files `names` for loading; names already registered are allowed."""
         for name in names:
             if name not in self._read_names and name not in self._unread:
                 likely = likely_times_of(name)
@@ -69,18 +70,21 @@ class PartIndex:
         self._read_times = (MAX_TS, 0)
 
     def stop_guessing(self) -> None:
-        """Make `load` read every file whose name does not prove that it is of another time."""
+        """Stop skipping `.meta` files by time ranges that are only estimated from their names."""
         if self.has_guesses:
             self._unread = {name: times_of(name) for name in self._unread}
             self._read_times, self.has_guesses = (MAX_TS, 0), False
 
     def holes(self, min_ts: int, max_ts: int) -> list[LostLogRecords]:
-        """Return the records of these times that migrations have removed without a replacement."""
+        """Return the losses in `[min_ts, max_ts]` where br deleted log data without a copy."""
         self._load_compacted(TimestampRange(min_ts, max_ts))
         return self._compactions.holes(TimestampRange(min_ts, max_ts))
 
     def corrupt(self, min_ts: int, max_ts: int) -> dict[str, CorruptionError]:
-        """Return the errors of the `.meta` files of these times, whose parts `select` omits."""
+        """Map each corrupt `.meta` file that may cover `[min_ts, max_ts]` to its error.
+
+        `select` omits the data that these files list.
+        """
         self.load(min_ts, max_ts)
         times = TimestampRange(min_ts, max_ts)
         return {name: e for name, e in self._corrupt.items() if times_of(name).overlaps(times)}
@@ -91,7 +95,7 @@ class PartIndex:
             return bool(self._db.execute("SELECT 1 FROM files WHERE path = ?", (path,)).fetchall())
 
     def files_named(self, stem: str) -> list[tuple[str, int, bool]]:
-        """Return the path, size and encryption of the loaded files that start with `stem`."""
+        """Return (path, size, is encrypted) for each indexed data file with the prefix `stem`."""
         with _index_errors():
             query = "SELECT * FROM files WHERE path BETWEEN ? AND ?"
             found = self._db.execute(query, (stem, stem + "~"))
@@ -100,9 +104,10 @@ class PartIndex:
     def select(
         self, min_ts: int, max_ts: int, start: bytes, end: bytes, *, is_write: bool
     ) -> Iterator[LogPart]:
-        """Yield the parts of one column family that may have keys in a range of keys and times.
+        """Yield the data file sections that may have records in a range of keys and times.
 
-        `start` and `end` are encoded keys, and `end` is exclusive. Both times are inclusive.
+        `is_write` selects the write CF instead of the default CF. `start` and `end` are encoded
+        keys, and `end` is exclusive. Both times are inclusive.
         """
         with _index_errors():
             self.load(min_ts, max_ts)

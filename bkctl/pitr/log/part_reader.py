@@ -48,14 +48,20 @@ class DamagedLogError(DamagedBackupError):
 
 
 class PartReader:
-    """Reads parts. Methods raise DamagedLogError, or UsageError for a missing or wrong key."""
+    """Reads, decrypts and verifies the records in sections of log data files (`LogPart`).
+
+    Methods raise DamagedLogError, or UsageError for a missing or wrong encryption key.
+    """
 
     def __init__(self, backup_dir: BackupDir, keys: LogKeys) -> None:
         self._backup_dir, self._keys = backup_dir, keys
         self._zstd = zstandard.ZstdDecompressor()
 
     def read(self, parts: Iterable[LogPart]) -> Iterator[tuple[LogPart, Records]]:
-        """Yield the records of `parts` in batches. Trust them only after the iterator ends."""
+        """Yield batches of log records, each with the data file section that it comes from.
+
+        Checksums are verified last, so trust the records only after the iterator ends.
+        """
         for is_sst, of_kind in groupby(parts, lambda part: part.is_sst):
             yield from (self._read_ssts if is_sst else self._read_logs)(of_kind)
 
@@ -83,7 +89,7 @@ class PartReader:
             _check_stored(part, read_at)
 
     def _fetch(self, parts: list[LogPart]) -> list[bytes | None]:
-        """Return the stored bytes of the small ones among the parts of one file."""
+        """Return the stored bytes of each section of one data file, or None if over `_CHUNK`."""
         with self._naming(parts[0]), self._backup_dir.open_file(parts[0].path) as file:
             return [
                 file.read_at(part.info.range_offset, part.stored_size)
@@ -140,7 +146,7 @@ class PartReader:
 
 
 class _DecryptedStream:
-    """A stream of a part's decrypted bytes."""
+    """A stream that decrypts a section of a log data file as it is read."""
 
     def __init__(self, part: LogPart, read_at: _ReadAt, cipher: Cipher | None) -> None:
         self._read_at, self._at, self._size = read_at, 0, part.stored_size

@@ -30,8 +30,8 @@ _START = re.compile(r"/backup-([0-9A-F]{16})/")
 class Restore(Struct, frozen=True):
     """A restore that ingested rows into the tables and partitions `table_ids` during `times`.
 
-    `times` has no end if it has not finished. If `problem` says why the description `name` cannot
-    be read, it may have loaded any table.
+    `times` has no end if the restore has not finished. If its `extbackupmeta` file `name` is
+    unreadable, `problem` says why, and the restore may have loaded any table.
     """
 
     name: str
@@ -41,7 +41,10 @@ class Restore(Struct, frozen=True):
 
 
 def read_restores(storage: Storage, backup_dir: BackupDir, named: Iterable[str]) -> list[Restore]:
-    """Return the restores of a log backup, whose migrations name the descriptions `named`."""
+    """Return the `br restore` runs that a log backup records.
+
+    `named` has the paths of the `extbackupmeta` files that the log's migrations refer to.
+    """
     names = set(named)
     for each in storage.list_folders(backup_dir.object_name(RESTORES_FOLDER)):
         folder = f"{RESTORES_FOLDER}/{each}"

@@ -130,7 +130,7 @@ def _between(keys: list[bytes], start: bytes, end: bytes) -> list[bytes]:
 
 
 def overlaid(base: Records, changes: Mapping[bytes, bytes | None]) -> Records:
-    """Return a reader of the pairs in `base` after `changes`, in which None is a delete."""
+    """Return a range reader of `base` with `changes` applied; a value of None deletes its key."""
     keys = sorted(changes)
 
     def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:

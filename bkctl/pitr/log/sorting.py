@@ -102,7 +102,7 @@ def _merge(runs: list[_Batches]) -> _Batches:
 
 
 class _RunFile:
-    """A temporary file of runs, which is created by the first write."""
+    """A temporary file for the sorted runs of an external sort, created by the first write."""
 
     def __init__(self, work_dir: Path | None) -> None:
         self._folder = Path(work_dir or tempfile.gettempdir())

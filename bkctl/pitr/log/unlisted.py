@@ -65,12 +65,15 @@ class DataFile(Struct, frozen=True):
 
     @property
     def stem(self) -> str:
-        """The part of the path that is the same in each attempt of a flush."""
+        """The path up to its UUID. This prefix stays the same when TiKV retries a flush."""
         return f"{self.path.rpartition('/')[0]}/{self.min_ts}-"
 
 
 class UnlistedFile(Struct, frozen=True):
-    """A data file without metadata. `parts` are all that add versions only if it `is_readable`."""
+    """A log data file that no `.meta` file lists.
+
+    `parts` are its sections with puts. That list is complete only if `is_readable` is set.
+    """
 
     file: DataFile
     parts: tuple[LogPart, ...]
@@ -94,7 +97,10 @@ def _start_of(hour: str) -> int | None:
 
 
 class UnlistedFiles:
-    """Compares the data files with `index`. `relist` adds the newest `.meta` files to it."""
+    """Finds the log data files that are in storage, but in none of the `.meta` files of `index`.
+
+    `relist` is called to add newly written `.meta` files to `index`.
+    """
 
     def __init__(
         self, storage: Storage, backup_dir: BackupDir, index: PartIndex, relist: Callable[[], None]
@@ -118,7 +124,10 @@ class UnlistedFiles:
         )
 
     def examine(self, files: Iterable[DataFile]) -> list[UnlistedFile]:
-        """Read `files`, and return those that are neither listed nor a failed attempt."""
+        """Read and return the data files among `files` that no `.meta` file lists.
+
+        Unreadable leftovers of a failed flush that TiKV has repeated are omitted.
+        """
         files = list(files)
         new = [each for each in files if each.path not in self._examined]
         found = {each.path: self._read(each) for each in self._not_listed(new)}
@@ -129,7 +138,7 @@ class UnlistedFiles:
         return [unlisted for each in files if (unlisted := self._examined[each.path])]
 
     def _left_after_flush(self, files: list[DataFile]) -> list[DataFile]:
-        """Return those of the unreadable `files` that stay unlisted once a running flush ends."""
+        """Wait for any running flush, and return the unreadable `files` that remain unlisted."""
         began = time.time()
         while True:
             self._relist()
@@ -147,7 +156,10 @@ class UnlistedFiles:
         return 0 if info is None else info.modified
 
     def _list(self, min_ts: int, max_ts: int) -> Iterator[DataFile]:
-        """Yield the files that may have timestamps in a range, and list few other hours."""
+        """Yield the data files that may have timestamps in `[min_ts, max_ts]`.
+
+        Most of the hourly directories outside that range are not listed.
+        """
         later_hours = 0
         for hour, files in groupby(self._files_from(min_ts), lambda each: each.hour):
             later_hours += hour > max_ts
@@ -198,9 +210,9 @@ class UnlistedFiles:
         return UnlistedFile(file, tuple(parts), is_readable=True)
 
     def _is_retried(self, file: DataFile) -> bool:
-        """Return whether a listed file is a later attempt to write an unreadable one.
+        """Return whether the unreadable `file` is left from a failed flush that TiKV repeated.
 
-        Each attempt encrypts with other IVs, so then only the names and the sizes are the same.
+        Each attempt uses new IVs, so encrypted files are matched only by name prefix and size.
         """
         for path, size, is_encrypted in self._index.files_named(file.stem):
             if size == file.size and is_encrypted:
@@ -220,7 +232,7 @@ class UnlistedFiles:
 
 
 def _describe_parts(reader: RandomReader) -> Iterator[DataFileInfo]:
-    """Yield the metadata of a file's parts: its zstd frames, or else the whole file."""
+    """Rebuild the metadata of a log data file: one entry per zstd frame, or one if uncompressed."""
     chunks = (reader.read_at(at, _CHUNK) for at in range(0, reader.size, _CHUNK))
     part = _PartInfo(0)
     if reader.read_at(0, len(_ZSTD_MAGIC)) != _ZSTD_MAGIC:
@@ -244,7 +256,10 @@ def _describe_parts(reader: RandomReader) -> Iterator[DataFileInfo]:
 
 
 class _PartInfo:
-    """Derives a part's metadata from its records. A part without values gets no column family."""
+    """Rebuilds the `DataFileInfo` of a section of a log data file from the section's records.
+
+    The column family stays unset if no record has a value.
+    """
 
     def __init__(self, offset: int) -> None:
         self.offset, self._rest, self._digest = offset, bytearray(), hashlib.sha256()

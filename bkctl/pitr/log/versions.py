@@ -55,9 +55,10 @@ class LogVersion(Struct, frozen=True, gc=False):
 def sortable(
     records: Records, min_ts: int, max_ts: int, start: bytes, end: bytes, *, is_write: bool
 ) -> list[bytes]:
-    """Convert the records with encoded keys in `[start, end)` and times in `[min_ts, max_ts]`.
+    """Encode log records as byte strings that sort by key and then by ascending timestamp.
 
-    Empty values are dropped; TiKV can log one when it repeats a record.
+    Keep only the records with encoded keys in `[start, end)` and times in `[min_ts, max_ts]`.
+    Records with empty values are dropped; TiKV can log such a value when it repeats a record.
     """
     newest, oldest, length, join = encode_ts(max_ts), encode_ts(min_ts), _LENGTH.pack, b"".join
     mark = b"" if is_write else b"\0"
@@ -77,9 +78,10 @@ def oldest_start(records: Records) -> int:
 def join_values(
     batches: Iterable[list[bytes]], on_missing: OnMissing | None = None
 ) -> Iterator[LogVersion]:
-    """Yield the versions in the sorted results of `sortable`, without duplicates and rollbacks.
+    """Join write CF records with their default CF values, and yield the committed versions.
 
-    Raise CorruptionError if a record is invalid or, without `on_missing`, a value is missing. Raise
+    `batches` are the sorted results of `sortable`. Duplicates and rollbacks are dropped. Raise
+    CorruptionError if a record is invalid or, without `on_missing`, a value is missing. Raise
     UsageError if a transaction has logged different values for one key.
     """
     length_of, ts_at = _LENGTH.unpack, _TS.unpack_from

@@ -56,7 +56,7 @@ NAME_PREFIX = "log-"
 
 
 class Indexes(Enum):
-    """What a command does with the indexes of the selected tables."""
+    """Whether a command reads, ignores or rebuilds the indexes of the tables that are replayed."""
 
     READ = "read"
     IGNORE = "ignore"
@@ -81,11 +81,12 @@ class ReplayRequest(Struct, frozen=True):
 
 
 class ReplayedBackup(Struct, frozen=True):
-    """The backup `name` in `storage`, which has the selected keys at the selected time.
+    """The result of a log replay: the backup `name` in `storage`, as of the requested time.
 
-    - `gaps`: the selected keys that it does not cover, apart from gaps of the base backup.
+    - `gaps`: the requested keys that it does not cover, apart from gaps of the base backup.
     - `empty_indexes`: the table and index IDs of the indexes that must be rebuilt.
-    - `passed_over`, `warnings`: as in `ChainReader`.
+    - `passed_over`: the names of corrupt backups that may be newer than the base backup.
+    - `warnings`: messages for the user, such as about other skipped backups.
     """
 
     storage: StorageSpec
@@ -100,9 +101,10 @@ def select_keys(
     wanted: TableFilter | None,
     window: Callable[[NamedKeys], tuple[bytes, bytes]] = lambda names: (b"", b""),
 ) -> Callable[[Sequence[TableInfo]], KeySet]:
-    """Return a `select` function for the keys of the `wanted` tables within a key range.
+    """Return a function that maps table definitions to the keys to replay.
 
-    `window` returns that range, whose bounds may be written with table names.
+    These are the keys of the `wanted` tables within the key range that `window` returns. `window`
+    gets a resolver for bounds that are written with table names.
     """
 
     def select(tables: Sequence[TableInfo]) -> KeySet:
@@ -116,7 +118,7 @@ def select_keys(
 def replaying(
     request: ReplayRequest, log: LogBackup, cluster: Witness | None = None
 ) -> Iterator[ReplayedBackup]:
-    """Write the temporary backup, which exists until the `with` block ends.
+    """Replay `log` into a temporary incremental backup that exists during the `with` block.
 
     `cluster` is the log's running cluster, which helps to find gaps.
 
@@ -180,7 +182,7 @@ def check_base(base: ChainReader, log: LogBackup, at: int) -> int:
 
 
 class _Replayer:
-    """Decides which keys the temporary backup covers, and writes it."""
+    """Writes a log's changes as a temporary incremental backup, and decides which keys it has."""
 
     def __init__(
         self,
@@ -213,7 +215,10 @@ class _Replayer:
         return keys_of_ids(table.physical_ids) - self._in_base - self._new
 
     def _older_than_base(self, table: TableInfo) -> KeySet:
-        """Return the keys that a table has taken over from one that the base does not have."""
+        """Return the keys of `table` that predate the base backup, but are not in it.
+
+        They belonged to a table that the backup excluded, as before EXCHANGE PARTITION.
+        """
         if self._is_of_br:
             return self._unknown(table) - self._base.coverage.scope
         absent = [id for id in table.physical_ids if not keys_of_ids([id]) & self._in_base]
@@ -326,7 +331,10 @@ class _Replayer:
         publish_temporary(folder, base, files, report, tables)
 
     def _table_notes(self, folder: Path, base: BackupMeta, selected: KeySet) -> TableNotes | None:
-        """Return the schemas for backupmeta, which are needed only if there are no meta keys."""
+        """Return the TiDB table metadata for the temporary backup's backupmeta, if it needs any.
+
+        Schemas are included only if br took the base backup, which then has no TiDB meta keys.
+        """
         collations = base.tables.new_collations if base.tables else ""
         if not self._is_of_br:
             return TableNotes(new_collations=collations) if collations else None

@@ -59,7 +59,11 @@ _NEXT_ID, _SKIPPED_IDS = string_key(b"NextGlobalID"), 100_000_000
 
 
 class TableMatch(Struct, frozen=True):
-    """The keys of tables that cannot be filled, with `reasons`, and of those `dropped` since."""
+    """The tables whose lost keys must not be filled in from an older backup.
+
+    `refused` has the keys of the tables that do not match the older backup, and `reasons` the
+    messages for them. `dropped` has the keys of the tables that only the older backup has.
+    """
 
     refused: KeySet
     reasons: tuple[str, ...]
@@ -69,7 +73,10 @@ class TableMatch(Struct, frozen=True):
 def match_tables(
     tables: Sequence[TableInfo], older: Iterable[TableInfo], holes: KeySet
 ) -> TableMatch:
-    """Compare the `tables` that have keys in `holes` with the tables of the older backup."""
+    """Determine which `tables` cannot have their lost keys `holes` filled from an older backup.
+
+    `older` has the table definitions of that backup.
+    """
     owners = {each: table for table in older for each in table.physical_ids}
     refused, reasons = list[int](), list[str]()
     for table in tables:
@@ -84,9 +91,10 @@ def match_tables(
 
 
 def superseded_definitions(schemas: SchemaReader, filled: KeySet) -> KeySet:
-    """Return the `filled` meta keys that define a database or table which is also defined later.
+    """Return the meta keys from an older backup whose database or table has a newer definition.
 
-    The later definition has the same name, as after TRUNCATE, or the same ID, as after RENAME.
+    `filled` has the keys taken from the older backup. The newer definition has the same name, as
+    after TRUNCATE, or the same ID, as after RENAME.
     """
     entries: list[tuple[bytes, tuple[object, ...]]] = [
         (hash_range(b"DBs", b"DB:%d" % each.id)[0], (each.name.lower(),))
@@ -127,7 +135,7 @@ def _find_obstacle(table: TableInfo, older: TableInfo | None) -> str:
 
 
 class FillRequest(Struct, frozen=True):
-    """Selects a backup, and the older backup to fill it from.
+    """Selects a backup with lost keys, and the older backup that supplies these keys.
 
     - `older`, `older_name`: that backup's repository and name; by default, the newest that fits.
     - `select`: returns the keys that the command reads, given the tables.
@@ -145,7 +153,7 @@ class FillRequest(Struct, frozen=True):
 
 
 class Filled(Struct, frozen=True):
-    """The backup `name` in `storage`, which the command reads instead of the selected one."""
+    """The backup `name` in `storage`, in which lost keys are filled in from an older backup."""
 
     storage: StorageSpec
     name: str
@@ -154,7 +162,7 @@ class Filled(Struct, frozen=True):
 
 @contextmanager
 def filling(request: FillRequest) -> Iterator[Filled]:
-    """Write the temporary backup, which exists until the `with` block ends.
+    """Provide a temporary backup, with lost keys taken from an older backup, for a `with` block.
 
     Raise UsageError if no older backup fits, and DamagedBackupError if a needed file is corrupt.
     """
@@ -192,7 +200,7 @@ def filling(request: FillRequest) -> Iterator[Filled]:
 def _find_older(
     request: FillRequest, base: ChainReader, stack: ExitStack
 ) -> tuple[Storage, list[str]]:
-    """Return the repository to fill from, and the names of the backups to try in turn."""
+    """Return the repository and names of older backups that may supply the keys `base` lost."""
     storage = stack.enter_context(open_storage(request.older))
     if request.older_name is not None:
         return storage, [request.older_name]
@@ -232,9 +240,9 @@ def _split_url(spec: StorageSpec) -> tuple[StorageSpec, str]:
 
 
 def _choose_older(storage: Storage, base: ChainReader, *, is_same: bool) -> list[str]:
-    """Return the names of the backups to fill from, newest first; if possible, those with all keys.
+    """Return the names of older backups that may supply the keys `base` lost, newest first.
 
-    `is_same` means that `storage` is the repository of the backup to fill.
+    Backups that cover all keys are preferred. `is_same` means that `base` is also in `storage`.
     """
     chains, cluster_id = read_catalog(storage).chains, base.newest[1].cluster_id
     own = base.backups if is_same else ()
@@ -265,7 +273,7 @@ def _choose_older(storage: Storage, base: ChainReader, *, is_same: bool) -> list
 
 
 class _Filler:
-    """Decides which keys are filled, and writes the temporary backup."""
+    """Copies the keys that a backup has lost from an older backup into a temporary backup."""
 
     def __init__(
         self,
@@ -332,7 +340,7 @@ class _Filler:
         return (keys_of(damage.lost) if has_filter else damage.missing) & wanted
 
     def _tables(self, filled: KeySet) -> list[TableInfo]:
-        """Return the tables that the backup has once the meta keys `filled` are filled."""
+        """Return the backup's tables, with the meta keys `filled` taken from the older backup."""
 
         def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
             ranges = filled.within(KeyRange(start, end)).ranges
@@ -346,7 +354,10 @@ class _Filler:
         return [each for each in SchemaReader(records).all_tables(keep_unreadable=True) if each.id]
 
     def _versions(self, keys: KeyRange) -> Iterator[LogVersion]:
-        """Yield the keys of a filled range: those that survive, and the older backup's others."""
+        """Yield a Put for each key of a lost range, from a surviving version or the older backup.
+
+        A surviving version, including a delete, takes precedence.
+        """
         end_ts = self._base.end_ts
         own = ((key, (value, end_ts)) for key, value in self._surviving.versions_after(-1, keys))
         older = (
@@ -369,7 +380,10 @@ class _Filler:
 
 
 def _raised(key: bytes, value: bytes | None) -> bytes | None:
-    """Return a value from the older backup; TiDB's global ID counter is increased first."""
+    """Return `value`, increased by `_SKIPPED_IDS` if `key` is TiDB's global ID counter.
+
+    The older backup's counter would otherwise hand out IDs that were allocated since.
+    """
     if key == _NEXT_ID and value is not None and value.isdigit():
         return b"%d" % (int(value) + _SKIPPED_IDS)
     return value

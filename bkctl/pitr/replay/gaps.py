@@ -60,7 +60,10 @@ class LogGap(Struct, frozen=True):
 
 
 class Load(Struct, frozen=True):
-    """Rows were ingested at about `ts`. If it `overwrites`, the table need not have been empty."""
+    """An import or restore that ingested rows into a table at about `ts`, bypassing the log.
+
+    `overwrites` means that it may have replaced existing rows.
+    """
 
     ts: int
     evidence: str
@@ -69,14 +72,15 @@ class Load(Struct, frozen=True):
 
     @classmethod
     def by(cls, loader: str, ts: int, *, overwrites: bool = False) -> Load:
-        """Return the load that the statement or command `loader` has recorded."""
+        """Return a `Load` for rows that the statement or command `loader` ingested at `ts`."""
         return cls(ts, f"{loader} loaded it after the base backup", loader, overwrites)
 
 
 class LogBaseChain(Struct, frozen=True, dict=True):
-    """The backup chain that a log continues, and its repository.
+    """The backup chain onto which a log is replayed, and its repository.
 
-    `tables` returns the tables at a time after it. `br_tables` are its own if br took it.
+    `tables` returns the table definitions at a time after the chain's end. `br_tables` has the
+    definitions in backupmeta if br took the backup.
     """
 
     storage: Storage
@@ -95,9 +99,10 @@ class LogBaseChain(Struct, frozen=True, dict=True):
 
 
 class GapFinder:
-    """Examines what happened between a base backup and the selected time, at which `log` ends.
+    """Finds the rows and indexes that replaying `log` onto a base backup would miss.
 
-    `cluster` is the running cluster of the log. `warnings` names evidence that was unreadable.
+    `log` ends at the time to restore to. `cluster` is the log's running cluster. `warnings` names
+    evidence that was unreadable.
     """
 
     def __init__(self, log: LogWindow, base: LogBaseChain, cluster: Witness | None = None) -> None:
@@ -198,7 +203,7 @@ class GapFinder:
         return found
 
     def _was_transactional(self, table_id: int, ts: int) -> bool:
-        """Return whether the job that changed a table at `ts` is known not to have ingested."""
+        """Return whether the DDL job on a table at `ts` is known not to have ingested SST files."""
         later = (each for each in self._index_jobs.get(table_id, ()) if each.commit_ts >= ts)
         return next((each.job.is_transactional for each in later), False)
 
@@ -256,7 +261,10 @@ class GapFinder:
         return [each for each in found if each.ts <= self._log.end_ts]
 
     def is_overwritten(self, physical_id: int) -> bool:
-        """Return whether a record or a witness shows that known rows may have been replaced."""
+        """Return whether ingested rows may have replaced existing rows of a table or partition.
+
+        The evidence is a logged import or restore, a later backup, or the running cluster.
+        """
         part = TablePart(physical_id)
         rows = KeySet.of([KeyRange(part.prefix, part.end)])
         return any(each.overwrites for each in self.loads(physical_id)) or self._looking_ahead(
@@ -270,7 +278,8 @@ class GapFinder:
     def verdict(self, physical_id: int, known: KeySet, wanted: KeySet = ALL_KEYS) -> AuditResult:
         """Return the evidence that a table or partition has ingested rows, which the log lacks.
 
-        `known` are the keys that the base has or that are newer, and `wanted` those that matter.
+        `known` has the keys that the base backup covers, and the keys of tables created after it.
+        `wanted` has the keys that the caller reads.
         """
         return self._looking_ahead(lambda: self._verdict(physical_id, known, wanted))
 
@@ -305,7 +314,11 @@ class GapFinder:
         )
 
     def rows(self, table: TableInfo, known: KeySet, wanted: KeySet) -> Iterator[LogGap]:
-        """Yield the parts of a table whose `wanted` rows are in neither the base nor the log."""
+        """Yield the key ranges of `table` that may have rows missing from base backup and log.
+
+        Only partitions with keys in both `wanted` and `known` are examined. `known` has the keys
+        that the base backup covers, and the keys of tables created after it.
+        """
         ids = [each.id for each in table.partitions] or [table.id]
         ids = [each for each in ids if keys_of_ids([each]) & wanted & known]
         audited: set[int] = set()
@@ -325,7 +338,10 @@ class GapFinder:
                     yield from self._unless_salvaged(_ingested(table, group, "", evidence))
 
     def _unless_salvaged(self, gap: LogGap) -> Iterator[LogGap]:
-        """Yield a gap, or mark its keys as uncertain if skipped damage can explain it."""
+        """Yield `gap`, unless corrupt log files were skipped, which could explain it.
+
+        In that case, only record the gap's keys as possibly wrong.
+        """
         salvage = self._log.log.salvage
         if salvage is None or not salvage.losses:
             yield gap
@@ -334,7 +350,10 @@ class GapFinder:
             salvage.add(keys, f"the log is damaged, or else {gap.reason}")
 
     def _looking_ahead(self, work: Callable[[], _T]) -> _T:
-        """Do `work` with the log after the selected time, or without it if that is unreadable."""
+        """Return the result of `work`, which may read the log beyond the time to restore to.
+
+        If that part of the log is unreadable, add a warning, and run `work` again without it.
+        """
         try:
             return work()
         except (DamagedBackupError, UsageError) as e:
@@ -385,7 +404,10 @@ class GapFinder:
                 yield Load(max(before, default=later), evidence, overwrites=True)
 
     def _subject(self, physical_id: int, last_ts: int) -> AuditedTable:
-        """Return the table that has an ID, with its events up to `last_ts`."""
+        """Collect the definitions, ID counter changes and statistics of a table up to `last_ts`.
+
+        The result is the input for checking the table or partition for ingested rows.
+        """
         events, owner = self._events, self._events.owner(physical_id)
         shapes = [] if owner is None else events.shapes(owner)
         if owner is None or not shapes:

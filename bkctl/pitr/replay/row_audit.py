@@ -52,11 +52,11 @@ _ADD = "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT (ts, kind) DO UPDATE SET
 
 
 class AuditedTable(Struct, frozen=True):
-    """The partitions `ids` of a table, or the table itself, with its definitions over time.
+    """A table to check for ingested rows: its table or partition `ids`, and its definitions.
 
-    `allocation` is the first change of an ID counter that no DDL job made. It and `statistics` are
-    given only if they describe exactly these IDs. Before `copied_until`, a restore wrote the rows
-    apart from their index entries.
+    `allocation` is the first change of an ID counter that no DDL job made. `allocation` and
+    `statistics` are set only if they describe exactly `ids`. Before `copied_until`, a restore wrote
+    rows and their index entries in separate transactions.
     """
 
     ids: tuple[int, ...]
@@ -70,9 +70,10 @@ class AuditResult(Struct, frozen=True):
     """The result of checking a table's logged writes for signs of ingested rows.
 
     - `evidence`: why the table has rows that the log does not have, or "".
-    - `overwritten_until`: up to this time, known rows may have been replaced too.
-    - `proven_until`: up to this time, a row that the base and the log do not have did not exist.
-    - `is_indexed`: returns whether index entries prove that a commit's inserts are inserts.
+    - `overwritten_until`: up to this time, ingestion may also have replaced existing rows.
+    - `proven_until`: up to this time, the base backup and the log are known to have every row.
+    - `is_indexed`: takes a commit timestamp, and returns whether index entries prove that the
+      commit's apparent inserts are new rows, not updates of ingested rows.
     """
 
     evidence: str = ""
@@ -82,7 +83,10 @@ class AuditResult(Struct, frozen=True):
 
 
 class RowAuditor:
-    """Audits tables against the backup chain `base`. The counts are kept in a temporary file."""
+    """Checks tables for signs of ingested rows, which neither the backup `base` nor the log has.
+
+    The write counts of each commit are kept in a temporary file.
+    """
 
     def __init__(self, base: ChainReader, values: ChainValues) -> None:
         self._base, self._values = base, values
@@ -93,7 +97,10 @@ class RowAuditor:
         self._audits = 0
 
     def count_base_rows(self, log: LogWindow, ids: Sequence[int]) -> int | None:
-        """Return the number of rows in the base if `log` deletes each of them, and else None."""
+        """Return how many rows the tables or partitions `ids` have in the base backup.
+
+        Return None unless `log` deletes all of these rows, since an import needs an empty table.
+        """
         count = 0
         for part in map(TablePart, ids):
             deleted = (each.key for each in log.versions(part.prefix, part.end) if not each.value)
@@ -109,9 +116,10 @@ class RowAuditor:
     def audit(
         self, log: LogWindow, subject: AuditedTable, base_rows: int | None, keys: KeySet, at: int
     ) -> AuditResult:
-        """Examine the writes to the rows among `keys`, for signs that concern the time `at`.
+        """Check the logged writes to `keys` for signs that rows were ingested by the time `at`.
 
-        `base_rows` is the result of `count_base_rows`. Unless it is None, `keys` has all rows.
+        `subject` describes the table. `base_rows` is the result of `count_base_rows`; if it is not
+        None, `keys` must cover all of the table's rows.
         """
         indexes = list(dict.fromkeys(i for _, s in subject.shapes for i in s.complete_indexes))
         del indexes[_MOST_INDEXES:]
@@ -139,7 +147,11 @@ class RowAuditor:
     def _count_rows(
         self, log: LogWindow, subject: AuditedTable, keys: KeySet
     ) -> tuple[tuple[int, int] | None, bool]:
-        """Return the time range of the inserts, and whether one ran during the first allocation."""
+        """Record how many rows among `keys` each logged commit inserted, updated and deleted.
+
+        Return the time range of the inserts (None without any), and whether a transaction that
+        wrote rows was running when the table's ID counter first rose.
+        """
         first, last, is_allocating = MAX_TS, 0, False
         allocated_at = subject.allocation.ts if subject.allocation else 0
         base_ts = self._base.end_ts
@@ -215,7 +227,10 @@ class _CommitAudit:
         self._overwritten_until, self._first_ts = 0, MAX_TS
 
     def add(self, ts: int, counts: Counter[int]) -> bool:
-        """Record a commit, and return whether index entries prove its inserts."""
+        """Examine the commit at `ts`, given its `counts` of row writes and index writes.
+
+        Return whether index entries prove that its apparent inserts are new rows.
+        """
         inserts, unknown = counts[_INSERT], counts[_UNKNOWN_DELETE]
         indexes = self._indexes[max(bisect_right(self._times, ts) - 1, 0)] if inserts else []
         growth = inserts - counts[_DELETE] - unknown

@@ -41,7 +41,10 @@ class BackupFiles:
             pass
 
     def _write_pair(self, versions: Iterable[LogVersion]) -> bool:
-        """Write versions until the files are full, and return whether they are."""
+        """Write one write CF file and one default CF file; return whether they are full.
+
+        If they are, `versions` may have more items for the next files.
+        """
         number = len(self.files)
         writes = _FamilyFile(self._folder, number, "write", self._check)
         values = _FamilyFile(self._folder, number, "default", self._check)
@@ -82,7 +85,11 @@ class _FamilyFile:
         self._size = 0
 
     def add(self, key: bytes, ts: int, record: bytes, counted_value: bytes | None) -> None:
-        """Add a record of the encoded `key`; without `counted_value`, the totals omit it."""
+        """Add the value `record` under the encoded `key` and `ts`.
+
+        `counted_value` is the user value for the file's checksum and totals, or None if the other
+        column family's file counts it.
+        """
         self._records.append((DATA_PREFIX + key + encode_ts(ts), record))
         if counted_value is not None:
             self._counted.append((key, counted_value))

@@ -76,7 +76,7 @@ class TableShape(Struct, frozen=True):
 
     @property
     def complete_indexes(self) -> list[int]:
-        """The indexes that have exactly one entry next to each row, the unique ones last."""
+        """The IDs of the local indexes with exactly one entry per row, unique indexes last."""
         return [
             each.id
             for each in sorted(self.index_info or (), key=lambda each: each.is_unique)
@@ -148,14 +148,14 @@ class TableEvents:
         return {each: shape.id for _, shape in ordered for each in shape.row_ids}
 
     def owner(self, physical_id: int) -> int | None:
-        """Return the ID of the table that was the last to have a table or partition ID."""
+        """Return the ID of the table to which `physical_id` last belonged, or None if unknown."""
         if physical_id in self._logged_owners:
             return self._logged_owners[physical_id]
         table = self._given.get(physical_id)
         return None if table is None else table.id
 
     def shapes(self, table_id: int) -> list[tuple[int, TableShape]]:
-        """Return a table's definitions with their times, in order. That of the base has time 0."""
+        """Return a table's (timestamp, definition) pairs in order; the base backup's has time 0."""
         logged = self._logged.get(table_id)
         if logged is None or not logged.keys:
             table = self._given.get(table_id)

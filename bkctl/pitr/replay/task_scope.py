@@ -55,7 +55,10 @@ class TaskScope:
 
     @cached_property
     def is_filtered(self) -> bool:
-        """Whether the task is known to have a filter. A short log may show neither."""
+        """Whether the log backup task is known to have a table filter.
+
+        For a short log, both this and `is_complete` can be False.
+        """
         if self.is_complete or self._observed is not None:
             return not self.is_complete
         log = self._log
@@ -108,7 +111,10 @@ class TaskScope:
         return "tidb" in tables and not any(self._has_keys(each.prefix, each.end) for each in parts)
 
     def _lacks_index_entries(self, table: TableInfo) -> bool:
-        """Return whether the log inserts or deletes a row of a table that has an index."""
+        """Return whether the log inserts or deletes a row of `table` that needs an index entry.
+
+        In a log without any index entries, that shows that the task has a filter.
+        """
         parts = [TablePart(each) for each in table.physical_ids] if table.indexes else []
         parts = [each for each in parts if self._has_keys(each.prefix, each.end)]
         shapes = self._events.shapes(table.id) if parts else []
@@ -123,7 +129,10 @@ class TaskScope:
         return False
 
     def _tables(self) -> Iterator[TableInfo]:
-        """Yield the system tables, which usually settle the question, and then all tables."""
+        """Yield the tables to check for signs of a task filter, the system tables first.
+
+        The system tables usually suffice to decide.
+        """
         events = self._events
         yield from events.system_tables.values()
         yield from (each for each in events.tables(ALL_TABLES) if not each.problem)

@@ -47,7 +47,10 @@ def publish_temporary(
     report: Report,
     tables: TableNotes | None,
 ) -> None:
-    """Link the `files` in `folder` to `chain`; `report` has the timestamps and the key ranges."""
+    """Write the metadata that makes the `files` in `folder` an incremental backup of `chain`.
+
+    `report` has the backup's timestamps and key ranges.
+    """
     base = chain.chain.backups[-1]
     meta = replace(
         base.meta,

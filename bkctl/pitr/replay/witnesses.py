@@ -48,7 +48,10 @@ class Witness(Struct, frozen=True):
     observed: KeySet | None = None
 
     def unlogged(self, log: LogWindow, keys: KeyRange, after_ts: int) -> list[int]:
-        """Return the timestamps after `after_ts` of commits that `log` should have, but has not."""
+        """Return the commit timestamps that this backup or cluster has, but `log` is missing.
+
+        Only commits to `keys` after `after_ts` and within the log's time range count.
+        """
         seen = (each for each in self.commits(keys, after_ts) if each[1] <= log.end_ts)
         missing = set(islice(seen, _MOST_CHECKED))
         if not missing:
@@ -63,9 +66,10 @@ class Witness(Struct, frozen=True):
 def later_backup(
     storage: Storage, base: ChainReader, log: LogWindow, warn: Callable[[str], None]
 ) -> Witness | None:
-    """Return the first backup after the end of `log`, or else the last one after the base.
+    """Return a backup newer than `base` whose commit timestamps can reveal gaps in `log`, or None.
 
-    The result of the command does not come from that backup, so an unreadable one is a warning.
+    Prefer the first backup at or after the end of `log`, or else the newest backup. It serves only
+    as a cross-check, so a failure to read it is passed to `warn` and not raised.
     """
     catalog = read_catalog(storage)
     later = sorted(
