@@ -22,10 +22,13 @@ from bkctl.raft.replica_choice import Choice
 def accept_caught_up(
     choices: Mapping[int, Choice], earlier: Mapping[int, Choice], regions: ClusterRegions
 ) -> dict[int, Choice]:
-    """Return `choices`, waiving the quorum for replicas as current as the `earlier` selection.
+    """Return `choices`, waiving the Raft quorum for replicas that are known to be current enough.
 
-    `earlier` and `regions` are the selection among the first snapshots, and its Regions. Replicas
-    without a quorum in `choices` must have applied only committed entries.
+    `choices` has the replica selected for each Region ID from new store snapshots. `earlier` is the
+    selection from the first snapshots, and `regions` is its Region map. A replica needs no quorum
+    if it is at least as current as the replicas that `earlier` selected for its keys.
+
+    Replicas without a quorum in `choices` must have applied only committed entries.
     """
     selected = [
         best.replica_status
@@ -43,7 +46,10 @@ def accept_caught_up(
 
 
 def _has_caught_up(new: ReplicaStatus, selected: Sequence[ReplicaStatus]) -> bool:
-    """Return whether `new` is at least as current as the `selected` replicas for all its keys."""
+    """Return whether the replica `new` has all writes of the `selected` replicas in its key range.
+
+    `selected` must be sorted by start key. The result is False if they do not cover that range.
+    """
     key = new.start_key
     first = bisect_right(selected, key, key=attrgetter("start_key")) - 1
     for number in range(max(0, first), len(selected)):

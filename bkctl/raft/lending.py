@@ -19,9 +19,10 @@ class LogOwner(Protocol):
     def lend(
         self, keep_from: Mapping[int, int], wanted: Mapping[int, LogEnd]
     ) -> Iterator[list[Excerpt]]:
-        """Yield batches of the Raft entries that another store lacks; its logs end at `wanted`.
+        """Yield batches of this store's Raft entries that another store lacks.
 
-        `keep_from` has the first index of each Region that this or a later call needs.
+        By Region ID, `wanted` says where the other store's log ends, and `keep_from` has the first
+        Raft index that this or a later call needs.
         """
 
     def borrow(self, lender: str, excerpts: list[Excerpt]) -> None:
@@ -31,8 +32,11 @@ class LogOwner(Protocol):
 def share_entries(owners: Sequence[LogOwner], names: Sequence[str], each: Each) -> None:
     """Copy Raft entries between stores, so that each has the newest log of each of its Regions.
 
-    Entries that are corrupt or gone are not borrowed, and the replica then remains behind. All
-    calls go through `each`, so that an error is attributed to its store.
+    `owners` are the stores, and `names` are their names for messages. Entries that are corrupt or
+    gone are not copied, and the lagging replica then remains behind.
+
+    `each(function, indexes)` calls a function for the stores at these indexes. All calls go through
+    it, so that an error is attributed to its store.
     """
     from bkctl.raft.raft_log.excerpt import missing_in
 

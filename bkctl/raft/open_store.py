@@ -91,9 +91,10 @@ class OpenStore(Protocol):
         """Return the peak size of the files that TiKV had deleted but the snapshot kept on disk."""
 
     def keep_only(self, needs: Needs) -> ReleaseCause | None:
-        """Release the files outside `needs` once TiKV deletes them.
+        """Free disk space by closing files that TiKV deletes, unless they hold data in `needs`.
 
-        Return the reason if the snapshot had to release all files, and otherwise None.
+        If low disk space has forced the snapshot to close all of its files, return the cause.
+        Otherwise, return None.
         """
 
     def rest(self) -> None:

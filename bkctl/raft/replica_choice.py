@@ -144,14 +144,22 @@ def choose(
 
 
 def is_by_proof(statuses: Sequence[ReplicaStatus]) -> bool:
-    """Return whether these replicas were checked by replica reads instead of by the Raft log."""
+    """Return whether a store's replicas were checked by asking the running cluster.
+
+    Such a check uses consistent reads from the replicas, and the store's Raft log is not read.
+    """
     return bool(statuses) and statuses[0].is_proved is not None
 
 
 def _proved_replicas(
     replicas: Sequence[ReplicaCandidate], config: ReplicaStatus, keys: Callable[[], ProvedKeys]
 ) -> list[ReplicaCandidate]:
-    """Return the current replicas of one Region that have the highest epoch version."""
+    """Return those `replicas` of one Region that are known to have every acknowledged write.
+
+    The running cluster has confirmed either these replicas, or the replicas from which they were
+    split or merged; `keys` returns all confirmed key ranges. Only the replicas with the highest
+    epoch version are returned. `config` is the newest record of the Region on any store.
+    """
     proved = [each for each in replicas if each.replica_status.is_proved]
     if newest := [each for each in proved if each.replica_status.version == config.version]:
         return newest

@@ -111,7 +111,10 @@ class Election:
     def _select(
         self, found: list[tuple[ReplicaStatus, ...]], idents: Sequence[StoreIdent]
     ) -> dict[int, Choice]:
-        """Select replicas and apply their logs; `found` is updated with each store's statuses."""
+        """Alternate replica selection and Raft log replay; return the selections by Region ID.
+
+        `found` has each store's replica statuses, and is updated in place.
+        """
         ids, is_first = [ident.store_id for ident in idents], True
         choices = choose(found, ids, allow_minority=self._allow_minority)
         if all(map(is_by_proof, found)):

@@ -51,17 +51,21 @@ class LeftOut(Struct, frozen=True):
 
 
 class SalvagedStores(Stores):
-    """Stores that were opened in salvage mode.
+    """The stores of a damaged cluster, opened to read as much of their data as possible.
 
-    The first `elected` of `sources` took part in replica selection, and the others are the last
-    resort, the most recently written first. `own` lists those on this machine. `left_out` are the
-    stores that cannot be opened.
+    `sources[:elected]` took part in replica selection. The remaining `sources` lack a usable Raft
+    log or Region records, and are read only as a last resort, the most recently written first.
+    `own` lists the stores on this machine, and `left_out` the stores that cannot be opened.
     """
 
     def __init__(
         self, chosen: Stores, last_resort: Sequence[OpenStore], left_out: Sequence[LeftOut]
     ) -> None:
-        """Combine the stores among which replicas were selected with the other stores."""
+        """Combine the stores of a damaged cluster into one backup source.
+
+        `chosen` took part in replica selection, `last_resort` were opened without their Raft logs,
+        and `left_out` could not be opened.
+        """
         super().__init__(
             (*chosen.sources, *last_resort), chosen.choices, allow_minority=chosen.allow_minority
         )
@@ -77,7 +81,7 @@ class SalvagedStores(Stores):
 
     @property
     def prefixes(self) -> list[str]:
-        """For each open store, the start of a message about its files, which names its machine."""
+        """For each open store, a message prefix that names its machine; "" for a local store."""
         return [""] * len(self.sources)
 
     def inspect(self, inspection: Inspection[_T], is_cancelled: Callable[[], bool]) -> list[_T]:
@@ -114,12 +118,15 @@ class UnelectableError(Exception):
 
 
 class Salvager(Protocol):
-    """Opens stores in salvage mode, wherever they are. A store's number is its index in `paths`."""
+    """Opens damaged local or remote stores, which are identified by their index in `paths`."""
 
     paths: list[Path]
 
     def elect(self, numbers: Sequence[int]) -> Stores:
-        """Open these stores and select replicas; raise UnelectableError for one that fails."""
+        """Open the stores at the indexes `numbers`, and select the replica of each Region.
+
+        Raise UnelectableError for a store that cannot take part.
+        """
 
     def open_alone(self, number: int, why: Exception) -> OpenStore:
         """Open one store without its Raft log, marking all keys as uncertain because of `why`."""
@@ -127,7 +134,7 @@ class Salvager(Protocol):
     def combine(
         self, chosen: Stores, last_resort: Sequence[OpenStore], left_out: Sequence[LeftOut]
     ) -> SalvagedStores:
-        """Return the opened stores as one source, which closes them."""
+        """Combine the opened stores into one backup source, whose `close` closes them all."""
 
 
 class _LocalSalvager(Struct):
@@ -214,9 +221,9 @@ def salvage_stores(salvager: Salvager, unread: Sequence[LeftOut] = ()) -> Salvag
 
 
 def refuse_denied(left_out: Sequence[LeftOut]) -> None:
-    """Raise AccessError if a store was left out for lack of permission.
+    """Raise AccessError if any store in `left_out` could not be opened for lack of permission.
 
-    Call this if the other stores are not enough, so that no key is given up that may be intact.
+    Call this before reporting keys as lost, because such a store may have them intact.
     """
     for store in left_out:
         if store.is_denied:

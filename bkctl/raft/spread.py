@@ -17,12 +17,12 @@ def spread_over_stores(
     store_ids: Sequence[int],
     preferred_store: int | None = None,
 ) -> dict[int, Choice]:
-    """Return `choices` with each Region assigned to one of the replicas identical to its best one.
+    """Return `choices` with the Regions spread over stores that have identical replicas of them.
 
-    `surveys` has the replica statuses of each store in `store_ids`. `preferred_store` gets every
-    Region that it can read. The others are assigned by rendezvous hashing: a store that is selected
-    among all stores is also selected among any subset that contains it, so it does not matter which
-    other stores it has seen.
+    `choices` has the selected replica by Region ID, and `surveys` has the replica statuses of each
+    store in `store_ids`. `preferred_store` gets every Region that it can serve. The remaining
+    Regions are assigned by rendezvous hashing, so a store that gets a Region when all stores are
+    compared also gets it in any subset of the stores.
     """
     by_region = [{status.region_id: status for status in survey} for survey in surveys]
 
@@ -44,7 +44,10 @@ def spread_over_stores(
 
 
 def is_identical(choice: Choice, number: int, status: ReplicaStatus) -> bool:
-    """Return whether the replica on the store at index `number` can replace the selected one."""
+    """Return whether the replica `status` can be read in place of the one selected in `choice`.
+
+    `number` is the position of the replica's store in the list of stores.
+    """
     if choice.proved:
         return number in choice.proved
     best = choice.best

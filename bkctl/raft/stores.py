@@ -103,7 +103,11 @@ class Stores:
 
     @property
     def needs_raft_logs(self) -> bool:
-        """Whether the Raft logs must be read after all, as replica reads left keys unconfirmed."""
+        """Whether the stores must be opened again, this time with their Raft logs.
+
+        The logs are skipped when a running cluster confirms replicas as current. They are needed if
+        that confirmation does not cover all keys.
+        """
         if not any(is_by_proof(source.replica_statuses) for source in self.sources):
             return False
         if (regions := self.regions) is None:

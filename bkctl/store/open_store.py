@@ -119,9 +119,9 @@ OnHost = Callable[[Callable[["SourceOptions", Callable[[], bool]], Any]], Any]
 
 
 class Prover(Protocol):
-    """Asks a running cluster to prove that a store's replicas are current.
+    """Asks a running cluster to confirm that a store's replicas have every acknowledged write.
 
-    `notes` say which stores were flushed, and why others have no proof.
+    `notes` are messages that say which stores were flushed, and why any store was not confirmed.
     """
 
     may_flush: bool
@@ -130,9 +130,10 @@ class Prover(Protocol):
     def prepare(
         self, options: SourceOptions, on_host: OnHost, is_cancelled: Callable[[], bool]
     ) -> SourceOptions:
-        """Confirm that the store's replicas are current, and return `options` with the `proof`.
+        """Have the cluster confirm that the store's replicas are current, before a snapshot.
 
-        The result has no proof if that fails. Take the snapshot after this call.
+        Return `options` with the confirmed replicas in `proof`, or without a `proof` if the
+        confirmation fails.
         """
 
 
@@ -387,9 +388,10 @@ class Source:
         return self._guard.most_held_back()
 
     def keep_only(self, needs: Needs) -> ReleaseCause | None:
-        """Release the files outside `needs` once TiKV deletes them.
+        """Free disk space by closing files that TiKV deletes, unless they hold data in `needs`.
 
-        Return the reason if the snapshot had to release all files, and otherwise None.
+        If low disk space has forced the snapshot to close all of its files, return the cause.
+        Otherwise, return None.
         """
         self._guard.keep_only(needs)
         return self._guard.release
@@ -402,7 +404,10 @@ class Source:
         return self._view.state.live_files
 
     def add_untracked(self, path: Path, file: LiveFile) -> bool:
-        """Add a copy of the valid SST file `path` to the snapshot; return whether it is usable."""
+        """Copy a valid SST file that the MANIFEST does not list into the store snapshot.
+
+        `file` describes the file at `path`. Return whether it could be added.
+        """
         view = self._view
         added = copy_into(view, path, replace(file, number=view.state.next_file), self.open_file)
         if added is not None:

@@ -265,6 +265,9 @@ class _OpenLog:
 
     `unfilled` has the key ranges that a gap in the WAL still affects, or is None if no attempt was
     made to fill one.
+
+    A gap is a part of the WAL that was lost to corruption. It is filled by applying Raft entries
+    again.
     """
 
     def __init__(
@@ -298,7 +301,7 @@ class _OpenLog:
             self.unfilled = refill.run(before_gap)
 
     def borrow(self, others: Sequence[RaftLog]) -> None:
-        """Extend the store's log with the newer entries of `others`, before any is applied."""
+        """Add newer entries from other stores' Raft logs; call this before applying any entry."""
         if others:
             self._log = BorrowedLog(self._log, others, self._applied)
 
@@ -343,7 +346,11 @@ class _OpenLog:
             return ApplyProgress(replica, trouble=e)
 
     def _judged(self, progress: ApplyProgress) -> ApplyProgress:
-        """Return `progress`, clearing errors of borrowed entries and flagging a damaged own log."""
+        """Adjust the error in a Region's replay result `progress`, and return `progress`.
+
+        An error caused by a Raft entry copied from another store is cleared. An error is set if
+        this store's own Raft log may be incomplete.
+        """
         if isinstance(self._log, BorrowedLog):
             return_unusable_entries(progress, self._log)
         if self._doubts is not None:

@@ -28,7 +28,11 @@ class ProvedKeys:
             self._ends.append(max((not each.end_key, each.end_key), *self._ends[-1:], (False, b"")))
 
     def precede(self, status: ReplicaStatus) -> bool:
-        """Return whether confirmed replicas with older epochs cover all keys of `status`."""
+        """Return whether the replica `status` resulted from a split or merge of current replicas.
+
+        It did if all of its keys are covered by replicas that the cluster confirmed as current and
+        that have a lower epoch version.
+        """
         key = status.start_key
         for each in self._overlapping(status):
             if each.version < status.version and each.start_key <= key:
@@ -38,7 +42,11 @@ class ProvedKeys:
         return False
 
     def supersede(self, status: ReplicaStatus) -> bool:
-        """Return whether a confirmed replica with a newer epoch version overlaps `status`."""
+        """Return whether the replica `status` is outdated by a later split or merge.
+
+        It is if it overlaps a replica that the cluster confirmed as current and that has a higher
+        epoch version.
+        """
         return any(each.version > status.version for each in self._overlapping(status))
 
     def _overlapping(self, status: ReplicaStatus) -> Iterator[ProvedReplica | ReplicaStatus]:
@@ -52,9 +60,10 @@ class ProvedKeys:
 
 
 def mark_proved(statuses: Iterable[ReplicaStatus], proof: Proof) -> Iterator[ReplicaStatus]:
-    """Yield `statuses`, with `is_proved` set for each replica that `proof` confirms as current.
+    """Yield the replica `statuses`, with `is_proved` set if a replica is known to be current.
 
-    The store snapshot must have been taken after the proof.
+    `proof` lists the replicas that served a consistent read in the running cluster. The store
+    snapshot must have been taken after those reads.
     """
     same = {(each.region_id, each.version, each.peer_id) for each in proof.replicas}
     keys, store_id = ProvedKeys(proof.replicas), proof.owner.store_id

@@ -165,7 +165,11 @@ class RaftReplayer(Replayer):
     def lend(
         self, keep_from: Mapping[int, int], wanted: Mapping[int, LogEnd]
     ) -> Iterator[list[Excerpt]]:
-        """Yield batches of the Raft entries that another store lacks; its logs end at `wanted`."""
+        """Yield batches of this store's Raft entries that another store lacks.
+
+        By Region ID, `wanted` says where the other store's log ends, and `keep_from` has the first
+        Raft index that this or a later call needs.
+        """
         if self._pin is not None:
             yield from self._replies(
                 LendEntries(replace(self._pin, salvages=True), keep_from, wanted)
@@ -282,7 +286,11 @@ class RaftReplayer(Replayer):
         )
 
     def _narrow_gap(self, gap: WalGap, unfilled: KeySet) -> None:
-        """Limit the uncertainty of a gap in the WAL to the key ranges that were not restored."""
+        """Update the damage report after the Raft log has restored writes that the WAL lost.
+
+        `gap` marks all keys as uncertain. It is replaced with `unfilled`, the key ranges that could
+        not be restored.
+        """
         self._damage.uncertain.remove(gap)
         why = f"{gap.why}, and the store's Raft log cannot restore them for these keys"
         self._damage.uncertain += (

@@ -73,10 +73,11 @@ class TellEnds(Struct, frozen=True):
 
 
 class LendEntries(Struct, frozen=True):
-    """A request for the entries that continue another store's logs, which end at `wanted`.
+    """A request for the Raft entries that this store has and another store lacks.
 
-    The log is read again for the first such request, from the indexes in `keep_from` on, which must
-    also cover the later requests.
+    By Region ID, `wanted` says where the other store's log ends. The first such request reads the
+    Raft log again, from each Region's index in `keep_from` on, so `keep_from` must also cover the
+    later requests.
     """
 
     pin: PinLog
@@ -111,7 +112,11 @@ class ReadRecords(Struct, frozen=True):
 
 
 class TellDamage(Struct, frozen=True):
-    """A request for the damage to the Raft log, and the key ranges that a WAL gap still affects."""
+    """A request to report the store's remaining damage to the parent process.
+
+    The reply describes any corruption of the Raft log, and lists the key ranges that may still lack
+    writes because the WAL is corrupt.
+    """
 
 
 class ReadLog(Struct, frozen=True):

@@ -78,7 +78,10 @@ class LogDoubts:
         return LogPosition(applied, commit=commit, last_index=end, last_term=0, term=0)
 
     def mark(self, progress: ApplyProgress) -> None:
-        """Set the error of a replica whose log may be incomplete."""
+        """Set `progress.trouble` if the replica's Raft log may be incomplete.
+
+        Also set `progress.needs_compacted` if the replica needs entries that TiKV has discarded.
+        """
         progress.needs_compacted = progress.replica.region.id in self._outrun
         reason = self.reason(progress.replica.region.id)
         if reason and progress.trouble is None and progress.replica.has_log:
@@ -86,7 +89,7 @@ class LogDoubts:
 
 
 def _is_outrun(log: RaftLog, replica: Replica) -> bool:
-    """Return whether TiKV has compacted the entry at which a replica would have to continue."""
+    """Return whether TiKV has compacted the Raft entry at which a replica's replay must start."""
     is_known = replica.applied == replica.apply_state.truncated_state.index
     return (
         replica.has_log
@@ -108,10 +111,10 @@ def _is_behind(log: RaftLog, replica: Replica) -> bool:
 
 
 def return_unusable_entries(progress: ApplyProgress, log: BorrowedLog) -> None:
-    """Clear the error of a replica that failed on a borrowed entry, and report it as lagging.
+    """Clear a replica's error if the Raft entry that failed was copied from another store.
 
-    Otherwise, a replica would not count toward the quorum just because a borrowed entry ingests an
-    SST file that only the other store has.
+    `progress` is changed to show a replica that merely lags. Otherwise, the replica would not count
+    toward the quorum just because a copied entry ingests an SST file that only the other store has.
     """
     replica, where = progress.replica, progress.log_position
     region_id, applied = replica.region.id, replica.applied

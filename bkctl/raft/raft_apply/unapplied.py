@@ -56,9 +56,10 @@ def complete_through(log: RaftLog, region_id: int, first: int, last: int) -> int
 
 
 def highest_new_id(log: RaftLog, region_id: int, first: int, last: int) -> int:
-    """Return the highest ID that the splits and peer changes in some Raft entries assign, or 0.
+    """Return the highest Region, peer or store ID that a Region's Raft entries introduce, or 0.
 
-    The entries have the indexes `first` to `last`. Unreadable ones end the search.
+    The splits and peer changes at the indexes `first` to `last` are searched, up to the first
+    unreadable entry.
     """
     highest = 0
     with contextlib.suppress(CorruptionError, UnsupportedLogError):

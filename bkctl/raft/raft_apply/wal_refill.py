@@ -42,16 +42,21 @@ class Refill:
     def __init__(
         self, kv: KvStore, store_id: int, log: RaftLog, doubts: LogDoubts, find_sst: FindSst
     ) -> None:
-        """Prepare to repair `kv`, in which all valid write batches have been replayed."""
+        """Prepare to restore the writes that the KV store `kv` has lost, from the Raft log `log`.
+
+        All valid WAL write batches must have been replayed into `kv`. `doubts` says which Regions'
+        logs may be incomplete, and `find_sst` finds the file named by an IngestSst command.
+        """
         self._kv, self._store_id, self._log = kv, store_id, log
         self._doubts, self._find_sst = doubts, find_sst
         self._replicas = Replicas(kv, store_id)
         self._stored = {each.region.id: each for each in self._replicas.at_first()}
 
     def run(self, before: Mapping[bytes, bytes]) -> KeySet:
-        """Reapply the Raft entries, and return the data keys that may still lack writes.
+        """Restore lost WAL writes from the Raft log; return the keys that may still lack writes.
 
-        `before` has the records of the `raft` column family that are known to precede the gap.
+        `before` has the records of the `raft` column family that are known to precede the first
+        lost write.
         """
         before = self._with_unchanged_regions(before)
         trial = self._repeat(_RewoundKv(before))
@@ -83,7 +88,11 @@ class Refill:
         return KeySet.of(failed)
 
     def _with_unchanged_regions(self, before: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-        """Add the current record of each Region that has not changed since before the gap."""
+        """Return a copy of `before` that also has the RegionLocalState of unchanged Regions.
+
+        `before` has the `raft` CF records known to precede the first lost WAL write. If it lacks
+        the state of a Region that has not changed since, the current state is added.
+        """
         records = dict(before)
         for region_id, applied in applied_indexes(before).items():
             key, stored = region_state_key(region_id), self._stored.get(region_id)
@@ -126,7 +135,10 @@ class Refill:
         )
 
     def _may_lack_regions(self, restored: set[int]) -> bool:
-        """Return whether the gap may have lost the record of a Region that is not restored."""
+        """Return whether the lost WAL writes may include the metadata record of a Region.
+
+        `restored` has the IDs of the Regions whose writes were restored, which do not count.
+        """
         unknown = {*self._log.region_ids(), *self._replicas.applied} - restored
         return bool(self._doubts.damage) or any(
             state is not None and state.last_index >= RAFT_INIT_LOG_INDEX
@@ -135,7 +147,11 @@ class Refill:
 
 
 class _RewoundKv:
-    """A KvStore with earlier Region records, which passes only some data writes to the real one."""
+    """A KvStore for applying Raft entries again, starting from earlier Region states.
+
+    It keeps the `raft` CF `records` in memory. Puts and deletes within `spans`, and all SST
+    ingestions, go to the real store `kv`. Without `kv`, they are discarded, for a trial run.
+    """
 
     def __init__(
         self, records: Mapping[bytes, bytes], kv: KvStore | None = None, spans: KeySet = NO_KEYS

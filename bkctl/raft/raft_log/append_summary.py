@@ -97,11 +97,12 @@ class AppendSummary:
             self._parts, self._room = [rows], max(_STEP_ROWS, 2 * rows.size)
 
     def _superseded(self, columns: U64, changes: I64) -> Mask:
-        """Return a mask of the superseded log items among the rows `changes` of `columns`.
+        """Return a mask of the Raft Engine log operations that later operations make redundant.
 
-        Dropped runs of entries are merged into the preceding item, which is changed in place.
+        `columns` describes the operations (see `ItemRows`). `changes` has the positions of the
+        appends, compactions and cleans, grouped by Region, and the mask has one element for each.
 
-        `changes` are the entries and commands, grouped by Region.
+        The entry count of a redundant append is added to the preceding append, in `columns`.
         """
         regions, kinds, indexes, counts, places = columns.take(changes, axis=1)
         ends = indexes + counts

@@ -33,7 +33,9 @@ class BatchRun(NamedTuple):
 
 
 def valid_batches(data: bytes, signature: int) -> BatchRun:
-    """Return the batches at the start of `data` that have valid headers and checksums.
+    """Return the offsets of the valid Raft Engine log batches at the start of `data`.
+
+    `signature` is the per-file value that Raft Engine XORs into the checksums.
 
     The result ends before the first batch that is incomplete, invalid or of an unknown compression.
     """

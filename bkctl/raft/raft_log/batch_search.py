@@ -71,11 +71,14 @@ def find_batch(file: LogFile, start: int) -> int | None:
 def _without_stale(
     candidates: list[tuple[int, int, int]], chunk: bytes, signatures: tuple[int, int]
 ) -> Iterator[tuple[int, int, int]]:
-    """Skip the candidates that `chunk` shows to be invalid; a recycled file is full of them.
+    """Filter possible Raft Engine batch headers, dropping stale data of a recycled file.
 
-    Those are candidates with small items and a wrong checksum, and the tails of the headers of
-    stale batches, which look like headers of very large batches. A batch is stale if its checksum
-    has the signature of an older file. `signatures` are 0 and that of this file.
+    Each candidate is (offset in `chunk`, batch size, offset of the batch's items). `signatures` are
+    the accepted values that Raft Engine XORs into checksums: 0 and this file's own.
+
+    A candidate is dropped if its items are small enough to check here and have a wrong checksum. If
+    that checksum has an older file's signature, candidates that start inside the same header are
+    dropped too, because they only look like headers of very large batches.
     """
     work, stale_header_end = len(chunk), 0
     for place, size, items_at in candidates:

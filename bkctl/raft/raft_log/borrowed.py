@@ -21,13 +21,16 @@ class BorrowedLog(RaftLog):
     """A store's Raft log, in which each Region has the entries of the newest available log."""
 
     def __init__(self, own: RaftLog, others: Sequence[RaftLog], applied: Mapping[int, int]) -> None:
-        """Combine the log `own` with `others`; `applied` has the store's applied indexes."""
+        """Combine this store's Raft log `own` with the Raft logs `others` from other stores.
+
+        `applied` has this store's applied Raft index by Region ID.
+        """
         self.path, self.notes = own.path, own.notes
         self.own, self._others, self._applied = own, others, applied
         self._lenders: dict[int, RaftLog | None] = {}
 
     def lender(self, region_id: int) -> RaftLog | None:
-        """Return the log from which a Region's entries are borrowed, or None if none are."""
+        """Return the other store's Raft log that supplies a Region's newest entries, if any."""
         if region_id not in self._lenders:
             own = _newness(self.own, region_id)
             newer = (

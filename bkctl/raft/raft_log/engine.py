@@ -258,7 +258,11 @@ class PinnedRaftEngine:
         keep_from: Mapping[int, int],
         applied_terms: Mapping[int, int],
     ) -> RaftEngineLog | None:
-        """Replay both queues and return the log, or None if a needed entry was overwritten."""
+        """Build and return the Raft log from Raft Engine's rewrite files and append files.
+
+        The append files must have been scanned. Return None if a running TiKV has overwritten a
+        needed entry. `PinnedRaftLog.read` describes `keep_from` and `applied_terms`.
+        """
         files = self._appended.files(self._queue(Queue.APPEND))
         for slot, file in enumerate(self._queue(Queue.REWRITE)):
             walk = self._walk(file)
@@ -301,7 +305,7 @@ class _AppendScan:
         self.restart()
 
     def narrow(self, keep_from: Mapping[int, int]) -> None:
-        """Keep only the entries from these Raft indexes on, by Region ID."""
+        """Keep only the Raft entries from `keep_from[region_id]` on, for each listed Region."""
         self._keep_from = keep_from
         self.summary.narrow(keep_from)
 
@@ -312,7 +316,10 @@ class _AppendScan:
         self._read: dict[int, tuple[int, int, int]] = {}
 
     def unread(self, files: Sequence[LogFile]) -> list[LogFile]:
-        """Return the `files` that have unread data, and discard the items of purged older files."""
+        """Return the Raft Engine `files` that have not been scanned to their end.
+
+        Also discard the scan results of older files, which TiKV has purged.
+        """
         oldest = self._read.get(files[0].id.number)
         if oldest is None:
             self.restart()
@@ -326,7 +333,7 @@ class _AppendScan:
         ]
 
     def read(self, file: LogFile, walk: Walk) -> None:
-        """Add the rest of a file to the summary."""
+        """Scan the unread log batches of `file` with `walk`, and add them to `summary`."""
         slot, _, start = self._read.get(
             file.id.number, (_FIRST_APPEND_SLOT + len(self._read), 0, 0)
         )
@@ -335,7 +342,10 @@ class _AppendScan:
         self._read[file.id.number] = slot, walk.signature, walk.end
 
     def files(self, files: Sequence[LogFile]) -> dict[int, tuple[LogFile, int]]:
-        """Map the index of each scanned file in `files` to the file and its checksum signature."""
+        """Return (file, checksum signature) for the scanned Raft Engine `files`, by slot.
+
+        A slot is the number that stands for the file in a log batch's location (`pack_place`).
+        """
         found = ((file, self._read[file.id.number]) for file in files)
         return {slot: (file, signature) for file, (slot, signature, _) in found}
 

@@ -43,9 +43,10 @@ class LogEnd(Struct, frozen=True):
 
 
 class Excerpt(Struct, frozen=True):
-    """Consecutive serialized entries of a Region, from the index `first` on.
+    """Consecutive serialized Raft entries of a Region, which one store sends to another.
 
-    `state` is the lender's RaftLocalState. Only the excerpt that ends the log has it.
+    `first` is the first entry's index. `state` is the sending store's RaftLocalState, and is set
+    only in the Region's last excerpt.
     """
 
     region_id: int
@@ -55,7 +56,11 @@ class Excerpt(Struct, frozen=True):
 
 
 def log_ends(log: RaftLog, replicas: Mapping[int, LogEnd]) -> dict[int, LogEnd]:
-    """Return where each Region's Raft log ends, adding the KV store's data from `replicas`."""
+    """Return where each Region's Raft log ends, by Region ID.
+
+    `replicas` supplies each Region's applied index and peer stores, as the KV store records them. A
+    Region without a readable Raft state keeps its value from `replicas`.
+    """
     found = dict(replicas)
     for region_id in log.region_ids():
         known = replicas.get(region_id, LogEnd())
@@ -73,7 +78,11 @@ def log_ends(log: RaftLog, replicas: Mapping[int, LogEnd]) -> dict[int, LogEnd]:
 def missing_in(
     store_id: int, own: Mapping[int, LogEnd], other: Mapping[int, LogEnd]
 ) -> dict[int, LogEnd]:
-    """Return where a store's Raft logs end, for each Region whose log in `other` may be newer."""
+    """Find the Regions for which another store may have Raft entries that `store_id` lacks.
+
+    `own` and `other` say, by Region ID, where the two stores' logs end. Return the end of the own
+    log for each such Region.
+    """
     found = {}
     for region_id, theirs in other.items():
         # A Region that the store does not know may come from a split that it has yet to apply.
@@ -87,10 +96,11 @@ def missing_in(
 def excerpts_of(
     log: RaftLog, wanted: Mapping[int, LogEnd], own: Mapping[int, LogEnd]
 ) -> Iterator[list[Excerpt]]:
-    """Yield batches of the entries of `log` that another store lacks; its logs end at `wanted`.
+    """Yield batches of the entries in the Raft log `log` that another store lacks.
 
-    `own` are the ends in the lender's snapshot. A running store's `log` can go further, and is cut
-    there, so that the borrower reaches the same index as the lender.
+    By Region ID, `wanted` says where the other store's log ends, and `own` where this store's log
+    ended at its snapshot. Entries that a running store has added since are left out, so that both
+    stores reach the same index.
     """
     batch: list[Excerpt] = []
     size = 0

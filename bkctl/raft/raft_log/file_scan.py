@@ -100,10 +100,10 @@ class Walk:
                 yield found
 
     def rows(self, place: int, start: int = 0) -> Iterator[ItemRows]:
-        """Yield the file's log items in NumPy batches, which is much faster than iterating.
+        """Yield the file's log operations in NumPy batches, which is much faster than iterating.
 
-        `place` is the location of the file's first byte, and `start` is the `end` of an earlier
-        walk that this one continues.
+        `place` is the `pack_place` value of the file's first byte. To continue an earlier walk of
+        this file, pass that walk's `end` offset as `start`.
         """
         if not self._begin(start):
             return
@@ -148,7 +148,10 @@ class Walk:
         return self.end
 
     def _begin(self, start: int) -> bool:
-        """Read the file's header, and go to the first batch or to `start`; False if it has none."""
+        """Read the file's header, and move to the first log batch or to the offset `start`.
+
+        Return False if a crash left the file without a header.
+        """
         format_ = self._resumed or self._read_format()
         if format_ is None:
             return False

@@ -42,7 +42,7 @@ _MIN_BATCHES = 24
 
 
 class ItemRows(NamedTuple):
-    """Log batch items as columns of numbers; those of one Region are in the order of the log.
+    """Raft Engine log operations (items) as a table of numbers, in log order within each Region.
 
     `columns[REGION]` has the Region IDs, and so on. PLACE is the location of the item's batch. For
     a row with a key or a value, INDEX and COUNT are the offset and the size of both in `strings`,
@@ -81,7 +81,7 @@ class ItemRows(NamedTuple):
 
 
 def join_rows(parts: Sequence[ItemRows]) -> ItemRows:
-    """Return the rows of all parts, in order."""
+    """Concatenate several tables of Raft Engine log operations into one, in order."""
     columns = np.concatenate([part.columns for part in parts], axis=1)
     lengths = [len(part.strings) for part in parts]
     shifts = np.repeat(np.cumsum([0, *lengths[:-1]]), [part.size for part in parts])
@@ -90,7 +90,10 @@ def join_rows(parts: Sequence[ItemRows]) -> ItemRows:
 
 
 def rows_of(batches: Sequence[tuple[int, Sequence[Item]]]) -> ItemRows:
-    """Convert parsed batches, each given as its place and its items, to rows."""
+    """Convert parsed Raft Engine log batches to a table with one row per operation.
+
+    Each batch is a pair of its location (`pack_place`) and its operations.
+    """
     rows: list[tuple[int, int, int, int, int]] = []
     strings = bytearray()
     for place, items in batches:
@@ -108,7 +111,10 @@ def rows_of(batches: Sequence[tuple[int, Sequence[Item]]]) -> ItemRows:
 
 
 def read_rows(data: bytes, run: BatchRun, place: int) -> ItemRows:
-    """Parse the items of verified batches; `place` is the location of the first byte of `data`.
+    """Parse verified Raft Engine log batches into a table with one row per operation.
+
+    `run` has the batches' offsets in `data`. `place` is the file and offset at which `data` starts,
+    packed by `pack_place`.
 
     Raise the errors of `read_items`.
     """
@@ -149,7 +155,7 @@ class _Tokens:
         return words
 
     def skip(self, at: I64, more: I64 | int = 0) -> I64:
-        """Return the position after the varint at each position and `more` further varints."""
+        """Skip `1 + more` varints from each of the offsets `at`, and return the new offsets."""
         return self._ends.take(self._ended_before.take(at, mode="clip") + more, mode="clip")
 
     def numbers(self, at: I64) -> tuple[I64, I64]:
@@ -163,9 +169,13 @@ class _Tokens:
 
 
 def _find_items(tokens: _Tokens, starts: I64, ends: I64) -> tuple[I64, I64, Mask]:
-    """Return each log item's offset and batch number, and a mask of the fully parsed batches.
+    """Locate the operations (items) of many Raft Engine log batches at once.
 
-    The items are assumed to be of the usual kinds, which `_decode_items` checks.
+    The items of batch `i` are at `[starts[i], ends[i])` in `tokens`. Return each item's offset,
+    each item's batch index, and a mask of the batches that were parsed to their end.
+
+    Every item is assumed to be an append, a Raft state or a compaction; `_decode_items` checks
+    that.
     """
     counts, at = tokens.numbers(starts)
     is_parsed = (at - starts <= _WORD) & (counts > 0) & (counts < ends - starts)
@@ -199,7 +209,10 @@ def _skip_items(tokens: _Tokens, at: I64) -> I64:
 
 
 def _decode_items(tokens: _Tokens, positions: I64) -> tuple[U64, Mask]:
-    """Decode log items into columns, and return a mask of those that this fast path supports."""
+    """Decode the Raft Engine log operations that start at `positions` in `tokens`.
+
+    Return their `ItemRows` columns, and a mask of the operations that this fast path supports.
+    """
     columns = np.empty((PLACE + 1, len(positions)), np.int64)
     columns[REGION], at = tokens.numbers(positions)
     word = tokens.words(at)
@@ -221,7 +234,7 @@ def _with_strings(columns: U64) -> I64:
 
 
 def _gather(data: U8, starts: I64, sizes: I64) -> tuple[U8, I64]:
-    """Return the concatenated parts of `data`, and the offset of each in the result."""
+    """Concatenate byte ranges of `data`; return the bytes, and each range's offset in them."""
     offsets = np.cumsum(sizes) - sizes
     sources = np.repeat(starts - offsets, sizes)
     sources += np.arange(len(sources))

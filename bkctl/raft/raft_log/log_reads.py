@@ -40,7 +40,10 @@ class LogReads:
 
     @contextlib.contextmanager
     def hurrying(self, is_urgent: bool = True) -> Iterator[None]:
-        """If `is_urgent`, defer the block's waits for the read rate limit until `catch_up`."""
+        """If `is_urgent`, read at full speed in the `with` block, ignoring the rate limit.
+
+        A later call of `catch_up` waits for the bytes that were read.
+        """
         self._is_hurrying = is_urgent
         try:
             yield

@@ -45,11 +45,14 @@ def drop_applied(
     *,
     is_live: bool,
 ) -> dict[int, Applied]:
-    """Remove applied entries from `tables`, and return the last such entry of each Region.
+    """Remove applied Raft entries from the log index `tables`, which is keyed by Region ID.
 
-    See `PinnedRaftLog.read` for the parameters. A Region is left as it is unless its log holds the
-    entry as committed and can read it, so that every inconsistency is found when the log is used.
-    A running store (`is_live`) may have compacted that entry since, and then the next one will do.
+    Return the index and term of the last applied entry of each trimmed Region. `blocks` reads
+    entries, and `PinnedRaftLog.read` describes `keep_from` and `applied_terms`.
+
+    A Region is trimmed only if its log holds that entry as committed and readable, so that every
+    inconsistency is still found when the log is used. If a running store (`is_live`) has since
+    compacted the entry, the following entry is checked instead.
     """
     applied: dict[int, Applied] = {}
     unknown: list[tuple[int, int, int]] = []

@@ -207,7 +207,7 @@ class PinnedRaftRocks:
         return take(on_prepared=pause, on_captured=lambda view: _note(self._captured))
 
     def _wait_for(self, step: Future[None]) -> None:
-        """Wait until the snapshot has reached a step, and raise its error if it failed before."""
+        """Wait until the thread that takes the snapshot completes `step`, or raise its error."""
         either: list[Future[Any]] = [step, self._view]
         while not wait(either, heartbeat.BEAT_SECONDS, FIRST_COMPLETED).done:
             heartbeat.beat()

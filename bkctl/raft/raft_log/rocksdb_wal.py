@@ -99,7 +99,11 @@ def _without_compactions(batch: bytes, keep_from: Mapping[int, int]) -> bytes:
 
 
 def _compactions(batch: bytes, keep_from: Mapping[int, int]) -> list[int]:
-    """Return the key offsets of a write batch's log compaction deletes that hit needed entries."""
+    """Find the deletes in a WAL write batch by which log compaction removes needed Raft entries.
+
+    Return the offsets of their keys in `batch`. `keep_from` maps a Region ID to the first Raft
+    index that is needed.
+    """
     if _ENTRY_DELETION not in batch:
         return []
     deleted: list[tuple[int, int, int]] = []

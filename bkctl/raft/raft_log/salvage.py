@@ -92,7 +92,11 @@ def _is_complete(table: RegionTable, needed: int, region_id: int, path: Path) ->
 def _replay_around_gaps(
     files: Sequence[LogFile], keep_from: Mapping[int, int]
 ) -> tuple[_Tables, _Tables, list[int]]:
-    """Return the log before the first gap, the log after the last, and each file's signature."""
+    """Index the parts of a corrupt Raft Engine log that precede and follow all corruption.
+
+    Return the per-Region indexes of the part before the first corruption, those of the part after
+    the last corruption, and the value (signature) XORed into each file's checksums.
+    """
     replay = BatchReplay(keep_from, keep_others=0)
     before: _Tables | None = None
     signatures = [0] * len(files)
@@ -113,7 +117,10 @@ def _replay_around_gaps(
 
 
 def _batches(file: LogFile, *, is_newest: bool) -> Iterator[tuple[FoundBatch, int] | None]:
-    """Yield each valid batch of a file with the file's signature, and None for each gap."""
+    """Yield (log batch, the file's checksum signature) for each valid batch of a Raft Engine file.
+
+    Yield None in place of each unreadable part of the file.
+    """
     walk, start = Walk(file, is_newest=is_newest), 0
     while True:
         try:
@@ -138,7 +145,10 @@ def _batches(file: LogFile, *, is_newest: bool) -> Iterator[tuple[FoundBatch, in
 
 
 def _resume(file: LogFile, start: int) -> FileFormat | None:
-    """Return a file format that starts at the first valid batch from `start` on, or None."""
+    """Find where to continue reading a corrupt Raft Engine file, from the offset `start` on.
+
+    Return a FileFormat whose `start` is the next valid log batch, or None if there is none.
+    """
     offset = find_batch(file, start)
     if offset is None:
         return None

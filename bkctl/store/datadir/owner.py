@@ -61,7 +61,10 @@ class Proof(Struct, frozen=True):
 
 
 def find_owner(layout: StoreLayout, addresses: Mapping[int, str]) -> Owner | None:
-    """Return the store among `addresses` (HOST:PORT by ID) that uses `layout`, or None."""
+    """Identify the running TiKV process that has the store at `layout` open, or return None.
+
+    `addresses` maps store IDs to HOST:PORT. The process must listen at exactly one of them.
+    """
     if not (pid := lock_holder(layout.db_dir)):
         return None
     try:

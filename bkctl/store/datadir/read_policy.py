@@ -98,7 +98,10 @@ UNRESTRICTED = PolicyReader()
 
 
 def watch_cancellation(folder: Path, is_cancelled: Callable[[], bool]) -> None:
-    """End this process's waits for the read limit of a snapshot once `is_cancelled` is true."""
+    """Make waits for the read rate limit end early once `is_cancelled` returns true.
+
+    This applies to this process's reads of the store snapshot in `folder`.
+    """
     _cancellations[folder] = is_cancelled
 
 
@@ -135,7 +138,9 @@ def begin_reading(directory: Path) -> PolicyReader:
 
 
 def _thread_reads() -> tuple[int, int] | None:
-    """Return this thread's count of bytes read, and the bytes read to obtain that count.
+    """Return the bytes that this thread has read so far, and the bytes that this call has read.
+
+    The first number comes from a file in /proc, and reading that file adds to the next count.
 
     Return None if the kernel does not count them.
     """

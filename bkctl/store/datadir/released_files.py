@@ -49,7 +49,7 @@ def revoke(descriptors: Iterable[int]) -> None:
 
 
 def is_revoked(file: int | Path) -> bool:
-    """Return whether a descriptor, or the one that a snapshot's link points to, was revoked."""
+    """Return whether `revoke` has closed `file`, a descriptor or a snapshot's link to one."""
     try:
         return stat.S_ISSOCK(os.stat(file).st_mode)
     except OSError:
@@ -57,9 +57,10 @@ def is_revoked(file: int | Path) -> bool:
 
 
 def mark_guarded(folder: Path, directories: dict[str, Path]) -> None:
-    """Tell the readers of the snapshot in `folder` that it may release files; may raise OSError.
+    """Record that the store snapshot in `folder` may close files early to free disk space.
 
-    `directories` maps each directory of links, relative to `folder`, to the store's directory.
+    Processes that read the snapshot then close those files too. `directories` maps each directory
+    of links, relative to `folder`, to the store's directory. May raise OSError.
     """
     names = (each for item in directories.items() for each in (item[0], os.path.realpath(item[1])))
     new = folder / f"{_GUARDED}.new"
@@ -68,31 +69,37 @@ def mark_guarded(folder: Path, directories: dict[str, Path]) -> None:
 
 
 def mark_released(folder: Path, reason: str = "") -> None:
-    """Record that a snapshot is about to release some files, or all of them for `reason`."""
+    """Record that the store snapshot in `folder` is about to close files to free disk space.
+
+    Pass a `reason` only if it closes all of its files.
+    """
     # Without the mark, a read of a released file still fails. A full disk must not stop a release.
     with contextlib.suppress(OSError), (folder / _RELEASED).open("ab") as out:
         out.write(os.fsencode(reason))
 
 
 def mark_stopped(folder: Path) -> None:
-    """Tell the readers of the snapshot in `folder` to stop writing, after `mark_released`."""
+    """Tell the processes that use the store snapshot in `folder` to stop writing files.
+
+    Call this after `mark_released`, if bkctl's own files are filling the store's volume.
+    """
     with contextlib.suppress(OSError):
         (folder / _STOPPED).touch()
 
 
 def raise_if_stopped(folder: Path) -> None:
-    """Raise TempSpaceError if the readers of the snapshot in `folder` must not write any more."""
+    """Raise TempSpaceError if work on the snapshot in `folder` was stopped by low disk space."""
     if os.access(folder / _STOPPED, os.F_OK):
         raise released_error(folder)
 
 
 def has_released(folder: Path) -> bool:
-    """Return whether the snapshot in `folder` has released any file."""
+    """Return whether the store snapshot in `folder` has closed any file to free disk space."""
     return (folder / _RELEASED).exists()
 
 
 def released_error(folder: Path) -> ShortageError:
-    """Return the error for reading a file that the snapshot in `folder` has released."""
+    """Return the error for reading a file that the snapshot in `folder` closed to free space."""
     with contextlib.suppress(OSError):
         if reason := (folder / _RELEASED).read_bytes():
             kind = TempSpaceError if (folder / _STOPPED).exists() else LowSpaceError
@@ -104,9 +111,10 @@ def released_error(folder: Path) -> ShortageError:
 
 
 def guarded_folder(directory: Path) -> Path | None:
-    """Return the snapshot directory above `directory` if it may close files early, or None.
+    """Return the root of the store snapshot that contains `directory`, if it may release files.
 
-    From then on, this process closes the files that the snapshot releases.
+    Otherwise, return None. A snapshot of a running store releases (closes) files to free disk
+    space. After this call, this process closes its own descriptors of such files too.
     """
     # The directory is db/, narrow/, or titandb/ inside one of them.
     for folder in (directory.parent, directory.parent.parent):
@@ -126,7 +134,10 @@ class _Reaper:
         self._stale: list[str] = []
 
     def watch(self, folder: Path) -> bool:
-        """Start to follow the snapshot in `folder`; return False if it never releases files."""
+        """Watch the store snapshot in `folder` for files that it closes to free disk space.
+
+        Return False if the snapshot never closes files early.
+        """
         if folder in self._snapshots and self._is_running:
             return True
         try:
@@ -151,7 +162,10 @@ class _Reaper:
                     return
 
     def _look(self) -> bool:
-        """Close the descriptors of released files; return False once no snapshot is watched."""
+        """Have the main thread close its descriptors of files that snapshots no longer hold.
+
+        Return False once there is no snapshot left to watch.
+        """
         gone = {folder for folder in self._snapshots if not folder.exists()}
         if not gone and not any(map(has_released, self._snapshots)):
             return True

@@ -65,10 +65,10 @@ def read_appended(
     most: float,
     take: Callable[[bytes], None],
 ) -> tuple[FileSetMark, bool]:
-    """Pass each write batch that was appended to the WAL between two marks to `take`.
+    """Call `take` with each write batch appended to the WAL between the states `since` and `now`.
 
-    Return the mark from which to continue, and whether those were all batches. They are not if the
-    WAL was deleted meanwhile, cannot be followed, or has grown by more than `most` bytes.
+    Return the state to pass as `since` next time, and whether all new batches were read. Batches
+    are missed if the WAL was deleted, cannot be followed, or has grown by more than `most` bytes.
     """
     if since.wals == now.wals:
         return now, True

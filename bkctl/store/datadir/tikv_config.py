@@ -79,9 +79,10 @@ def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConf
 
 @lru_cache(maxsize=16)
 def parse_settings(text: str) -> Mapping[str, Any]:
-    """Return the tables in the file's text, or raise ValueError. The result must not be changed.
+    """Parse the text of TiKV's `last_tikv.toml`; raise ValueError if it is invalid.
 
-    Several steps of opening a store need the file, which has some 800 lines.
+    The result is cached and must not be changed: several steps of opening a store need the file,
+    which has some 800 lines.
     """
     return toml_text.loads(text)
 

@@ -99,7 +99,9 @@ class Database:
             raise read_failure(f"{path}:", e, StorageError) from None
 
     def ingested_since(self, mark: StoreMark) -> Ingested | None:
-        """Return the keys of the default CF files that may have been ingested after `mark`.
+        """Return the key ranges of the default CF files that may have been ingested after `mark`.
+
+        `mark` is an earlier position in the store's MANIFEST.
 
         These include the files that replaying the Raft log has ingested. Return None if unknown.
         """

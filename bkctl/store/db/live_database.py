@@ -19,7 +19,10 @@ _REVOKED = ("Illegal seek", "No such device or address", "scan ended before the 
 
 
 class LiveDatabase(Database):
-    """A Database whose reads raise LowSpaceError if they need a file that was released."""
+    """A Database for a snapshot of a running store, which may close files to free disk space.
+
+    A read that needs such a file raises LowSpaceError.
+    """
 
     _own_readers: Database | None = None
 
@@ -60,7 +63,10 @@ class LiveDatabase(Database):
 
 
 def open_live_database(db_dir: Path, source: Path) -> Database:
-    """Open a snapshot that may release files, or has released some already."""
+    """Open the snapshot of a running store, even if it has closed files to free disk space.
+
+    ``db_dir`` is the snapshot's directory, and ``source`` is the store's path for messages.
+    """
     if not has_released(db_dir.parent):
         try:
             return LiveDatabase(db_dir, source)

@@ -35,7 +35,11 @@ def parse_data_key(content: bytes) -> bytes | None:
 
 
 def unwrap_advice(vendor: str, wrapped: bytes, config: TikvConfig | None, dictionary: Path) -> str:
-    """Return the instructions for unwrapping the key of `dictionary`; they end with the command."""
+    """Return a message that tells the user how to have the KMS decrypt a store's data key.
+
+    `wrapped` is the encrypted key from the key dictionary at `dictionary`. For a known KMS
+    `vendor`, the message ends with the shell command to run.
+    """
     if not wrapped:
         return (
             "the file has no wrapped key, so specify a saved copy of the key with --data-key FILE"

@@ -41,7 +41,7 @@ _INVALID = 1 << 40
 
 
 class EditColumns(Struct, frozen=True):
-    """The content of consecutive version edits.
+    """Consecutive MANIFEST version edits, decoded in bulk.
 
     - `shapes`: for each edit, its column family ID and its numbers of deleted and added files. The
       ID is -1 if the edit must be applied by itself; the other fields then leave it out.
@@ -70,7 +70,10 @@ class _Rows:
         self._parts.append(np.stack(columns))
 
     def of(self, is_wanted: NDArray[np.bool_]) -> Offsets:
-        """Return the rows of the edits that the mask `is_wanted` selects, as sorted columns."""
+        """Return the table's rows for the edits that the mask `is_wanted` selects, in edit order.
+
+        Element `i` of the result is column `i` of the table.
+        """
         rows = np.concatenate(self._parts, axis=1)
         rows = rows[:, is_wanted[rows[0]]]
         return np.asarray(rows[:, np.argsort(rows[0], kind="stable")], np.int64)
@@ -113,10 +116,11 @@ def decode_edits(chunk: RecordChunk) -> EditColumns:
 
 
 class _EditFields:
-    """Collects the fields of a chunk's edits; `numbers` has -1 where an edit lacks a number.
+    """Decodes the fields of many MANIFEST version edits at once.
 
-    The methods take the indexes of some edits and a position in each, and return the positions
-    after the field.
+    `numbers` holds the numeric fields, with -1 where an edit lacks the field. The methods that
+    decode a field take the indexes of some edits and the field's offset in each, and return the
+    offsets after the field.
     """
 
     def __init__(self, chunk: RecordChunk) -> None:
@@ -127,7 +131,7 @@ class _EditFields:
         self.tracked, self.released = _Rows(3), _Rows(2)
 
     def decode(self) -> NDArray[np.bool_]:
-        """Collect the fields; return which edits were decoded exactly to their ends."""
+        """Decode the version edits, and return a mask of those that were decoded completely."""
         positions, ends = self._chunk.starts.copy(), self._chunk.ends
         edits = np.flatnonzero(positions < ends)
         while len(edits) >= _FEW_EDITS:
@@ -197,7 +201,10 @@ class _EditFields:
         return pos + lengths
 
     def _varints(self, pos: Offsets) -> tuple[Offsets, Offsets]:
-        """Decode varints of at most 8 bytes; after a longer one, the position is invalid."""
+        """Decode a varint at each offset in `pos`; return the values and the offsets after them.
+
+        A varint of more than 8 bytes gets an end offset that is out of range.
+        """
         words = self._words[np.minimum(pos, self._last)]
         if not (words & 0x80).any():
             return words & 0x7F, pos + 1

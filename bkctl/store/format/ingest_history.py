@@ -46,7 +46,7 @@ class StoreMark(Struct, frozen=True, array_like=True):
 
 
 class Ingested(Struct, frozen=True):
-    """The keys of the default CF files that were ingested after a mark.
+    """The key ranges of the default CF files ingested since a position (mark) in the MANIFEST.
 
     - `spans`: disjoint key ranges in order, with inclusive bounds.
     - `is_complete`: whether the MANIFEST reaches back to the mark.
@@ -56,15 +56,17 @@ class Ingested(Struct, frozen=True):
     is_complete: bool
 
     def meets(self, lower: bytes, upper: bytes) -> bool:
-        """Return whether one of the files overlaps the data key range `[lower, upper)`."""
+        """Return whether any ingested SST file overlaps the data key range `[lower, upper)`."""
         place = bisect_left(self.spans, lower, key=itemgetter(1))
         return place < len(self.spans) and self.spans[place][0] < upper
 
 
 class IngestHistory(Struct, frozen=True):
-    """A store's position at the time of a snapshot, and the ingestions in its MANIFEST.
+    """The default CF file ingestions that a store's MANIFEST records up to a snapshot.
 
-    `checksums` has the running checksum of each edit. `moves` is decoded only if it is needed.
+    `mark` is the MANIFEST position at the snapshot, and `checksums` has the running checksum after
+    each version edit. `moves` is the serialized list of the ingested files' key ranges, and is
+    decoded only if it is needed.
     """
 
     mark: StoreMark
@@ -79,7 +81,10 @@ class IngestHistory(Struct, frozen=True):
         return cls(mark, state.edits.checksums.tobytes(), Raw(msgpack.encode(state.edits.values)))
 
     def since(self, earlier: StoreMark, files: Iterable[LiveFile]) -> Ingested:
-        """Return the key ranges ingested after the position `earlier`, and those of `files`."""
+        """Return the key ranges of the SST files ingested after the MANIFEST position `earlier`.
+
+        `files` are further SST files to count as ingested.
+        """
         end = earlier.edits * _CHECKSUM_SIZE
         checksums = memoryview(self.checksums)[max(0, end - _CHECKSUM_SIZE) : end].cast("I")
         is_same = earlier.manifest == self.mark.manifest

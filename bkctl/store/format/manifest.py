@@ -101,10 +101,10 @@ class HistoryBuilder:
 
     @property
     def is_started(self) -> bool:
-        """Whether a WAL file that is newer than the MANIFEST has been mentioned.
+        """Whether any version edit so far mentions a WAL file created after the MANIFEST.
 
-        From then on, `add_numbers` may stand for an edit, unless it is the last one with a
-        LOG_NUMBER or the last one with a MIN_LOG_TO_KEEP.
+        From then on, the caller may use the faster `add_numbers` instead of `add`, except for the
+        last edit with a LOG_NUMBER and the last edit with a MIN_LOG_TO_KEEP.
         """
         return bool(self._named)
 
@@ -335,7 +335,10 @@ class VersionSet:
         self._logs.add(numbers, last_sequence, is_in_file=edit.is_min_log_in_file)
 
     def _note_numbers(self, edit: VersionEdit) -> None:
-        """Apply those numbers of an edit that do not depend on the order of the edits."""
+        """Record a version edit's counters, tracked WAL sizes and ingested sequence numbers.
+
+        These fields give the same result in whichever order the edits are applied.
+        """
         numbers = edit.numbers
         self._ingested.update(edit.single_sequences)
         for number, size in edit.tracked:
@@ -386,7 +389,7 @@ class VersionSet:
         return max(named, self._min_log_to_keep)
 
     def take_changes(self) -> dict[int, LiveFile | None]:
-        """Return the files that have changed since the last call, with None for deleted ones.
+        """Return the SST files added or deleted since the last call, by number; None if deleted.
 
         The first call returns all live files. Later calls cost only as much as the changes.
         """

@@ -85,7 +85,11 @@ def with_sizes(
 def with_old_files(
     blocks: Iterable[bytes], path: Path, files: Sequence[LiveFile], state: ManifestState
 ) -> Iterator[bytes]:
-    """Yield a copy of the MANIFEST of `state` with `files`, whose numbers it may not know."""
+    """Yield the bytes of a copy of a MANIFEST to which the existing SST `files` are added.
+
+    `blocks`, `path` and `state` are the original's content, path and parsed state. The next file
+    number and the last sequence number are raised to cover the added files.
+    """
     next_file = max(state.next_file, *(file.number + 1 for file in files))
     last_sequence = max(state.last_sequence, *(file.largest_sequence for file in files))
     ends = _NEXT_FILE + encode_uvarint(next_file) + _LAST_SEQUENCE + encode_uvarint(last_sequence)

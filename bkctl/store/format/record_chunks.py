@@ -24,7 +24,10 @@ Offsets = NDArray[np.int64]
 
 
 class RecordChunk(Struct, frozen=True):
-    """Consecutive records, each at `data[starts[i]:ends[i]]`, and up to `file_ends[i]` on disk."""
+    """Consecutive records of a MANIFEST or WAL file.
+
+    Record `i` is `data[starts[i]:ends[i]]`, and ends at the offset `file_ends[i]` in the file.
+    """
 
     data: bytes
     starts: Offsets
@@ -33,7 +36,10 @@ class RecordChunk(Struct, frozen=True):
 
 
 def ordinary_records(file: SstSource, offset: int, chunk_size: int) -> Iterator[RecordChunk]:
-    """Yield chunks of verified log records from `offset` on, until one needs the slow reader."""
+    """Yield chunks of checksum-verified records from a MANIFEST or WAL file, from `offset` on.
+
+    Stop at the first corrupt or unusual record, which the caller must read with `read_log`.
+    """
     while offset < file.size:
         base = offset - offset % BLOCK_SIZE
         chunk = _leading_records(file.read_at(base, chunk_size), base, offset - base)
@@ -56,11 +62,10 @@ def at_every_offset(data: bytes, kind: str) -> NDArray[np.int64]:
 
 
 def _leading_records(blocks: bytes, base: int, skipped: int) -> RecordChunk | None:
-    """Parse log records at the start of `blocks`, until one needs the slow reader.
+    """Parse and verify MANIFEST or WAL records, up to the first corrupt or unusual record.
 
-    `base` is the file offset of `blocks`.
-
-    The first record starts at offset `skipped` of `blocks`. Return None if it is not ordinary.
+    `blocks` are the file's bytes from the offset `base` on, and the first record starts at
+    `blocks[skipped]`. Return None if not even that record can be parsed here.
     """
     if len(blocks) < skipped + HEADER_SIZE:
         return None
@@ -93,7 +98,10 @@ def leading(is_true: NDArray[np.bool_]) -> int:
 
 
 def _fragment_heads(blocks: bytes, skipped: int) -> Offsets:
-    """Return the sorted offsets of the fragment headers, by walking through all blocks at once."""
+    """Return the sorted offsets of the record fragment headers in MANIFEST or WAL `blocks`.
+
+    The first header is at the offset `skipped`. All 32 KiB blocks are walked at once.
+    """
     lengths = at_every_offset(blocks, "<u2")
     heads = np.arange(0, len(blocks), BLOCK_SIZE)
     limits = np.minimum(heads + BLOCK_SIZE, len(blocks)) - HEADER_SIZE

@@ -40,9 +40,10 @@ _TRAILER_SIZE = 8
 
 
 class FileEntry(Struct, frozen=True):
-    """The fields of a new file's entry; `end` is the position after it.
+    """The decoded entry by which a MANIFEST version edit adds an SST file.
 
-    The keys are user keys. `min_log` is the min log to keep, if the entry has it.
+    `end` is the offset after the entry. The keys are user keys. `min_log` is the number of the
+    oldest WAL file to keep, if the entry records it.
     """
 
     level: int

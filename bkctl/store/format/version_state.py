@@ -52,7 +52,8 @@ class Edits(Struct):
     def add(self, record: bytes, moved: Iterable[Span], values: Iterable[Span] = ()) -> None:
         """Append the encoded MANIFEST version edit `record` to the history of edits.
 
-        `moved` and `values` hold the key ranges that the edit adds to the lists of those files.
+        `moved` has the key ranges of the write CF files that the edit ingests or drops, and
+        `values` has the key ranges of the default CF files that it ingests.
         """
         before = self.checksums[-1] if self.checksums else 0
         self.checksums.append(zlib.crc32(record, before))

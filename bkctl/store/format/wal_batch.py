@@ -15,7 +15,9 @@ _ONE_STRING, _TWO_STRINGS = (0, 3, 4, 7, 8), (1, 2, 5, 6, 14, 15, 16, 17)
 
 
 def apply_batch(batch: bytes, family_id: int, records: dict[bytes, bytes]) -> None:
-    """Apply a batch's writes to one column family, other than `default`, to `records`.
+    """Update the mapping `records` with a WAL batch's writes to the column family `family_id`.
+
+    The column family must not be `default`.
 
     Raise CorruptionError if the batch is malformed.
     """
@@ -51,7 +53,10 @@ def key_writes(batch: bytes) -> Iterator[tuple[bytes, bytes | None]]:
 
 
 def _writes(batch: bytes) -> Iterator[tuple[int, int, list[bytes]]]:
-    """Yield the tag, the column family ID and the strings of each write."""
+    """Yield (type tag, column family ID, operands) for each write in a WAL write batch.
+
+    The operands are one or two byte strings, such as a key and its value.
+    """
     pos = _HEADER_SIZE
     while pos < len(batch):
         tag, family, pos = batch[pos], 0, pos + 1

@@ -61,9 +61,10 @@ class HeldLogs:
         self._highest = min(max([highest_sst, *numbers]), next_file + _MAX_LEAD)
 
     def open_new(self, min_number: int, next_file: int) -> None:
-        """Open the files that were added since the last call, and close the obsolete ones.
+        """Open the WAL files added since the last call, and close those below `min_number`.
 
-        The arguments are from the MANIFEST as it was just before this call.
+        `min_number` (the oldest needed WAL file) and `next_file` (RocksDB's next file number) must
+        come from the MANIFEST as it was just before this call.
         """
         for number in [number for number in self._logs if number < min_number]:
             self._close(number)

@@ -46,10 +46,12 @@ def unflushed_batches(
     *,
     keeps_sequences: bool,
 ) -> Iterator[bytes]:
-    """Yield write batches that are equivalent to `chunk` for the column families not in `flushed`.
+    """Yield the WAL write batches in `chunk` without the writes to the column families `flushed`.
 
-    `mark_blobs` converts a batch that may have blob indexes, and must keep its length. A chunk with
-    an unusual or malformed batch is not filtered, so that RocksDB judges it.
+    With `keeps_sequences`, the remaining writes keep their exact sequence numbers. `mark_blobs`
+    rewrites a batch's Titan blob indexes for standard RocksDB, and must keep the batch's length.
+
+    A chunk with an unusual or malformed batch is not filtered, so that RocksDB judges it.
     """
     if not len(chunk.starts):
         return
@@ -97,7 +99,10 @@ def _filler(family: int) -> bytes:
 def _kept_writes(
     data: bytes, starts: Offsets, ends: Offsets, kept: Offsets, filler: bytes
 ) -> Iterator[bytes]:
-    """Yield the writes whose indexes are `kept`, and `filler` in place of each other write."""
+    """Yield the bytes of the WAL writes at the indexes `kept`, and `filler` for each other write.
+
+    Write `i` is `data[starts[i]:ends[i]]`.
+    """
     if not len(kept):
         return iter([filler * len(starts)])
     is_apart = starts[kept[1:]] != ends[kept[:-1]]

@@ -39,7 +39,9 @@ _LOCK_FAMILY, _WRITE_FAMILY = 1, 2
 
 
 class _Tables(Struct, frozen=True):
-    """Look-up tables by the two bytes at the start of a write or a string, in little-endian order.
+    """Lookup tables for parsing WAL writes and their length-prefixed strings (keys and values).
+
+    The index is the first two bytes of the write or the string, as a little-endian number.
 
     - `head_size`: the size of the write's tag and column family ID, or _INVALID.
     - `family`: the column family ID.
@@ -90,7 +92,10 @@ def write_offsets(chunk: WalChunk) -> Offsets | None:
 
 
 def _guess_writes(chunk: WalChunk) -> Offsets:
-    """Return ascending offsets inside the long batches at which a write probably starts."""
+    """Guess where writes start inside long WAL batches, and return the ascending offsets.
+
+    The guesses let NumPy parse several parts of one batch at once.
+    """
     data = np.frombuffer(chunk.data, np.uint8)
     windows = np.arange(int(chunk.starts[0]), int(chunk.ends[-1]) - _STRIDE, _STRIDE)
     batches = chunk.starts.searchsorted(windows, side="right") - 1
@@ -146,7 +151,10 @@ def _walk_lanes(data: bytes, starts: Offsets, ends: Offsets) -> Offsets | None:
 
 
 def _string_sizes(data: bytes, words: Offsets, positions: Offsets) -> Offsets:
-    """Return the size of the strings at `positions` with their lengths; _INVALID from 256 MiB."""
+    """Return the size of each length-prefixed key or value at `positions`, including the prefix.
+
+    `words[i]` is the two bytes at `data[i]` as a number. The size is _INVALID from 256 MiB on.
+    """
     sizes = _tables().string_size.take(words[positions])
     if np.count_nonzero(sizes) < len(sizes):
         long = np.flatnonzero(sizes == 0)

@@ -62,7 +62,10 @@ class StoreDirectory:
         return DecryptedFile(path, key, self._pread)
 
     def untracked(self, state: ManifestState) -> tuple[list[SstFacts], list[str]]:
-        """Describe the SST files that the MANIFEST omits, and list errors for unreadable ones."""
+        """Read the SST files that are on disk but that the MANIFEST `state` does not list.
+
+        Return the properties of the readable files, and an error message for each unreadable file.
+        """
         found = [self._survey(number) for number in self.ssts if number not in state.known_numbers]
         return (
             [each for each in found if isinstance(each, SstFacts)],
@@ -95,7 +98,10 @@ class StoreDirectory:
         return ""
 
     def _is_logged(self, file: SstFacts, state: ManifestState) -> bool:
-        """Return whether the records of the untracked `file` are in the WAL or in listed files."""
+        """Return whether an SST file that the MANIFEST `state` does not list is redundant.
+
+        It is if the sequence numbers show that the WAL or the listed SST files have its records.
+        """
         flushed = (each.largest_sequence for each in state.live_files if each.family == file.family)
         if 0 < file.largest_sequence <= max(flushed, default=0):
             return True

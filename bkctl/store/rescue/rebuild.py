@@ -27,7 +27,7 @@ _SMALLEST = attrgetter("smallest_key")
 
 
 class Rebuilt(Struct, frozen=True):
-    """A rebuilt list of files.
+    """The content of a MANIFEST that was rebuilt from the files in a store's directory.
 
     - `state`: the files, column families and last sequence number.
     - `next_file`: a file number above all that are in use.
@@ -42,7 +42,9 @@ class Rebuilt(Struct, frozen=True):
 
 
 def rebuild(directory: StoreDirectory, prefix: ManifestState) -> Rebuilt:
-    """List the files of a store; `prefix` is the state in the valid part of its old MANIFEST.
+    """Rebuild the content of a store's MANIFEST from the files in its directory.
+
+    `prefix` is the state according to the valid part of the old MANIFEST.
 
     Raise CorruptionError if no file can be read.
     """
@@ -95,7 +97,11 @@ def _lacking(directory: StoreDirectory, files: Sequence[LiveFile]) -> str:
 def _with_sequences(
     kept: Iterable[LiveFile], found: Iterable[SstFacts], ids: dict[str, int]
 ) -> list[LiveFile]:
-    """Return MANIFEST entries for all files, with sequence numbers for the ingested files."""
+    """Return MANIFEST entries for the SST files `kept` from the old MANIFEST and `found` on disk.
+
+    An ingested file whose sequence number was lost gets one above those of all lower-numbered
+    files. `ids` maps column family names to IDs.
+    """
     files, newest = list[LiveFile](), 0
     every: list[LiveFile | SstFacts] = [*kept, *found]
     for each in sorted(every, key=attrgetter("number")):
@@ -111,7 +117,10 @@ def _with_sequences(
 
 
 def _in_levels(files: Iterable[LiveFile]) -> Iterator[LiveFile]:
-    """Yield each file in the deepest level that is above all older files that it overlaps."""
+    """Assign LSM levels to SST `files`, and yield the files with their levels set.
+
+    Each file gets the deepest level that is above all older files that it overlaps.
+    """
     placed: dict[tuple[str, int], list[LiveFile]] = {}
     in_level_0: dict[str, list[LiveFile]] = {}
     for file in sorted(files, key=attrgetter("largest_sequence", "number")):

@@ -109,7 +109,10 @@ class Remains:
         raise CorruptionError("the SST file's first block is not valid")
 
     def _find_metadata(self, last: list[BlockHandle]) -> None:
-        """Read the metaindex and properties via the footer, or from the final blocks `last`."""
+        """Load the damaged SST file's metaindex and table properties.
+
+        If the footer does not lead to them, search `last`, the last valid blocks of the file.
+        """
         reader, size = self._reader, self._listed.size
         with contextlib.suppress(CorruptionError):
             sst = SstReader(reader, "", ingested=True)
@@ -145,9 +148,11 @@ class Remains:
         return handle if found == handle else None
 
     def _find_dictionary(self, last: list[BlockHandle]) -> BlockHandle | None:
-        """Return the compression dictionary; a block that needs a missing one fails to decompress.
+        """Return the location of the SST file's compression dictionary, or None if not found.
 
-        A trained zstd dictionary is recognized without the metaindex. Each block names its ID.
+        Without a metaindex, a trained zstd dictionary is recognized among `last`, the file's last
+        valid blocks. A mistake cannot produce wrong data: each block names its dictionary's ID, and
+        fails to decompress without that dictionary.
         """
         if self._named is not None:
             return self._named_block(DICTIONARY)
@@ -157,7 +162,11 @@ class Remains:
         )
 
     def _find_records(self, blocks: list[BlockHandle]) -> None:
-        """Index the leading `blocks` whose records are in order and fit the MANIFEST's entry."""
+        """Build a new index for the damaged SST file's data `blocks`, up to the first invalid one.
+
+        A block is invalid if it cannot be decoded, is out of order, or exceeds the key range or the
+        sequence numbers that the MANIFEST lists for the file.
+        """
         dictionary = b"" if self._dictionary is None else self._plain_metadata(self._dictionary)
         codec, listed = Decompressor(FORMAT_VERSION, dictionary), self._listed
         before = (listed.smallest_key, -1 << 64)
@@ -181,7 +190,10 @@ class Remains:
             self._merges += sum(trailer & 0xFF == _MERGE for trailer in trailers)
 
     def _find_deletions(self, last: list[BlockHandle]) -> tuple[BlockHandle | None, int]:
-        """Return the block of range deletions, of which a file has at most one, and their count."""
+        """Return the location of the range deletion block and its record count, or (None, 0).
+
+        If the metaindex does not lead to that block, search `last`, the file's last valid blocks.
+        """
         named = self._named_block(RANGE_DELETIONS)
         # Without either, the block could be the index, whose keys can be of any type.
         is_expected = self._properties is not None and self._properties.num_range_deletions > 0

@@ -46,7 +46,7 @@ _Block = tuple[list[bytes], list[bytes], list[int]]
 
 
 class SetAside(Struct, frozen=True):
-    """A file in `lost/` that may have data that the store lacks.
+    """A file that `ldb repair` moved to `lost/`, and that may have data that the store lacks.
 
     `listed` describes an SST file, as far as that is possible. `is_bounded` says that its key range
     is known to be complete.
@@ -59,7 +59,11 @@ class SetAside(Struct, frozen=True):
 
 
 class _History(Struct):
-    """The files that the old MANIFESTs list or have ever listed, and whether all are valid."""
+    """The SST files that the old MANIFESTs in `lost/` mention.
+
+    `listed` has their live files by number, and `known` also has the numbers of deleted files.
+    `is_whole` says whether all of these MANIFESTs are valid.
+    """
 
     is_whole: bool
     listed: dict[int, LiveFile] = field(default_factory=dict)
@@ -67,7 +71,10 @@ class _History(Struct):
 
 
 class LostFolder:
-    """Compares the files in `lost/` with the store, whose `state` lists the files of `tables`."""
+    """Checks whether the files that `ldb repair` moved to `lost/` have data that the store lacks.
+
+    `state` is the store's parsed MANIFEST, and `tables` reads the SST files that it lists.
+    """
 
     def __init__(
         self,
@@ -135,7 +142,10 @@ class LostFolder:
     def _examine(
         self, path: Path, listed: LiveFile | None, *, has_old_state: bool
     ) -> SetAside | None:
-        """Compare one SST file with the store; `listed` is its entry in the old MANIFEST."""
+        """Describe an SST file in `lost/` if it may have data that the store lacks; else None.
+
+        `listed` is the file's entry in an old MANIFEST, if it has one.
+        """
         try:
             facts = survey_sst(path, self._opened, self._check_cancelled)
         except UNREADABLE:
@@ -150,7 +160,10 @@ class LostFolder:
         return SetAside(path, what, file, is_bounded=True) if what else None
 
     def _examine_unindexed(self, path: Path, *, has_old_state: bool) -> SetAside | None:
-        """Compare an SST file without an index, as a killed flush leaves it, with the store."""
+        """Describe an SST file in `lost/` if it may have data that the store lacks; else None.
+
+        This handles a file without a readable index, such as one left by a killed flush.
+        """
         first, family, last, sequence = b"", "", b"", 0
         for keys, values, trailers in self._leading_blocks(path):
             first, family = first or keys[0], family or family_of_record(keys[0], values[0])

@@ -62,7 +62,10 @@ class WalFacts(Struct):
 
 
 def numbered(folder: Path, pattern: str) -> dict[int, Path]:
-    """Return the files in `folder` that match `pattern`, by the number in its group, ascending."""
+    """Return the files in `folder` whose names match `pattern`, by ascending file number.
+
+    The pattern's first group must capture the number.
+    """
     matches = (re.fullmatch(pattern, name) for name in os.listdir(folder))
     return dict(sorted((int(each.group(1)), folder / each.group()) for each in matches if each))
 

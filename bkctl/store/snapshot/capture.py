@@ -72,6 +72,8 @@ class _FileSet(Generic[_File]):
         """Apply MANIFEST changes: close the deleted files, and queue the new files for `open`.
 
         With `is_complete`, `changes` lists all live files, so any other file counts as deleted.
+
+        `changes` has None for a deleted file.
         """
         gone = self._names.keys() - changes.keys() if is_complete else set()
         for number, file in changes.items():
@@ -252,10 +254,11 @@ class Capture:
         return max(numbers, default=first) < first - 1
 
     def has_unlogged_changes(self) -> bool:
-        """Return whether the store may have changed since `run` in a way that its WAL lacks.
+        """Return whether the store may have changed since `run` other than through its WAL.
 
-        The size of a recycled WAL file does not limit it to the captured moment. Its later writes
-        fit the captured files only if none were ingested or dropped, and Titan has added none.
+        Such changes are ingested or dropped SST files, and new Titan blob files. They matter if the
+        WAL is recycled: the copy of a recycled file can include writes from after `run`, which are
+        consistent with the captured files only if there was no such change.
         """
         return (
             any(decode_edit(record).moves_files for record in self.manifest.appended())

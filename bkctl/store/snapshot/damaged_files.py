@@ -68,7 +68,7 @@ def lost_values(blobs: Mapping[BlobFileMeta, str]) -> Iterator[LostKeys]:
 
 
 class TolerantReader:
-    """At most the first `size` bytes of a file, with zeros for the pages that have I/O errors.
+    """Reads the first `size` bytes of a file, and returns zeros for pages with I/O errors.
 
     The records in those pages are detected later, when their checksums do not match.
     """
@@ -94,9 +94,11 @@ def copy_of(reader: SstSource) -> Iterator[bytes]:
 
 
 def _heal_blob(snapshot: StoreSnapshot, blob: BlobFileMeta) -> Iterator[LostKeys]:
-    """Replace a blob file that cannot be opened or has I/O errors; yield the range of its losses.
+    """Replace a damaged Titan blob file in the snapshot with a readable copy.
 
-    A file with corrupt records stays as it is. The keys of those are found by reading all values.
+    This repairs a wrong size, a corrupt header or footer, and I/O errors. If records were cut off,
+    yield the key range whose values may be lost. Corrupt records alone do not cause a copy; their
+    keys are found later by reading all values.
     """
     from bkctl.store.titan.blob_file import FOOTER_SIZE, BlobFile, with_new_ends  # loads NumPy
 
@@ -174,9 +176,10 @@ def heal(snapshot: StoreSnapshot, *, rebuilds: bool = False) -> tuple[LostKeys, 
 def _heal_file(
     snapshot: StoreSnapshot, file: LiveFile, sizes: dict[LiveFile, int]
 ) -> list[LostKeys]:
-    """Replace a damaged SST file with a repaired copy, and return the lost ranges.
+    """Replace a damaged SST file in the snapshot with a repaired copy; return the lost key ranges.
 
-    A new size is added to `sizes`. Raise CorruptionError if the entire file is lost.
+    If the copy is rebuilt with a new index, its size is stored in `sizes[file]`. Raise
+    CorruptionError if the entire file is lost.
     """
     if file.name in snapshot.lost:
         raise CorruptionError(snapshot.lost[file.name])
@@ -203,9 +206,10 @@ def _heal_file(
 def _patch(
     snapshot: StoreSnapshot, file: LiveFile, reader: SstSource, padded: str
 ) -> list[LostKeys]:
-    """Replace the corrupt blocks of a file with a valid index, and return the lost ranges.
+    """Replace the corrupt blocks of an SST file whose index is valid; return the lost key ranges.
 
-    `padded` is the message for a file that has extra bytes after those of `reader`.
+    If the file is longer than the MANIFEST says, `padded` is the message that reports this, and
+    `reader` excludes the extra bytes. Otherwise, `padded` is "".
     """
     # Imported late: it loads NumPy, which inspecting a store does not need.
     from bkctl.sst.check.salvage import Patch, find_damage
@@ -229,7 +233,10 @@ def _patch(
 def _keep_remains(
     snapshot: StoreSnapshot, file: LiveFile, reader: TolerantReader, why: str
 ) -> list[LostKeys]:
-    """Replace a file that has no usable index with its valid blocks, and return the lost ranges."""
+    """Rebuild an SST file without a usable index from its valid blocks; return lost key ranges.
+
+    `why` is the message that describes the damage.
+    """
     from bkctl.store.rescue.remains import ListedSst, Remains
 
     keys, display_path = (file.smallest_key, file.largest_key), snapshot.source / file.name

@@ -31,7 +31,7 @@ class HeldFiles:
 
     @property
     def count(self) -> int:
-        """The number of files, including the released ones."""
+        """The number of store files in this set, including those that `release` has closed."""
         return len(self._descriptors)
 
     def add(self, wanted: Mapping[str, tuple[int, str]]) -> None:
@@ -73,7 +73,7 @@ class HeldFiles:
         os.close(descriptor)
 
     def release(self, names: Iterable[str]) -> None:
-        """Give up files to which links exist; opening such a link then fails.
+        """Close the named store files to free disk space; the snapshot's links to them then fail.
 
         The descriptors stay in use until `close`, so that no link can lead to another file.
         """
@@ -81,7 +81,7 @@ class HeldFiles:
             revoke(self._descriptors[name] for name in names if name in self._descriptors)
 
     def release_all(self) -> None:
-        """Give up all files, like `release`."""
+        """Close all store files to free disk space; the snapshot's links to them then fail."""
         self.release(list(self._descriptors))
 
     def deleted(self) -> dict[str, os.stat_result]:

@@ -65,9 +65,11 @@ def check_lost_folder(
 
 
 def _check_running(folder: LostFolder) -> tuple[str, ...]:
-    """Check a running store's `lost/`: raise for a proven loss, and return warnings otherwise.
+    """Check the SST files that `ldb repair` moved to `lost/` in a store that is now running.
 
-    Their records are not compared: TiKV has overwritten and removed records since the repair.
+    Raise CorruptionError if an old MANIFEST shows that the store was using such a file. Otherwise,
+    return any warnings. The files' records are not compared with the store, because TiKV has
+    overwritten and removed records since the repair.
     """
     from bkctl.store.rescue.set_aside import WAS_IN_USE
 
@@ -129,7 +131,11 @@ def _affected(found: SetAside) -> tuple[bytes, bytes]:
 def copy_into(
     snapshot: StoreSnapshot, path: Path, file: LiveFile, opened: Opener
 ) -> LiveFile | None:
-    """Copy an SST file into the snapshot if it can be used, and return its entry for level 0."""
+    """Copy the SST file at `path` into the snapshot, and return a level 0 MANIFEST entry for it.
+
+    `file` describes the file, and `opened` opens it. Return None if it is not of the write or
+    default CF, its number is in use, or it cannot be opened.
+    """
     state = snapshot.state
     ids = {each.name: each.id for each in state.family_logs if each.name in _READ_FAMILIES}
     if file.family not in ids:

@@ -155,7 +155,10 @@ class ManifestRescue:
         return tuple(valid)
 
     def _named(self, folder: Path) -> tuple[Path | None, str]:
-        """Return the existing MANIFEST that CURRENT names, if any, and a default error message."""
+        """Return the path of the MANIFEST that CURRENT names, or None if there is no such file.
+
+        The second value is the error message to use if no usable MANIFEST is found.
+        """
         try:
             path = NamedManifest(folder, self._layout.at_rest).path
         except CorruptionError:
@@ -183,7 +186,10 @@ class ManifestRescue:
         return NamedManifest(path.parent, self._layout.at_rest, path.name)
 
     def _require_rebuilds(self, problem: str) -> str:
-        """Raise CorruptionError unless rebuilding is allowed; return `problem` without advice."""
+        """Raise CorruptionError with `problem` unless the user allows rebuilding the MANIFEST.
+
+        Otherwise, return the message `problem` without its closing advice.
+        """
         if not self._rebuilds:
             raise CorruptionError(
                 f"{problem}; to rebuild the list of files from the files themselves, use "

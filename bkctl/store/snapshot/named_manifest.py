@@ -137,7 +137,11 @@ class FollowedManifest(Generic[_Versions]):
         *,
         torn_tail_ok: bool,
     ) -> None:
-        """Prepare to follow the MANIFEST that `choose` returns; `make` returns an empty state."""
+        """Prepare to read a MANIFEST that may grow or be replaced.
+
+        `choose` returns the current MANIFEST, and `make` returns an empty state to apply its
+        records to. With `torn_tail_ok`, a truncated final record is ignored.
+        """
         self._choose, self._make, self._pread = choose, make, pread
         self._torn_tail_ok = torn_tail_ok
         self._opened = contextlib.ExitStack()
@@ -147,7 +151,7 @@ class FollowedManifest(Generic[_Versions]):
         self.problem: CorruptionError | None = None
 
     def advance(self) -> bool:
-        """Apply the new records; return whether `versions` was built again from the start.
+        """Apply new MANIFEST records to `versions`; return whether it was rebuilt from scratch.
 
         Raise CorruptionError for a corrupt record, and SourceError if the file cannot be read.
         """
@@ -170,7 +174,7 @@ class FollowedManifest(Generic[_Versions]):
         return True
 
     def appended(self) -> Iterator[bytes]:
-        """Yield the valid records that follow those in `versions`, without applying them."""
+        """Yield the valid MANIFEST records written since `advance`, without applying them."""
         assert self._descriptor is not None
         named, size = self.named, os.fstat(self._descriptor).st_size
         file = OpenFile(named.path, self._descriptor, size, named.key, self._pread)

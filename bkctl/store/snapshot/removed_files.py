@@ -94,14 +94,22 @@ def refusal(db_dir: Path, file: LiveFile) -> CorruptionError:
 
 
 def affected_keys(file: LiveFile, held: KeySet) -> KeySet:
-    """Return the data keys among `held` that `file` affects; a raft CF file affects them all."""
+    """Return the data keys whose rows may have changed because the SST `file` was removed.
+
+    The result is limited to `held`, the keys of the store's replicas. A raft CF file affects all of
+    those keys.
+    """
     if file.family == "raft":
         return held
     return held.within(KeyRange(file.smallest_key, file.largest_key + b"\0"))
 
 
 def doubts(db_dir: Path, file: LiveFile, held: KeySet) -> list[UncertainKeys]:
-    """Return the key ranges in `held` that become uncertain if a removed SST file is read."""
+    """Return the key ranges to report as uncertain if a repair tool has removed the SST `file`.
+
+    The file is read all the same. `held` has the keys of the store's replicas, and limits the
+    result.
+    """
     why = (
         f"{db_dir / file.name}: {_REMOVED}, and TiKV deletes it when it starts; its valid records "
         "are read"

@@ -213,7 +213,7 @@ class StoreSnapshot:
         return data
 
     def charge_logs(self) -> None:
-        """Wait until the read limit covers all that was read from a running store's logs."""
+        """Wait out the rate limit for MANIFEST and WAL bytes that were read without waiting."""
         uncharged, self._uncharged = self._uncharged, 0
         self._reads.charge(uncharged)
 

@@ -61,7 +61,10 @@ class Needs(Struct, frozen=True):
     is_everything: bool = False
 
     def include(self, family: str, smallest_key: bytes, largest_key: bytes) -> bool:
-        """Return whether a file with these keys is needed; an empty `largest_key` is unknown."""
+        """Return whether the command still has to read a file with this CF and key range.
+
+        An empty `largest_key` means that the file's last key is unknown.
+        """
         if self.is_everything or family in self.whole_families:
             return True
         number = bisect_right(self.spans, smallest_key, key=itemgetter(1))
@@ -71,7 +74,7 @@ class Needs(Struct, frozen=True):
 
 
 class ReleaseCause(Struct, frozen=True):
-    """Why a snapshot has released all of its files, and whether a new snapshot would help."""
+    """Why a snapshot closed all its files to free disk space, and whether a new one would help."""
 
     reason: str
     is_renewable: bool
@@ -83,7 +86,11 @@ class ReleaseCause(Struct, frozen=True):
 
 @contextlib.contextmanager
 def sparing_volume(db_dir: Path) -> Iterator[None]:
-    """Refuse temporary files in the block that would endanger a TiKV that runs on `db_dir`."""
+    """Keep temporary files from filling the volume of a TiKV that is running on `db_dir`.
+
+    Inside the `with` block, `require_temp_space` fails if the files would leave TiKV short of
+    space.
+    """
 
     def objection(directory: Path, needed: int) -> str:
         if directory.stat().st_dev != db_dir.stat().st_dev or not is_open(db_dir):
@@ -106,7 +113,7 @@ def _describe(volume: Volume, free: int) -> str:
 
 
 class Guarded(Protocol):
-    """The parts of a StoreSnapshot that its guard uses."""
+    """The attributes of a StoreSnapshot that SpaceGuard needs to limit its use of disk space."""
 
     db_dir: Path
     is_live: bool
@@ -128,9 +135,10 @@ class Guarded(Protocol):
 
 
 class SpaceGuard:
-    """Watches the volume of a snapshot's store until `close`, once TiKV runs on that store.
+    """Keeps a store snapshot from filling the disk of a running TiKV, until `close`.
 
-    `release` is set when all files have been released.
+    It closes files that TiKV has deleted and that are no longer needed. If space still runs low, it
+    closes all of the snapshot's files, and stores the cause in `release`.
     """
 
     def __init__(self, snapshot: Guarded) -> None:
@@ -144,7 +152,7 @@ class SpaceGuard:
         self.release: ReleaseCause | None = None
 
     def start(self) -> None:
-        """Start to watch the volume, unless that has begun or the store is stopped."""
+        """Start to monitor free disk space, unless already monitoring or TiKV is stopped."""
         snapshot = self._snapshot
         if self._thread or self._closed.is_set():
             return
@@ -169,7 +177,7 @@ class SpaceGuard:
             self._thread.join()
 
     def keep_only(self, needs: Needs) -> None:
-        """Release the files outside `needs` from now on, as soon as TiKV deletes them."""
+        """From now on, close each file that TiKV deletes, unless it holds data in `needs`."""
         if self._needs is None:
             self._files = {file.name: file for file in self._snapshot.state.live_files}
             self._blobs = {file.name: file for file in self._snapshot.blob_files}
@@ -183,7 +191,10 @@ class SpaceGuard:
 
     @contextlib.contextmanager
     def explaining(self) -> Iterator[None]:
-        """If the snapshot's files were released, report that instead of an error in the block."""
+        """Replace an error in the `with` block with a disk space error, if that is its cause.
+
+        This applies once low disk space has forced the snapshot to close all of its files.
+        """
         try:
             yield
         except (BkctlError, OSError) as e:
@@ -209,7 +220,7 @@ class SpaceGuard:
                     scan_below[device] = free[device] - room * _SPACE_STEP
 
     def _scan(self, volumes: dict[int, Volume]) -> None:
-        """Release the deleted files that are not needed, or all files if a volume requires it."""
+        """Close unneeded files that TiKV has deleted, or all files if disk space is too low."""
         snapshot, deleted = self._snapshot, dict.fromkeys(volumes, 0)
         for held, is_needed in (
             (snapshot.held, self._is_sst_needed),

@@ -53,9 +53,10 @@ class WalReusedError(Exception):
 
 
 class WalGap(UncertainKeys, frozen=True, kw_only=True):
-    """Marks all keys as uncertain because the WAL lacks writes, at the earliest from `start` on.
+    """A finding that a corrupt WAL has lost writes, so that any key may be outdated.
 
-    `cause` describes the damage without its consequence.
+    The WAL is known to be complete up to `start`. `cause` describes only the corruption, without
+    its effect on the data.
     """
 
     cause: str
@@ -63,7 +64,7 @@ class WalGap(UncertainKeys, frozen=True, kw_only=True):
 
 
 class WalCopies:
-    """Makes the WAL files of one store snapshot."""
+    """Copies a store's WAL files into a store snapshot, and validates them."""
 
     def __init__(
         self,
@@ -78,10 +79,11 @@ class WalCopies:
         check: Callable[[], None],
         is_cancelled: Callable[[], bool],
     ) -> None:
-        """Prepare to copy the WAL that belongs to `state` into `db_dir`, using `write`.
+        """Prepare to copy a store's WAL into the snapshot directory `db_dir`.
 
-        Up to `jobs` subprocesses may read a large WAL, with `reads`. `check` is called for each
-        write batch, and can raise to stop the copy.
+        `state` is the parsed MANIFEST, and `write` is the function that writes each copy. Up to
+        `jobs` subprocesses may read a large WAL, within the restrictions of `reads`. `check` is
+        called for each write batch, and can raise to stop the copy.
         """
         self._jobs, self._reads, self._is_cancelled = jobs, reads, is_cancelled
         self._layout, self._state, self._db_dir = layout, state, db_dir
@@ -98,7 +100,9 @@ class WalCopies:
         *,
         point_in_time: bool,
     ) -> int:
-        """Copy the WAL files `logs`, read as `files`; return the last sequence number, or 0.
+        """Copy the WAL files `logs` into the snapshot; return the last sequence number, or 0.
+
+        `files` has a reader for each of `logs`.
 
         Raise TempSpaceError or WalReusedError, and CorruptionError for a damaged WAL. If `damage`
         is given, keep all valid write batches instead, and record a WalGap there.
@@ -178,9 +182,10 @@ class WalCopies:
         return self._keep(ends)
 
     def _keep(self, ends: dict[int, int | None]) -> int:
-        """Delete the copies that are not in `ends`; return the last sequence number, or 0.
+        """Delete the snapshot's WAL copies that are not needed; return the last sequence number.
 
-        `ends` has the sequence number after the last write of each file, or None if it has none.
+        `ends` maps the number of each file to replay to the sequence number after its last write,
+        or to None if it has no writes. Without any write, the result is not positive.
         """
         has_writes = any(end is not None for end in ends.values())
         with temp_file_errors(self._db_dir):
@@ -237,7 +242,10 @@ class WalCopies:
             raise WalReusedError
 
     def _while_fitting(self, batches: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield `batches` while disk space lasts; then only sum their sizes for the error."""
+        """Yield WAL write `batches` for as long as their copies fit on disk.
+
+        Later batches are only measured, so that `_check_fit` can report the space needed.
+        """
         for batch in batches:
             self._check()
             self._copied += len(batch)
@@ -253,7 +261,7 @@ class WalCopies:
                 yield batch
 
     def _check_fit(self) -> None:
-        """Raise TempSpaceError if the copies are incomplete."""
+        """Raise TempSpaceError if the WAL copies are incomplete because disk space ran out."""
         if self._is_full:
             self._keep({})
             self._require_space(self._copied, 0)

@@ -44,7 +44,10 @@ class LogFilter(Struct, frozen=True):
     has_titan: bool
 
     def batches(self, file: OpenFile, progress: WalProgress) -> Iterator[bytes]:
-        """Yield the remaining write batches up to any corruption, and summarize the file."""
+        """Yield a WAL file's write batches without the flushed writes, up to any corruption.
+
+        The file's sequence numbers and any corruption are recorded in `progress`.
+        """
         # Imported late because they load NumPy.
         from bkctl.store.format.wal_chunks import read_chunks
         from bkctl.store.format.wal_filter import unflushed_batches
@@ -81,7 +84,7 @@ _Answer = list[bytes] | WalSummary
 
 
 class ParallelFilters:
-    """Filters WAL files in `jobs` subprocesses, which read them with `reads`."""
+    """Reads WAL files in `jobs` subprocesses, and drops the writes that are already flushed."""
 
     def __init__(
         self,

@@ -259,7 +259,9 @@ class BlobFile:
 
 
 def with_new_ends(reader: SstSource, size: int) -> Iterator[bytes]:
-    """Yield a blob file of `size` bytes with a new header and footer around those of `reader`.
+    """Yield a copy of the damaged blob file in `reader`, with a new header and footer.
+
+    The copy has `size` bytes.
 
     Missing bytes become zeros. Every record has its own checksum and key, so a damaged one is still
     detected, and so is one that needs a compression dictionary that is lost.

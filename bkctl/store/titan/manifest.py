@@ -117,7 +117,7 @@ class BlobFileSet(Struct):
             self.changed.add(number)
 
     def take_changes(self) -> dict[int, BlobFileMeta | None]:
-        """Return the files that have changed since the last call, with None for deleted ones."""
+        """Return the blob files added or deleted since the last call, with None if deleted."""
         changed, self.changed = sorted(self.changed), set()
         return {n: None if n in self.deleted else self.added[n] for n in changed}
 
