@@ -82,7 +82,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.fixture(scope="session", autouse=True)
 def archives_are_fit_for_br() -> Iterator[None]:
-    """Holds each archive that bkctl publishes in this process against br's rules."""
+    """Check each backup that bkctl publishes in this process against br's requirements."""
     publish = BackupDir.publish
 
     def publish_and_check(
@@ -134,7 +134,7 @@ def _no_timed_messages() -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class SampleStore:
-    """A closed store, its region map, and what backups of it should count."""
+    """A closed store, its Region map, and the totals that its backups should report."""
 
     path: Path
     region_map: Path
@@ -143,9 +143,9 @@ class SampleStore:
 
 @pytest.fixture(scope="session")
 def endpoints() -> Iterator[Endpoints]:
-    """The servers of object stores. Tests of the group `object-stores` share them.
+    """Provide the object store servers that the tests of the group `object-stores` share.
 
-    Each keeps to a prefix of its own.
+    Each test must use a prefix of its own.
     """
     from tests.storage.clouds import Endpoints
 
@@ -171,7 +171,7 @@ def sample_store(_made_once: SampleStore, tmp_path: Path) -> SampleStore:
 
 @pytest.fixture
 def copy_store(tmp_path: Path) -> Callable[[Path], Path]:
-    """Copies a store, with its region map if it has one, to where it may be written to."""
+    """Return a function that makes a writable copy of a store and of its Region map, if any."""
 
     def copy(source: Path) -> Path:
         target = tmp_path / "copies" / source.name
@@ -188,7 +188,10 @@ def copy_store(tmp_path: Path) -> Callable[[Path], Path]:
 
 @pytest.fixture
 def flip_bytes() -> Callable[[Path, int, int], None]:
-    """Inverts `count` bytes of a file from `offset` on; a negative offset counts from its end."""
+    """Return a function (path, offset, count) that inverts `count` bytes of a file.
+
+    A negative offset counts from the end of the file.
+    """
 
     def flip(path: Path, offset: int, count: int) -> None:
         data = bytearray(path.read_bytes())

@@ -230,7 +230,10 @@ class Comparison:
         print(_cost_row((operation, tool.name), [cost], []), file=sys.stderr)
 
     def _count_pairs(self, table: str | None) -> dict[str, tuple[int, int]]:
-        """Return each table's pairs and bytes. Its checksum would change with the table's ID."""
+        """Return the number and bytes of the key-value pairs of `table`, or of each table.
+
+        Checksums are omitted, because they change with a table's ID.
+        """
         database = self._options.database
         names = [(table,)] if table else self._sql.rows(f"SHOW TABLES FROM {quoted(database)}")
         listed = ", ".join(quoted(database, name) for (name,) in names)

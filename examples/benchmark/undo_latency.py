@@ -83,12 +83,15 @@ def run_client(number: int, options: argparse.Namespace, stop: threading.Event) 
 
 
 def percentile(latencies: list[float], share: float) -> float:
-    """Return the latency in milliseconds that this share of them does not exceed."""
+    """Return in milliseconds the quantile `share` (0 to 1) of `latencies`, given in seconds."""
     return 1000 * sorted(latencies)[math.ceil(share * len(latencies)) - 1]
 
 
 def measure(sql: SqlClient, options: argparse.Namespace) -> bool:
-    """Delete the payments, undo that under load, and print the figures. Return if they pass."""
+    """Delete the payments, undo that under load, and print the application's latencies.
+
+    Return whether the undo passes the checks that the module's docstring lists.
+    """
     old_rows = f"SELECT * FROM payment WHERE id < {options.rows} ORDER BY id"
     expected = sql.rows(old_rows)
     sql.rows("DELETE FROM payment")

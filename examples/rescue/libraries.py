@@ -56,9 +56,10 @@ def _blank_debug_sections(path: Path) -> None:
 
 
 def complete(tree: Path, available: Mapping[str, Path]) -> int:
-    """Copy the needed ones of the `available` libraries to `tree`/lib, and drop debug information.
+    """Copy the `available` libraries that the ELF files in `tree` need to `tree`/lib.
 
-    Return the highest minor version of glibc 2 that any symbol needs.
+    Also blank their debug information. Return the highest minor version of glibc 2 that any symbol
+    needs.
     """
     pending = [path for path in tree.rglob("*") if path.is_file() and _is_elf(path)]
     present = {path.name for path in pending}

@@ -43,7 +43,7 @@ TABLE = b"t\x80\0\0\0\0\0\0"
 
 @pytest.fixture
 def sample(tmp_path: Path) -> tuple[EncryptedStore, Made]:
-    """An encrypted sample store; its region map lies beside it, as that of a plain one."""
+    """Return an encrypted sample store, with a Region map next to it, and its expected totals."""
     (tmp_path / "store").mkdir()
     made = make_store(tmp_path / "store" / "db", 200, 7)
     region_map_of(tmp_path / "store" / "db").rename(region_map_of(tmp_path / "store"))
@@ -117,7 +117,7 @@ def test_rocksdb_is_not_used_to_open_the_store(
 
 
 def files_with(secret: bytes, *folders: Path) -> list[Path]:
-    """Files on disk, wherever a link leads, that hold it."""
+    """Return the files under `folders` that contain `secret`, following symbolic links."""
     found = []
     for path in (path for folder in folders for path in folder.rglob("*")):
         with contextlib.suppress(FileNotFoundError):  # it may go just then
@@ -128,7 +128,7 @@ def files_with(secret: bytes, *folders: Path) -> list[Path]:
 
 
 class Looking(Quiet):
-    """Looks for plain bytes whenever something happens."""
+    """A listener that calls `look` at each backup event, to collect files with plaintext."""
 
     def __init__(self, look: Callable[[], list[Path]]) -> None:
         super().__init__(lambda event: self.found.extend(look()))
@@ -202,7 +202,7 @@ def test_files_staged_for_upload_are_encrypted(
 
 
 class Sending(NoopStorage):
-    """A storage that notes what it was to save, and fails the first time."""
+    """A storage that records each uploaded file's content and path, and fails the first upload."""
 
     discards = False
 

@@ -13,7 +13,7 @@ from tests.support.take_backup import backup, files_of
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A key in every range that a case expects."""
+    """Return a store with a key in every key range that a test case expects to be backed up."""
     path = tmp_path_factory.mktemp("windows") / "store"
     with TikvStore(path) as tikv:
         for key in (b"0", b"1", b"3", b"7", b"8", b"9"):

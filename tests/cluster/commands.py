@@ -76,7 +76,7 @@ class Region:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Puts a record into a family, or deletes it; `key` is without the `z`."""
+    """A Raft command that puts a record, or deletes it if `value` is None; `key` has no `z`."""
 
     family: str
     key: bytes

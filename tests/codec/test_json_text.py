@@ -22,7 +22,7 @@ VALUES = st.recursive(
 
 
 def members(data: bytes, list_bytes: int = 1 << 20, piece: int = 1 << 20) -> dict[str, Any]:
-    """The members of an object that comes in pieces, lists as lists."""
+    """Parse a JSON object in chunks of `piece` bytes; return its members with lists decoded."""
 
     def read_at(offset: int, length: int) -> bytes:
         return data[offset : offset + length]

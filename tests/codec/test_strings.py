@@ -26,7 +26,7 @@ lists = st.one_of(
 
 
 def column_of(strings: list[bytes], *, strided: bool) -> ByteStrings:
-    """The strings one behind the other, or at equal distances."""
+    """Pack strings into a ByteStrings, contiguously or, if `strided`, padded to a fixed width."""
     if not strided:
         return ByteStrings.of(strings)
     stride = max(map(len, strings), default=0) + 2

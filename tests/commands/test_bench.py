@@ -39,7 +39,7 @@ def work(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def peers(tmp_path: Path) -> Path:
-    """The only folder on the PATH."""
+    """Return an empty directory for stubs of baseline tools; it is the benchmark's entire PATH."""
     path = tmp_path / "peers"
     path.mkdir()
     return path
@@ -47,7 +47,7 @@ def peers(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def run(work: Path, peers: Path) -> Callable[..., Outcome]:
-    """Runs the command with its PATH, and finds nothing left of it."""
+    """Return a function that runs `bkctl bench`, and asserts that no temporary files remain."""
 
     def call(*args: object) -> Outcome:
         outcome = bkctl("bench", "--work-dir", work, *args, env={"PATH": str(peers), "REFSCAN": ""})

@@ -100,7 +100,7 @@ def test_ranges_and_backup_import_only_required_modules(
 
 
 def imported(arguments: list[str], unwanted: tuple[str, ...], folder: Path) -> str:
-    """What a command says that fails, or that has loaded what is unwanted."""
+    """Run a command; return its stderr if it fails or imports an `unwanted` module, else ""."""
     script = (
         "import sys, bkctl.__main__\n"
         f"sys.argv[1:] = {arguments!r}\n"

@@ -138,7 +138,7 @@ def test_definitions_are_compared_with_those_of_br(tmp_path: Path, is_logged: bo
 
 
 def log_of_chain(chain: Path, folder: Path, skipped: int = 0) -> LogWriter:
-    """Return a log with the changes of the sample's incremental backup, but for the first few."""
+    """Return a log backup of the changes in the backup `incr`, without the first `skipped`."""
     reader, log = open_chain(LocalStorage(chain), "incr"), LogWriter(folder, MID_TS)
     for key, value in list(reader.versions_after(0, KeyRange(b"", b"")))[skipped:]:
         if value is None:

@@ -24,7 +24,7 @@ _IN_PROSE = re.compile(r"`(bkctl [a-z][^`]*)`")
 
 
 class Block(Struct, frozen=True):
-    """A shell block, and why it is not run; empty if it is."""
+    """A shell block of the manual; `why_not` is the reason why tests do not run it, or empty."""
 
     line: int
     text: str
@@ -41,7 +41,7 @@ def blocks_of(page: Path) -> list[Block]:
 
 
 def command_lines(text: str) -> Iterator[list[str]]:
-    """The words of each `bkctl ...` line, up to what the shell does with its output."""
+    """Yield the words of each `bkctl ...` line, up to the first pipe or other shell operator."""
     for line in _SHELL_LINE.findall(text.replace("\\\n", " ")):
         lexer = shlex.shlex(line, posix=True, punctuation_chars=True)
         lexer.whitespace_split = True
@@ -49,7 +49,7 @@ def command_lines(text: str) -> Iterator[list[str]]:
 
 
 def plain_commands(text: str) -> list[list[str]]:
-    """The arguments of each command, if all are of bkctl and need no shell; else none."""
+    """Return each command's arguments, or [] unless all are bkctl commands that need no shell."""
     found = []
     for line in text.replace("\\\n", " ").splitlines():
         words = shlex.split(line, comments=True)
@@ -61,6 +61,6 @@ def plain_commands(text: str) -> list[list[str]]:
 
 
 def mentions(text: str) -> Iterator[list[str]]:
-    """The words of each `bkctl ...` within a sentence, which may leave values out."""
+    """Yield the words of each `bkctl ...` command quoted in prose, which may omit values."""
     for found in _IN_PROSE.findall(text):
         yield found.replace("\n", " ").split()

@@ -50,7 +50,10 @@ _IN_USE, _TIDB = "10.0.0.2:2379", "10.0.0.2:4000"
 
 
 class Host:
-    """The machine; its servers are started when a page first speaks of them, and end with it."""
+    """The manual's simulated machine, which starts each server when a command first names it.
+
+    The servers stop together with the machine.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -68,7 +71,7 @@ class Host:
         _make_store(root / "var" / "lib" / "tikv", self._home / "regions.json")
 
     def run(self, text: str) -> str:
-        """Run shell commands up to the first that fails, and give what that said; empty if none."""
+        """Run shell commands until one fails, and return its output, or "" if all succeed."""
         text = self._here(text)
         lines = [line for line in text.replace("\\\n", " ").splitlines() if line[:1] not in "#"]
         if all(line.startswith("bkctl ") for line in lines):
@@ -93,7 +96,7 @@ class Host:
         return f"{shell.stdout}\n{shell.stderr}" if shell.returncode else ""
 
     def _run_here(self, commands: Iterable[Sequence[str]]) -> str:
-        """Run commands in this process: one of their own takes a second to begin."""
+        """Run bkctl commands in this process, which saves a second each; return as `run` does."""
         before = Path.cwd()
         os.chdir(self._home)
         try:
@@ -107,7 +110,10 @@ class Host:
         return ""
 
     def _here(self, text: str) -> str:
-        """The commands with the places that they have here."""
+        """Return `text` with the manual's paths and addresses replaced by those of the test.
+
+        Create the stores, backups and servers that it names, if they do not exist yet.
+        """
         is_of_cluster = "--topology" in text
         if ("/mnt/tikv" in text or is_of_cluster) and not (self._root / "mnt").exists():
             make_dead_cluster(self._root / "mnt")
@@ -132,7 +138,7 @@ class Host:
         return text
 
     def _start_tidb(self) -> None:
-        """A cluster in which a TiDB has started, which can make tables like shop.orders."""
+        """Start a fake cluster with a fake TiDB that can create tables like shop.orders."""
         folder = self._root / "in-use"
         opened(folder / "store-1")[0].close()
         cluster = self._stack.enter_context(Cluster(folder, stores=1))
@@ -168,7 +174,7 @@ def _make_store(path: Path, region_map: Path) -> None:
 
 
 def _take_backup(root: Path) -> None:
-    """What last night left."""
+    """Back up the sample store as of a day ago, into `root`/backups."""
     store, storage = root / "var" / "lib" / "tikv", root / "backups"
     done = bkctl(
         "backup", f"--db={store}", "--region-map=store", f"--storage={storage}", "--end-ts=-1d"
@@ -177,7 +183,7 @@ def _take_backup(root: Path) -> None:
 
 
 def make_dead_cluster(folder: Path) -> None:
-    """Three stores with all of one region in each, of which the last has the most in its log."""
+    """Create three stopped stores that replicate one Region; the last has the longest Raft log."""
     import random
 
     rng = random.Random(1)

@@ -39,7 +39,7 @@ Options = dict[str, str]
 
 
 class Help(Struct, frozen=True):
-    """What `--help` says of a command."""
+    """The parsed `--help` output of a command."""
 
     usage: str
     paragraphs: tuple[str, ...]
@@ -58,7 +58,7 @@ class SharedOption(Struct, frozen=True):
 
 
 def read_help(*command: str) -> Help:
-    """Ask the program for its help, too wide for any line to be broken."""
+    """Return a command's parsed help, requested at a width at which no line wraps."""
     asked = [*command, "--help-all"] if command else ["--help"]
     result = CliRunner().invoke(app, asked, terminal_width=_WIDE)
     assert result.exit_code == 0, result.stderr
@@ -182,7 +182,7 @@ def _examples(told: str) -> str:
 
 
 def _exit_codes(told: str) -> str:
-    """The codes as a list; what is said behind the last one comes after it."""
+    """Format the help's exit codes as a Markdown list, followed by any remaining sentences."""
     *codes, last = re.split(r"; (?=\d)", told)
     last, _, rest = last.partition(". ")
     pairs = (code.split(" ", 1) for code in [*codes, last.rstrip(".")])
@@ -196,7 +196,7 @@ def _code(usage: str) -> str:
 
 
 def _option_tables(groups: Mapping[str, Options]) -> str:
-    """One table, with the headings of its groups between the options."""
+    """Return one Markdown table of all options, with a heading row for each named group."""
     rows: list[tuple[str, str]] = []
     for heading, options in groups.items():
         if options and heading not in ("", "Options", "Arguments"):
@@ -211,7 +211,7 @@ def _table(of: str, rows: Iterable[tuple[str, str]]) -> str:
 
 
 def _meaning(text: str) -> str:
-    """What an option is for, with its default and least value in words."""
+    """Return an option's help as Markdown, with its default and minimum as sentences."""
     text, _, noted = text.partition("  [")
     text = _text(text)
     for note in filter(None, noted.rstrip("]").split("; ")):
@@ -232,7 +232,7 @@ def _prose(text: str) -> str:
 
 
 def _text(text: str) -> str:
-    """Plain text as Markdown, with options as code."""
+    """Convert plain text to Markdown, with option names formatted as code."""
     text = re.sub(r"([*<|\\])", r"\\\1", text)
     return _NAME.sub(r"`\1`", text).replace(r"`-\*", "-*`")
 

@@ -31,7 +31,10 @@ def published(**fields: Any) -> Trial:
 
 
 def run(stores: list[StoreCheck], *trials: Trial) -> tuple[Diagnosis, list[Rescue]]:
-    """Return the diagnosis and the backups that were tried, which must use up `trials`."""
+    """Return the diagnosis of `stores`, and the rescue backups that it tried.
+
+    `trials` are the results of those backups in order, and must all be used.
+    """
     tried: list[Rescue] = []
 
     def try_out(rescue: Rescue) -> Trial:

@@ -27,7 +27,7 @@ def told(instruction: str) -> list[str]:
 
 
 def copied() -> list[tuple[str, str]]:
-    """Each path of the project that is copied, and where to."""
+    """Return (source, target) for each project path that a COPY instruction puts in the image."""
     pairs = []
     for what in told("COPY"):
         *paths, target = what.split()
@@ -87,7 +87,7 @@ Run = Callable[..., str]
 
 @pytest.fixture
 def run(sample_store: SampleStore, tmp_path: Path) -> Iterator[Run]:
-    """Runs a command in a container that has the store, to read only, and a repository."""
+    """Provide a function that runs commands in a container with /repo and a read-only /store."""
     image = os.environ["BKCTL_IMAGE"]
 
     def buildah(*arguments: str) -> str:

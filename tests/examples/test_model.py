@@ -16,7 +16,7 @@ from tests.support.soak import rounds, some
 
 
 def committed(*versions: tuple[int, int, bytes | None]) -> History:
-    """Key `k` with versions (start_ts, commit_ts, value); None deletes."""
+    """Return a history of the key `k` from (start_ts, commit_ts, value) tuples; None deletes."""
     history = History()
     for start_ts, commit_ts, value in versions:
         if value is None:

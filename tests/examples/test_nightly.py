@@ -75,7 +75,7 @@ def load(command: str, path: Path) -> dict[str, Any]:
 
 @pytest.fixture
 def host(tmp_path: Path, sample_store: SampleStore) -> dict[str, str]:
-    """What the nightly script finds on a host: a configuration, bkctl on the PATH."""
+    """Return an environment for the nightly script, with a configuration and bkctl on the PATH."""
     (tmp_path / "bin").mkdir()
     program = tmp_path / "bin" / "bkctl"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -m bkctl "$@"\n')

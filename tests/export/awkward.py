@@ -105,7 +105,10 @@ def _write(tidb: MadeTidb) -> None:
 def _table(
     tidb: MadeTidb, name: str, id_flag: int = 0, database: str = "shop", /, **columns: Any
 ) -> Json:
-    """Create a table whose IDs start at 0; `columns` are types and their stored values."""
+    """Create a table with rows whose `id` starts at 0, and return its TableInfo.
+
+    `columns` maps each further column's name to its type and its stored values.
+    """
     cols = [column(1, "id", _ID_FLAGS | id_flag, _BIGINT)]
     for column_id, (column_name, (kind, _)) in enumerate(columns.items(), 2):
         made = column(column_id, column_name)

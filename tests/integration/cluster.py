@@ -27,7 +27,7 @@ _POLL_INTERVAL = 0.2
 
 @dataclass(frozen=True)
 class Settings:
-    """What differs between the clusters. All of them have small memtables and Regions."""
+    """The settings of a test cluster. Its memtables and Regions are always small."""
 
     stores: int = 1
     titan: bool = False

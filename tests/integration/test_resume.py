@@ -87,7 +87,7 @@ def undisturbed(repository, release, tmp_path_factory):
 
 @dataclass
 class Restore:
-    """The runs of one restore, with or without `--tidb`, and with `on_hosts` as options."""
+    """Runs, interrupts and resumes one restore; `on_hosts` has its options for remote hosts."""
 
     cluster: Cluster
     repository: Path

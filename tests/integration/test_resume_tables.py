@@ -68,7 +68,10 @@ def resumed(request: TablesRequest) -> TablesRequest:
 
 
 def fail_once_after(monkeypatch, *beginnings: str) -> set[str]:
-    """Have each such statement fail the first time, after it has taken effect."""
+    """Make each statement that starts with one of `beginnings` fail once, after taking effect.
+
+    Return a set that collects the statements that have failed.
+    """
     seen, rows = set(), RestoreSession.rows
 
     def rows_and_fail(session, statement, *values):

@@ -106,7 +106,7 @@ def test_a_creation_failure_is_a_storage_error_with_advice(tmp_path: Path) -> No
 
 @pytest.fixture
 def victim(tmp_path: Path) -> Path:
-    """A folder outside, which looks like a leftover and must stay as it is."""
+    """Return an unrelated directory that resembles a stale work directory, but must be kept."""
     folder = tmp_path / "victim"
     (folder / "deep").mkdir(parents=True)
     (folder / "deep" / "file").write_bytes(b"precious")

@@ -19,7 +19,7 @@ from bkctl.process.helper import Helper, HelperDiedError
 
 
 class Handler:
-    """What the tests' helpers do."""
+    """A subprocess request handler that answers, fails, hangs or kills itself on request."""
 
     def __call__(self, request: Any) -> Iterator[Any]:
         if request == "pid":

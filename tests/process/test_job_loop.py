@@ -18,7 +18,10 @@ from tests.process import jobs
 
 
 class ScriptedPool:
-    """A pool in which each wait gives the oldest job the next of `fates`, or else finishes it."""
+    """A fake pool in which each `wait` takes the oldest job's outcome from `fates`.
+
+    Once those are used up, jobs succeed.
+    """
 
     def __init__(self, size: int, *fates: str) -> None:
         self._size, self._fates = size, iter(fates)

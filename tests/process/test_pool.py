@@ -252,7 +252,7 @@ def test_closing_leaves_no_process(make_pool: MakePool, tmp_path: Path) -> None:
 
 
 def pass_time(pool: WorkerPool, clock: Clock, seconds: float) -> list[PoolEvent]:
-    """Let the clock go on by single seconds, with a look at the pool after each."""
+    """Advance the clock second by second, polling the pool each time; return the pool's events."""
     events: list[PoolEvent] = []
     for _ in range(int(seconds)):
         clock.now += 1
@@ -261,7 +261,7 @@ def pass_time(pool: WorkerPool, clock: Clock, seconds: float) -> list[PoolEvent]
 
 
 def losses(pool: WorkerPool, events: list[PoolEvent]) -> list[JobLost]:
-    """The jobs lost by now, or by the worker that was just killed."""
+    """Return the JobLost events in `events`, or else wait for some while the pool is busy."""
     while not (lost := [event for event in events if isinstance(event, JobLost)]) and pool.busy:
         events = pool.wait(10)
     return lost

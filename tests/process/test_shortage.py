@@ -98,7 +98,7 @@ def test_shortages_in_library_messages_are_recognized() -> None:
 
 
 class Limit:
-    """So many threads can be started, and no more."""
+    """Makes `Thread.start` fail after `count` threads have been started."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
         self.left = count

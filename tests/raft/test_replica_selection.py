@@ -30,7 +30,7 @@ def left_of(
     state: str = "normal",
     begins: tuple[int, int] = (5, 5),
 ) -> Left:
-    """A store whose log of the region has these (term, command), of which none is applied."""
+    """Return a crashed store whose Raft log has the unapplied (term, command) `entries`."""
     store = Store(number)
     peer = region.peer_on(number)
     assert peer is not None

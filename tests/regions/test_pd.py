@@ -203,7 +203,7 @@ def test_invalid_region_map_gives_a_one_line_error(text: str | bytes) -> None:
 
 
 def complaint(document: object) -> str:
-    """The error that a document meets, empty for none."""
+    """Return the error message from parsing `document` as a Region map, or "" if it is valid."""
     try:
         pd.parse(json.dumps(document), "map.json")
     except RegionMapError as e:

@@ -20,7 +20,7 @@ LOG = '[2026/12/20 10:00:00.123 +08:00] [INFO] [client.go:12] ["{not json}"]'
 
 
 def told_by_tikv(region):
-    """See tikv-ctl's `raft region`."""
+    """Convert a Region from PD's JSON format to that of `tikv-ctl raft region`."""
     local = {**region, "region_epoch": region["epoch"]}
     del local["epoch"], local["leader"]
     return {"region_id": region["id"], "region_local_state": {"region": local}}

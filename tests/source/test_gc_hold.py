@@ -21,7 +21,7 @@ from tests.support.fake_cluster.records import Lock
 
 
 def held_in(cluster: Cluster) -> list[tuple[int, int]]:
-    """The points that PD keeps for services, with their seconds."""
+    """Return the timestamp and the TTL in seconds of each service GC safe point in PD."""
     return list(cluster.placement.service_safe_points.values())
 
 

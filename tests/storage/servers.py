@@ -164,7 +164,7 @@ def no_faults(request: Request) -> None:
 
 
 def one_in(share: int, seed: int, faults: tuple[Fault, ...]) -> Plan:
-    """A fault for about one request in `share`, drawn by a seeded generator."""
+    """Return a plan that injects one of `faults` at random into about one request in `share`."""
     drawn = random.Random(seed)
     lock = threading.Lock()
 
@@ -176,7 +176,7 @@ def one_in(share: int, seed: int, faults: tuple[Fault, ...]) -> Plan:
 
 
 def first(fault: Fault, count: int, applies: Callable[[Request], bool]) -> Plan:
-    """A fault for the first `count` requests that it applies to."""
+    """Return a plan that injects `fault` into the first `count` requests that `applies` accepts."""
     left = [count]
 
     def plan(request: Request) -> Fault | None:

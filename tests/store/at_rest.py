@@ -85,7 +85,10 @@ def file_dict(files: Mapping[str, pb.FileInfo], version: int, log: bytes = b"") 
 
 @dataclass
 class EncryptedStore:
-    """A store at `path` that TiKV saw at `seen_at`; `key_file` holds its master key."""
+    """An encrypted store at `path`, whose master key is in `key_file`.
+
+    `seen_at` is the data directory's path as recorded in TiKV's file dictionary.
+    """
 
     path: Path
     method: str = "aes256-ctr"

@@ -49,5 +49,5 @@ def _killed_once(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def killed_store(_killed_once: Path, tmp_path: Path) -> Path:
-    """A data directory whose newest records are only in the log; the test may change it."""
+    """Return a modifiable data directory whose newest records are only in the WAL."""
     return shutil.copytree(_killed_once, tmp_path / "killed")

@@ -33,7 +33,7 @@ def make_logged_store(
 ) -> LoggedStore:
     """Create a store with random writes and flushes of single CFs, each of which starts a WAL.
 
-    The raft family is never flushed, so that all logs count.
+    The raft CF is never flushed, so that no WAL file becomes obsolete.
     """
     options = Options(raw_mode=True)
     options.create_if_missing(True)

@@ -129,5 +129,8 @@ def store_shows(path: Path, end_ts: int = 2**64 - 1) -> Pairs:
 
 
 def by_timestamps(base: BaseBackup, stores: object, doubt: str) -> TimestampEligibility:
-    """Treat all eligible keys of the base backup as readable by timestamp, without any proof."""
+    """Replace `find_timestamp_eligible_keys`, without checking the stores for GC or imports.
+
+    Changes are then found by commit timestamp for all keys for which the base backup allows it.
+    """
     return TimestampEligibility(base.eligible_keys)

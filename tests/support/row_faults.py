@@ -32,7 +32,10 @@ _PRIMARY_KEY, _HEAD = 2, 19
 
 @dataclass(frozen=True)
 class Entry:
-    """An index entry, whose key or value has the handle at `at`; `index` is the definition."""
+    """An entry of the index with the definition `index`, which points to the row `row_key`.
+
+    The row's handle is at offset `at` of the key if `in_key`, and otherwise of the value.
+    """
 
     index: dict[str, Any]
     key: bytes
@@ -50,7 +53,7 @@ class Entry:
         return self.key[_HEAD : self.at if self.in_key else None]
 
     def pointing_to(self, row_key: bytes, is_common: bool) -> tuple[bytes, bytes]:
-        """Return the pair with the handle of another row of the same partition."""
+        """Return the entry's key and value, changed to point to `row_key` in the same partition."""
         handle, rest = row_key[11:], self.value[self.at + len(self.row_key) - 11 :]
         if self.in_key:
             return self.key[: self.at] + (handle if is_common else b"\3" + handle), self.value
@@ -97,9 +100,9 @@ class RealTable:
 
 @dataclass(frozen=True)
 class Injected:
-    """A table's pairs with a fault, which the index `index` must show at the row `row_key`.
+    """A table's key-value pairs with a fault that makes `index` disagree with the row `row_key`.
 
-    Other indexes may differ only if `is_in_row`, and only the rows `involved` may be named.
+    Other indexes may disagree only if `is_in_row`. A check may report only the rows in `involved`.
     """
 
     table: RealTable

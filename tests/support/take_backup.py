@@ -67,7 +67,7 @@ def whole(source: object) -> tuple[RegionMap, list[Any]]:
 
 
 def with_sst_format(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options with `compression` and `sst_max_size` joined as a request has them."""
+    """Return `options` with `compression` and `sst_max_size` replaced by an SstFormat, `sst`."""
     names = {"compression": "compression", "sst_max_size": "max_size"}
     sst = SstFormat(**{names[name]: options[name] for name in options if name in names})
     return {"sst": sst} | {name: options[name] for name in options if name not in names}

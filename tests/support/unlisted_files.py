@@ -59,7 +59,7 @@ def append_edit(db_dir: Path, edit: bytes) -> None:
 
 
 def by_hand(db_dir: Path, file: LiveFile) -> None:
-    """Append an edit that has nothing but the deletion."""
+    """Append a MANIFEST edit that deletes `file` and has no other fields."""
     append_edit(db_dir, _deletion(file))
 
 

@@ -45,7 +45,7 @@ _TRIES = 4
 
 @dataclass
 class Round:
-    """One round over `url`; `plain_url` leads to the same place with nothing in between."""
+    """Backs up to `url` and reads the backups back; `plain_url` bypasses the fault proxy."""
 
     store: Path
     url: str
@@ -84,7 +84,10 @@ class Round:
         assert int(again["crc64xor"], 16) == end.crc64xor
 
     def backup(self, name: str, line: OracleLine) -> None:
-        """Take one, again and again where it fails; while it fails there is no backupmeta."""
+        """Retry a backup until it succeeds, and compare its totals with `line`.
+
+        Assert that no failed attempt publishes the backup.
+        """
         for number in range(_TRIES):
             resume = ["--resume"] if number and self.is_claimed(name) else []
             outcome = bkctl(
@@ -118,7 +121,7 @@ class Round:
         assert int(report["crc64xor"], 16) == line.crc64xor
 
     def command(self, name: str, *args: object) -> Outcome:
-        """Run a command that reads; what fails fails clearly, and may be run again."""
+        """Retry a read-only command until it succeeds; each failure must have a clear error."""
         for _ in range(_TRIES):
             outcome = bkctl(name, *args, "--storage", self.url)
             if outcome.code == 0:
@@ -192,7 +195,10 @@ def all_of(*plans: Plan) -> Plan:
 
 
 def faulty_round(kind: str, endpoint: str, seed: int, folder: Path) -> tuple[FaultProxy, Round]:
-    """A round with faults on one request in ten, two stalls, and a wrong checksum either way."""
+    """Run a `Round` through a fault proxy, and return both.
+
+    The proxy fails one request in ten, stalls twice, and corrupts one upload and one download.
+    """
     sessions = GcsSessions() if kind == "gcs" else None
     proxy = FaultProxy(endpoint, sessions=sessions, checks=True, stall_seconds=rounds(1, soak=5))
     store = generated_stores() / "mvcc-long"

@@ -54,13 +54,13 @@ def repository_in(folder: Path) -> LocalStorage:
 
 @pytest.fixture
 def storage(tmp_path: Path) -> LocalStorage:
-    """A repository with a whole backup."""
+    """Return a repository with one valid backup."""
     return repository_in(tmp_path)
 
 
 @pytest.fixture(scope="module")
 def usual(tmp_path_factory: pytest.TempPathFactory) -> int:
-    """The MiB that a list of one small backup takes."""
+    """Return the peak memory in MiB of `bkctl list` on one small backup."""
     storage = repository_in(tmp_path_factory.mktemp("usual"))
     return measured("list", "--storage", storage.url).peak
 
@@ -73,7 +73,7 @@ def put(storage: LocalStorage, name: str, pieces: Iterable[bytes]) -> None:
 
 
 def large_report(member: str, entry: str, size: int) -> Iterator[bytes]:
-    """A report of which one list has `size` bytes."""
+    """Yield the chunks of a report whose list `member` repeats `entry` for about `size` bytes."""
     yield (
         b'{"name": "large", "status": "ok", "mode": "txn", "start_ts": 0, "end_ts": 100, '
         b'"store_id": 1, "cluster_id": 7, "ranges": {"total": 1, "done": 1, "failed": 0, '

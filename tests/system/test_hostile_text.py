@@ -30,7 +30,7 @@ def assert_printable(text: str) -> None:
 
 
 def assert_said(*args: object, codes: tuple[int, ...] = (0,), says: str = "owned") -> None:
-    """A run says what is hostile, but harmlessly; as JSON it says so exactly, in ASCII."""
+    """Assert that a command prints `says` but no control characters, and only ASCII as JSON."""
     outcome = bkctl(*args)
     assert outcome.code in codes, outcome.stderr
     assert says in outcome.stdout + outcome.stderr

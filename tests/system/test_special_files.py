@@ -35,7 +35,7 @@ KINDS: dict[str, tuple[Callable[[Path], None], str]] = {
 
 
 def refused(*args: object, **variables: str) -> str:
-    """The one line by which a run ends that is bounded in time and memory."""
+    """Run bkctl with time and memory limits; assert exit code 2, and return the one-line error."""
     done = subprocess.run(
         [sys.executable, "-m", "bkctl", *map(str, args)],
         capture_output=True,
@@ -50,7 +50,7 @@ def refused(*args: object, **variables: str) -> str:
 
 
 def replace(path: Path, kind: str) -> str:
-    """Put something else in the place of a file; what is said of it."""
+    """Replace `path` with a special file of the type `kind`; return the expected error text."""
     make, says = KINDS[kind]
     path.unlink(missing_ok=True)
     make(path)
@@ -62,7 +62,7 @@ OPTIONS = ("--region-map", "--config", "--crypter.key-file", "gcs")
 
 
 def each_with_another_kind(names: tuple[str, ...]) -> list[tuple[str, str]]:
-    """All kinds and all names, and in a soak all pairs of them."""
+    """Pair each file name with one type of special file, or in `make soak` with every type."""
     pairs = list(itertools.product(names, KINDS))
     usual = list(zip(names, KINDS, strict=True))
     return some(*usual, soak=tuple(pair for pair in pairs if pair not in usual))

@@ -248,7 +248,7 @@ def fill_disk(patch):
 
 @pytest.fixture(autouse=True)
 def _own_temporary_files(tmp_path_factory, monkeypatch):
-    """By the simulated clock, the new temporary directories of other tests would be leftovers."""
+    """Use a private temporary directory; by the simulated clock, other tests' files are stale."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path_factory.mktemp("work")))
 
 

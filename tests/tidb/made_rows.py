@@ -53,7 +53,7 @@ class MadeColumn:
 
 @dataclass(frozen=True)
 class MadeRow:
-    """A row as stored, and its columns' texts."""
+    """A row's encoded handle and value, and the expected SQL text of each column."""
 
     handle: bytes
     stored: bytes

@@ -17,7 +17,7 @@ START_TS = 460_000_000_000_000_000
 
 
 def expected_info(info: Json, counters: dict[str, int] | None = None) -> Json:
-    """The TableInfo that br would write, if it is changed as BuildBackupSchemas changes it."""
+    """Return the TableInfo `info` as br's BuildBackupSchemas would record it, with `counters`."""
     indexes = info["index_info"]
     if indexes is not None:
         indexes = [each for each in indexes if each["state"] == 5]

@@ -22,7 +22,7 @@ DAY_MS = 86_400_000
 
 
 def day(number: float) -> int:
-    """A TSO on a day of the test's own calendar."""
+    """Return the TSO that is `number` days after a fixed time."""
     return compose(1_700_000_000_000 + int(number * DAY_MS))
 
 

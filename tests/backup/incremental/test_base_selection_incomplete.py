@@ -30,7 +30,7 @@ def commit(store: TikvStore, key: bytes, minute: float, value: bytes = b"v") -> 
 
 
 class Site:
-    """A store of two regions, and how users back it up."""
+    """A store with two Regions, and a repository for its backups by the command line."""
 
     def __init__(self, folder: Path) -> None:
         self.store, self.repository = folder / "store", folder / "repo"
@@ -80,7 +80,10 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
-    """Bases are trusted as far as they are complete: a comparison would find what they lack."""
+    """Return a site whose incremental backups find changes by timestamp wherever possible.
+
+    A comparison with the base backup would find its missing keys, and hide a wrong choice of base.
+    """
     monkeypatch.setattr(taking, "find_timestamp_eligible_keys", by_timestamps)
     return Site(tmp_path)
 

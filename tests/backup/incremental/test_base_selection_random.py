@@ -28,7 +28,7 @@ REGIONS = [(2, b"", b"k10", 5), (4, b"k10", b"k20", 5), (6, b"k20", b"", 5)]
 
 
 class Life:
-    """What happens to a store and its repository, at random."""
+    """Applies random operations to a store and to its backup repository."""
 
     def __init__(self, nights: Nights, rng: random.Random, *, is_held: bool) -> None:
         self.nights, self.rng, self.is_held = nights, rng, is_held
@@ -43,7 +43,7 @@ class Life:
             self.rng.choice(happenings)()
 
     def move(self) -> None:
-        """Some regions are here by now, and others are not."""
+        """Choose at random which Regions the store has at the next backup."""
         self.regions = self.rng.choice((REGIONS, self.rng.sample(REGIONS, 2)))
 
     def back_up(self, name: str) -> None:
@@ -61,7 +61,7 @@ class Life:
 
     @property
     def there(self) -> Pairs:
-        """What the store shows of the regions that it has."""
+        """The visible key-value pairs in the Regions that the store currently has."""
         here = KeySet.of(KeyRange(start, end) for _, start, end, _ in self.regions)
         return {key: value for key, value in self.nights.there.items() if key in here}
 
@@ -75,7 +75,7 @@ class Life:
             self.nights.put(key, self.minute, value)
 
     def collect(self) -> None:
-        """Collection is held back to the last backup's end, or comes as far as it likes."""
+        """Run GC at a random safe point; with `is_held`, not beyond the last backup's end."""
         newest = self.last_end if self.is_held else self.minute
         safe_point = at(self.rng.uniform(0, newest))
         for key in self.rng.sample(KEYS, 20):
@@ -96,7 +96,7 @@ class Life:
         settle()
 
     def tend(self, newest: str) -> str:
-        """Do something to the repository; what the newest backup is called then."""
+        """Merge, copy, rename or prune backups at random; return the newest backup's name."""
         repository = self.nights.repository
         what = self.rng.choice(("", "merge", "copy", "rename", "prune"))
         name = newest

@@ -40,7 +40,7 @@ KEYS = [bytes([letter]) * length for letter in b"abcdefghijkl" for length in (1,
 
 
 class Pairs:
-    """A raw store, and what it holds."""
+    """A RawKV store, and a model of its key-value pairs."""
 
     def __init__(self, path: Path, rng: random.Random, api_version: int) -> None:
         self.path, self._rng, self._api_version = path, rng, api_version
@@ -52,7 +52,7 @@ class Pairs:
         return compose(self.second * 1000)
 
     def play(self) -> None:
-        """Change, add and delete some: few, none, or all in a stretch of keys."""
+        """Put and delete random keys, and sometimes delete all keys with one prefix."""
         rng = self._rng
         self.second += rng.randint(1, 30)
         changed = rng.sample(KEYS, rng.choice((0, 1, 3, 12)))
@@ -72,7 +72,7 @@ class Pairs:
                 self.stored[key] = value
 
     def live(self) -> dict[bytes, bytes]:
-        """What a backup taken now has to have."""
+        """Return the unexpired key-value pairs, which a backup taken now must contain."""
         if self._api_version == API_V1:
             return dict(self.stored)
         expiries = {key: int.from_bytes(value[-8:], "big") for key, value in self.stored.items()}
@@ -84,7 +84,7 @@ class Pairs:
 
 
 def regions(*borders: bytes) -> Any:
-    """A loader of regions that begin at `borders`."""
+    """Return a Region map loader for Regions that are split at the keys `borders`."""
     bounds = [b"", *borders, b""]
     made = [
         Region(number, start, end, RegionEpoch(1, 1), (), None)
@@ -100,7 +100,7 @@ def take(pairs: Pairs, repository: Path, name: str, *borders: bytes, **options: 
 
 
 def restored(repository: Path, target: Path, name: str) -> dict[bytes, bytes]:
-    """What a restored directory has, read with RocksDB alone."""
+    """Restore the backup `name` to `target`, and return its pairs as RocksDB reads them."""
     restore(RestoreRequest(parse_storage(str(repository)), target, name=name))
     db = Rdict(str(target), Options(raw_mode=True), access_type=AccessType.read_only(False))
     found = {bytes(key)[1:]: bytes(value) for key, value in db.items()}  # type: ignore[arg-type]
@@ -109,7 +109,7 @@ def restored(repository: Path, target: Path, name: str) -> dict[bytes, bytes]:
 
 
 def read_out(repository: Path, name: str) -> dict[bytes, bytes]:
-    """What is read of a chain without restoring it, by ranges and key by key."""
+    """Return the pairs that a scan of a backup chain finds; assert that point lookups agree."""
     with open_storage(parse_storage(str(repository))) as storage:
         chain = open_chain(storage, name)
         found = {answer.key: answer.value or b"" for answer in chain.scan(b"", b"")}
@@ -118,7 +118,7 @@ def read_out(repository: Path, name: str) -> dict[bytes, bytes]:
 
 
 def check(pairs: Pairs, repository: Path, name: str, load: RegionMapLoader) -> None:
-    """Every block and record is sound, and the backup says what the store does."""
+    """Assert that the backup `name` passes a deep verification against the store."""
     with Verifier(parse_storage(str(repository)), Level.DEEP, 1) as verifier:
         found = verifier.verify(name, Quiet(), Against(SourceOptions(pairs.path), load))
         assert found.status == "ok", found

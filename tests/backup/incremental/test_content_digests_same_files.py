@@ -18,7 +18,7 @@ REGIONS = RegionMap.build([txn_region(1, b"", b"m"), txn_region(2, b"m", b"")])
 
 
 class Scans:
-    """Where the scans of a backup's ranges begin."""
+    """Records the start key of each scan that a backup opens."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.found: list[bytes] = []
@@ -32,7 +32,7 @@ class Scans:
 
     @property
     def regions(self) -> set[int]:
-        """The regions that were read since this was asked for last."""
+        """The IDs of the Regions that were scanned since this property was last read."""
         begun, self.found = self.found, []
         return {1 if lower < b"zm" else 2 for lower in begun}
 

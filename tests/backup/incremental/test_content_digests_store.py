@@ -17,7 +17,7 @@ def base_scans(monkeypatch):
 
 @pytest.fixture
 def nights(tmp_path):
-    """A full backup, and a day of changes, each long value of which fills a file."""
+    """Provide a store with a full backup and later changes; each long value fills an SST file."""
     with inline():
         made = Nights(tmp_path, sst_max_size=100)
         for number in range(10):

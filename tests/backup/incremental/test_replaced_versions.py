@@ -90,7 +90,10 @@ def nights(tmp_path):
 
 @pytest.fixture
 def compared(monkeypatch):
-    """Do not go by timestamps, as for several stores; list the keys whose values are compared."""
+    """Force a comparison with the base backup, as a backup of several stores does.
+
+    Return a list that collects the keys whose values are compared.
+    """
     keys, compare = [], ValueComparison._compare
 
     def counting(self, some, values):

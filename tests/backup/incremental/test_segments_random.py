@@ -36,7 +36,7 @@ KEYS = [b"k%02d" % number for number in range(40)]
 
 @pytest.fixture
 def ways(monkeypatch):
-    """Compare every range in segments of a few keys, and count how the segments are read."""
+    """Use one digest per few keys; return a counter of the methods by which changes are found."""
     counts: Counter[str] = Counter()
     add, find = SegmentSums.add_selected, RangeFileReader.find_additions
     read = changed_scan._NewerRecords.read
@@ -71,7 +71,7 @@ def ways(monkeypatch):
 
 
 def fill(nights: Nights) -> None:
-    """Write most keys to the last level, with values that make it much larger than an overlay."""
+    """Write most keys to the bottom level, with values that make it far larger than later files."""
     rng = random.Random(0)
     for key in KEYS:
         if rng.random() < 0.8:
@@ -97,7 +97,7 @@ class History:
         self.since = end
 
     def add_and_compact(self) -> None:
-        """Back up additions from the small files twice, then rewrite the large files."""
+        """Take two backups after a few writes each, and a third after a full compaction."""
         for _ in range(2):
             for _ in range(3):
                 self.rng.choice([self.put, self.put, self.delete, self.early, self.roll_back])()
@@ -171,7 +171,7 @@ class History:
         self._replace(self.nights.folder / "copy", self.nights.store.path)
 
     def revert(self) -> None:
-        """Continue with an older copy, which reuses file numbers and sequence numbers."""
+        """Replace the store with its older copy, so that file and sequence numbers are reused."""
         if (copy := self.nights.folder / "copy").exists():
             self._replace(self.nights.store.path, copy)
 
@@ -248,7 +248,7 @@ def test_gc_fence_that_takes_effect_between_backups_deletes_the_key(tmp_path, wa
 
 
 def has_keys(document: object) -> bool:
-    """Return whether a JSON document has one of the keys in hexadecimal."""
+    """Return whether a JSON document contains any key of KEYS in hexadecimal."""
     text = json.dumps(document).lower()
     return any((key + b"\0").hex() in text or f'"{key.hex()}"' in text for key in KEYS)
 

@@ -33,7 +33,7 @@ CIPHER = Cipher("aes256-ctr", b"k" * 32)
 
 @pytest.fixture
 def nights(tmp_path: Path, request: pytest.FixtureRequest) -> Nights:
-    """A backup of some rows, short and long; nothing is known of collection."""
+    """Return a store with short and long values, backed up once with no known GC safe point."""
     made = Nights(tmp_path, cipher=getattr(request, "param", None))
     for number in range(20):
         made.put(b"k%02d" % number, 1, LONG if number % 2 else b"v")
@@ -166,7 +166,7 @@ def test_garbage_collected_deletes_are_detected_in_two_stores(tmp_path: Path) ->
     repository = tmp_path / "repo"
 
     def night(name: str, minute: float, *more: Callable[[bytes], Write]) -> dict[bytes, bytes]:
-        """Both stores with their rows, to the first of which more has happened."""
+        """Apply `more` to each store's first row, back up both, and return the chain's pairs."""
         given: list[object] = []
         for own in regions:
             gone, kept = rows[own.id]

@@ -44,7 +44,7 @@ def in_use(store: Path) -> Iterator[None]:
 
 
 def begun(fleet: Fleet, number: int, *more: object) -> subprocess.CompletedProcess[str]:
-    """A part in a process of its own, as several go at once."""
+    """Run `bkctl backup --part` for one store in a subprocess, so that several can run at once."""
     return beside(
         "backup",
         "--part",
@@ -192,7 +192,7 @@ def test_seal_fails_if_the_base_is_no_longer_the_newest(stores: list[Path], tmp_
 
 
 def locked(stores: list[Path], storage: Path) -> Fleet:
-    """A backup of the keys that are locked, of which only some transactions have an end."""
+    """Set up per-store backups of the locked keys, of which only some can be resolved."""
     window: dict[str, Any] = {**options_of(window_of("full3")), "start_key": "7A7A2F6C6F636B2F"}
     del window["end_key"]
     return Fleet(stores, storage, resolve_locks=True, **window)
@@ -209,7 +209,7 @@ def decided_once(stores: list[Path], tmp_path_factory: pytest.TempPathFactory) -
 
 @pytest.fixture
 def decided(decided_once: Fleet, tmp_path: Path) -> Fleet:
-    """A copy of its parts, to be sealed."""
+    """Return a copy of the unsealed per-store backups of the locked keys."""
     shutil.copytree(decided_once.storage, tmp_path / "repository")
     return locked(decided_once.stores, tmp_path / "repository")
 
@@ -253,7 +253,7 @@ def test_unresolvable_locks_prevent_sealing(
     asked = []
 
     def resolve(ask: AskCluster, failures: list[RangeFailure]) -> list[RangeFailure | None]:
-        """As a cluster does whose answer this store never shows."""
+        """Report all locks as resolved by the cluster, although they remain in this store."""
         asked.append((ask.cluster.pd, ask.cluster_id, len(failures)))
         return [None] * len(failures)
 

@@ -33,7 +33,7 @@ _View = dict[tuple[str, bytes], bytes]
 
 
 class Folder:
-    """The states that parts have recorded, as they are stored, and what they have done."""
+    """An in-memory backup directory, with each store's encoded state and finished Regions."""
 
     def __init__(self) -> None:
         self.states: dict[int, bytes] = {}
@@ -57,7 +57,7 @@ class Folder:
 
 
 def in_any_order(stores: list[int], rng: random.Random) -> list[int]:
-    """Which store's machine runs when: some never, some again."""
+    """Return a random order in which stores run their backups, with omissions and repeats."""
     runs = [store for store in stores if rng.random() < 0.9] or stores[:1]
     runs += rng.choices(runs, k=rng.choice((0, 0, 1, 3)))
     rng.shuffle(runs)
@@ -65,7 +65,7 @@ def in_any_order(stores: list[int], rng: random.Random) -> list[int]:
 
 
 def take_part(folder: Folder, left: Left) -> None:
-    """What a part does: its share in the election, and the regions that it counts for."""
+    """Simulate one store's `--part` backup: select replicas, and record its selected Regions."""
     candidate: Any = Led(left)
     ident, _ = candidate.read()
     folder.own = ident.store_id
@@ -82,7 +82,7 @@ def take_part(folder: Folder, left: Left) -> None:
 
 
 def read_of(quorum: Quorum, number: int) -> list[int]:
-    """The regions that are to be read from a store."""
+    """Return the IDs of the Regions whose selected replica is on the store with index `number`."""
     regions = quorum.regions
     return [
         region.id
@@ -148,7 +148,7 @@ def test_sealed_backup_has_all_committed_writes(tmp_path: Path, part: int) -> No
 
 
 def _compare(folder: Folder, lefts: Sequence[Left], taken: Sequence[Taken], seed: int) -> None:
-    """The stores together, at one place, come to the same regions, and to the same data."""
+    """Assert that one backup of all stores would select the Regions and data in `taken`."""
     _, regions, views = elect(lefts)
     together = [
         Taken(region.id, region.start_key, region.end_key, views[regions.numbers[region.id]])

@@ -22,7 +22,7 @@ def window_of(name: str, data_set: str = "txn-three") -> dict[str, Any]:
 
 
 def options_of(window: dict[str, Any]) -> dict[str, Any]:
-    """A window's bounds, as options."""
+    """Return the backup options for the time and key range of a `windows` entry in truth.json."""
     bounds = ("start_ts", "end_ts", "start_key", "end_key")
     return {name: window[name] for name in bounds if window[name] or name == "start_ts"}
 

@@ -27,7 +27,7 @@ CHOSEN, FIRST = FIRST_ID, 0
 
 
 def refused(fleet: Fleet, what: str, store: int = CHOSEN) -> None:
-    """Sealing says what is amiss, and which store is to run again; nothing is published."""
+    """Assert that `seal` reports `what`, says to rerun `store`, and publishes nothing."""
     done = fleet.seal()
     assert done.code == 3, (done.stdout, done.stderr)
     assert any(what in error["message"] for error in done.document["errors"]), done.stdout
@@ -44,7 +44,7 @@ def sealed(fleet: Fleet) -> None:
 
 
 def rewrite(fleet: Fleet, store: int, **changes: object) -> None:
-    """Change what a part has recorded, as it would have itself."""
+    """Change fields of the state that a store's `--part` backup recorded, keeping it readable."""
     with open_storage(parse_storage(str(fleet.storage))) as storage:
         parts_folder = PartsFolder(storage, fleet.name)
         state = parts_folder.read_state(store)
@@ -248,7 +248,7 @@ def test_corrupt_copy_of_a_store_is_rejected(taken: Fleet, tmp_path: Path) -> No
 
 
 def _last_sound(log: Path) -> int:
-    """Where the log's entries end: what follows is nought, for use to come."""
+    """Return the length of a log file without its preallocated trailing zeros."""
     return len(log.read_bytes().rstrip(b"\0"))
 
 

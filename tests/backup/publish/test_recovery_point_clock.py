@@ -18,7 +18,7 @@ HOUR = 3600
 
 
 class Clock:
-    """This machine's, which tests set."""
+    """A replacement for `time.time` that runs `ahead` seconds ahead of the real clock."""
 
     def __init__(self) -> None:
         self.ahead, self._real = 0.0, time.time
@@ -27,7 +27,7 @@ class Clock:
         return self._real() + self.ahead
 
     def ts(self, seconds: float = 0) -> int:
-        """A TSO from now."""
+        """Return the TSO that is `seconds` after this clock's current time."""
         return compose(int((self() + seconds) * 1000))
 
 
@@ -45,7 +45,7 @@ BY_TIMESTAMPS = ("--gc-safe-point", 1)
 
 @pytest.fixture
 def store(tmp_path: Path, clock: Clock) -> Iterator[TikvStore]:
-    """One that is in use all the time."""
+    """Provide a store that stays open during the test, like that of a running TiKV."""
     with TikvStore(tmp_path / "store") as made:
         made.set_regions([(2, b"", b"", 5)])
         put(made, b"first", clock.ts(-HOUR))
@@ -53,7 +53,7 @@ def store(tmp_path: Path, clock: Clock) -> Iterator[TikvStore]:
 
 
 def put(store: TikvStore, key: bytes, ts: int) -> None:
-    """Write in one step, as small transactions do: there is no lock before."""
+    """Commit a put without a lock, as a one-phase commit does."""
     store.write_record(key, ts, b"P" + encode_uvarint(ts - 1) + b"v\x01x")
 
 

@@ -28,7 +28,7 @@ LATER = {b"later": b"3"}
 
 
 def map_of(path: Path, *known: Region) -> Path:
-    """PD's, by which store 1 leads the regions."""
+    """Write a PD Region map in which store 1 leads the given Regions, and return its path."""
     found = []
     for each in known:
         peers = tuple(regions.Peer(peer.id, peer.store) for peer in each.peers)
@@ -44,7 +44,7 @@ def map_file(tmp_path: Path) -> Path:
 
 @pytest.fixture(autouse=True)
 def trust(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is compared but what a base is known not to be complete for."""
+    """Find changes by timestamp, except for keys for which the base is known to be incomplete."""
     monkeypatch.setattr(taking, "find_timestamp_eligible_keys", by_timestamps)
 
 
@@ -57,7 +57,7 @@ def night(
 
 
 def tended(repository: Path, newest: str, how: str) -> Path:
-    """The repository once something has been done to it; what came of that is sound."""
+    """Run "merge" or "copy" on a chain if `how` says so; return the repository with the result."""
     if how == "merge":
         done = bkctl("merge", newest, "--storage", repository, "--name", "merged")
     elif how == "copy":

@@ -24,7 +24,7 @@ REGIONS = [
 
 
 def keys(number: int) -> list[bytes]:
-    """One of each region."""
+    """Return one key per Region, each ending in `number`."""
     return [b"%c%d" % (letter, number) for letter in LETTERS]
 
 
@@ -38,7 +38,7 @@ def nights(tmp_path: Path) -> Nights:
 
 
 def begin(nights: Nights, name: str, minute: float, **options: Any) -> None:
-    """Take some of a backup's ranges."""
+    """Start a backup, and cancel it when only some of its ranges are finished."""
     given = {**nights.options, "name": name, "end_ts": at(minute), **options}
     report = cut_short(nights.store.path, nights.repository, **given)
     assert report.status == "cancelled"

@@ -14,7 +14,7 @@ FILES = st.lists(st.text(max_size=30), max_size=5)
 
 
 def walked(data: bytes, piece: int = 1 << 20) -> bytes:
-    """The same message, put together again of its fields."""
+    """Parse a protobuf message in chunks of `piece` bytes, and return its fields joined again."""
     stream = ByteStream(read_bytes(data), 0, len(data), piece_size=piece)
     again = b""
     for field in wire.fields(stream, len(data)):

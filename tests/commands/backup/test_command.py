@@ -29,7 +29,7 @@ def run(*arguments: object) -> Outcome:
 
 @pytest.fixture
 def store(tmp_path: Path) -> TikvStore:
-    """Two committed keys, in a store whose raft family knows one region."""
+    """Return an open store with two committed keys and one Region."""
     tikv = TikvStore(tmp_path / "store")
     for key in (b"a", b"b"):
         tikv.must_prewrite_put(key, key * 3, key, 10)

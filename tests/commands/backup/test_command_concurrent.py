@@ -47,7 +47,10 @@ def tell(process: subprocess.Popen[str]) -> None:
 
 
 def race(store: SampleStore, url: str, turn: int) -> None:
-    """Start two at once; the winner waits in the middle of its run until the other has ended."""
+    """Start two backups at once, and assert that one is refused by the repository lock.
+
+    The backup that gets the lock pauses until the other has exited.
+    """
     contenders = [contender(store, url, f"run-{turn}-{i}") for i in range(2)]
     for process in contenders:
         assert process.stdout is not None

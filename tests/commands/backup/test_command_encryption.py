@@ -75,7 +75,7 @@ main()
 
 @pytest.fixture
 def store(tmp_path: Path) -> Path:
-    """Long values and short ones, half of them committed at 20, the others at 40."""
+    """Return a store with long and short values, half committed at timestamp 20 and half at 40."""
     with TikvStore(tmp_path / "store") as tikv:
         for number in range(100):
             key, ts = b"key %03d" % number, 10 if number % 2 else 30
@@ -85,7 +85,7 @@ def store(tmp_path: Path) -> Path:
 
 
 class Watch:
-    """Runs commands whose files are looked through; `places` are looked at besides TMPDIR."""
+    """Runs commands while searching the files in TMPDIR and `places` for plaintext."""
 
     def __init__(self, tmp_path: Path, storage: str, places: list[Path]) -> None:
         self.storage = storage
@@ -95,7 +95,7 @@ class Watch:
         self._places = places
 
     def run(self, *args: object) -> set[str]:
-        """What was told by the run, which must end well; times and places of plain bytes in it."""
+        """Run a command that must succeed; return when and where plaintext was found in files."""
         self._told.write_text("")
         done = beside(
             *args,

@@ -43,7 +43,7 @@ def start(repository: Path, name: str, work: Path) -> subprocess.Popen[str]:
 
 
 def members(session: int) -> dict[int, str]:
-    """The living processes of a session."""
+    """Return the command line of each running process in a Unix session, by process ID."""
     found = {}
     for path in Path("/proc").glob("[0-9]*"):
         try:
@@ -73,7 +73,7 @@ def wait_until_gone(session: int) -> None:
 
 @pytest.fixture(scope="module")
 def duration(tmp_path_factory: pytest.TempPathFactory) -> float:
-    """How long an undisturbed run takes, so that moments spread over all of it."""
+    """Return the seconds that an uninterrupted backup takes, over which the kills are spread."""
     base = tmp_path_factory.mktemp("kill")
     begun = time.monotonic()
     process = start(base / "repo", "b", base)
@@ -83,12 +83,12 @@ def duration(tmp_path_factory: pytest.TempPathFactory) -> float:
 
 
 def let_run(process: subprocess.Popen[str], seconds: float) -> None:
-    """Wait until a process has run for so long, or has ended. It can be sent signals either way."""
+    """Wait up to `seconds` for a process to exit, without reaping it, so signals remain safe."""
     await_end(process.pid, seconds)
 
 
 def await_end(pid: int, seconds: float) -> None:
-    """Wait for the end of a process, at most so long. Its exit code is left to be asked for."""
+    """Wait up to `seconds` for a process to exit, without reaping it."""
     process = os.pidfd_open(pid)
     select.select([process], [], [], seconds)
     os.close(process)

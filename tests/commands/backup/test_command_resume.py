@@ -40,7 +40,7 @@ def start(repository: Path, resume: bool, work: Path) -> subprocess.Popen[str]:
 
 
 def finished(repository: Path) -> dict[str, int]:
-    """The records of finished ranges, and when they were written."""
+    """Return the modification time of each checkpoint file of the backup `b`, by name."""
     return {
         path.name: path.stat().st_mtime_ns
         for path in (repository / "b" / "checkpoint").glob("*.json")

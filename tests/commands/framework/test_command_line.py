@@ -61,7 +61,7 @@ def sample(field: inspect.Parameter) -> object:
 
 
 def samples(group: type[OptionGroup]) -> dict[str, object]:
-    """Return a value for each option, except the two that act on the process when parsed."""
+    """Return a value for each option but `config` and `log_format`, which act when parsed."""
     return {
         field.name: sample(field)
         for field in group.declarations()

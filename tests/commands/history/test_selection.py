@@ -22,7 +22,11 @@ def ids(*options):
 
 @pytest.fixture(scope="module")
 def spaced(tmp_path_factory):
-    """Return a store, a whole second, and transactions that commit in four of its milliseconds."""
+    """Create a store with four transactions that commit in consecutive milliseconds.
+
+    Return the store's options, the TSO of the full second at which the commits start, and the
+    transaction IDs.
+    """
     path = tmp_path_factory.mktemp("spaced") / "store"
     store, tidb = opened(path)
     with store:

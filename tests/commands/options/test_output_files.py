@@ -57,7 +57,7 @@ main()
 
 
 class Runs:
-    """Runs of the program with an umask; `modes` are those of all that it ever made, by kind."""
+    """Runs bkctl with a umask, and records the permissions of everything that it creates."""
 
     def __init__(self, base: Path, umask: int) -> None:
         self.repository = base / "deep" / "repository"
@@ -86,7 +86,7 @@ class Runs:
         assert done.returncode == 0, done.stderr
 
     def modes(self) -> tuple[dict[int, str], dict[int, str]]:
-        """The modes of files and of folders, each with an example."""
+        """Return the permissions seen on files and on directories, each with an example path."""
         files: dict[int, str] = {}
         folders: dict[int, str] = {}
         lines = (self._base / "told").read_text().splitlines()

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("one_process")
 
 @dataclass(frozen=True, slots=True)
 class Shop:
-    """A store with a few tables, and two moments of it: an order table is renamed between them."""
+    """A store with a few tables, and two timestamps between which the orders table is renamed."""
 
     path: Path
     tidb: MadeTidb
@@ -65,7 +65,7 @@ def backup(shop: Shop, repository: Path, *more: object) -> None:
 
 @pytest.fixture(scope="module")
 def chain(shop: Shop, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A full backup of the first moment, and an incremental one of the last."""
+    """Return a repository with a full backup at `first_ts` and an incremental one at `last_ts`."""
     repository = tmp_path_factory.mktemp("chain")
     backup(shop, repository, "--end-ts", shop.first_ts, "--name", "full")
     backup(shop, repository, "--end-ts", shop.last_ts, "--name", "incr", "--incremental")

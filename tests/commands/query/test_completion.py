@@ -26,7 +26,7 @@ _ESCAPE = re.compile(rb"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 def offered(*words: str, env: dict[str, str] | None = None) -> list[str]:
-    """What fish is offered for these words, the last of which is begun."""
+    """Return the completions that fish gets for the last of `words`."""
     outcome = bkctl("__complete", "fish", *words, env=env)
     assert (outcome.code, outcome.stderr) == (0, "")
     return [line.partition("\t")[0] for line in outcome.stdout.splitlines()]
@@ -156,7 +156,7 @@ def _program(shell: str) -> str:
 
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shells make folders in it."""
+    """Use a temporary home directory, because shells create directories there."""
     monkeypatch.setenv(_HOME, str(tmp_path))
 
 
@@ -166,7 +166,7 @@ def _env() -> dict[str, str]:
 
 
 def _read_until(terminal: int, wanted: bytes) -> None:
-    """Read what the shell shows until it has shown this, in whatever type."""
+    """Read from a terminal until `wanted` appears, ignoring escape sequences."""
     seen = b""
     while wanted not in _ESCAPE.sub(b"", seen):
         ready, _, _ = select.select([terminal], [], [], PATIENCE)

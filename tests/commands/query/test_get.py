@@ -24,7 +24,7 @@ def repository(sample_chain: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def rows(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Rows]:
-    """What restores of both backups show."""
+    """Restore the backups `full` and `incr`, and return the rows of each by backup name."""
     found = {}
     for name in ("full", "incr"):
         target = tmp_path_factory.mktemp("restored") / name

@@ -21,7 +21,10 @@ from tests.support.real_stores import raw_backup, truth
 
 @pytest.fixture
 def repository(tmp_path: Path) -> LocalStorage:
-    """A full backup, an incremental on it, an orphan, an unfinished and a damaged one."""
+    """Return a repository with a chain of two backups, and three backups that are unusable.
+
+    One has no base, one is unfinished, and one is corrupt.
+    """
     storage = LocalStorage(tmp_path / "repo")
     for name, start_ts, end_ts in (
         ("full", 0, 1 << 60),

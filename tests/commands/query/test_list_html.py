@@ -43,7 +43,7 @@ _PLACE = re.compile(r"(--steps|left|width):[\d.]+%?(;width:[\d.]+%)?")
 
 
 class Page(HTMLParser):
-    """A page's text; refuses what is not nested well, and all that a page has no need of."""
+    """Extracts an HTML page's text, and rejects bad nesting and unexpected tags or attributes."""
 
     def __init__(self, source: str) -> None:
         super().__init__()
@@ -71,7 +71,10 @@ class Page(HTMLParser):
 
 @pytest.fixture(scope="module")
 def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A full backup, an incremental one full of hostile words, a damaged and an unfinished one."""
+    """Return a repository with a full, an incremental, a corrupt and an unfinished backup.
+
+    The incremental backup has strings that must be escaped in HTML.
+    """
     folder = tmp_path_factory.mktemp("pages")
     storage = LocalStorage(folder / "repo")
     for number, name in enumerate(("full", NAME, "torn")):
@@ -115,7 +118,7 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def pages(repository: Path) -> dict[str, str]:
-    """The pages' sources."""
+    """Return the HTML of `list`, and of `show` for a published and an unfinished backup."""
     return {
         "list": page_of(repository, "list"),
         "show": page_of(repository, "show", NAME),

@@ -22,7 +22,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def looked_at(folder: Path) -> list[Outcome]:
-    """What commands that show times say; none ends in more than one line of an error."""
+    """Return the results of the commands that print timestamps; allow each one line on stderr."""
     ended = [
         bkctl(*command, *options, "--storage", folder.parent)
         for command in (("show", "b"), ("list",), ("prune", "--keep-daily", "1", "--dry-run"))

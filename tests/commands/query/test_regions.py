@@ -25,7 +25,11 @@ def sound_map(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def bad_map(tmp_path: Path) -> Path:
-    """A stale duplicate of region 2, a stale overlap 9, a key that is not encoded, a gap c to k."""
+    """Write a Region map with several faults, and return its path.
+
+    It has a stale duplicate of Region 2, a stale overlapping Region 9, an unencoded key, and a gap
+    from c to k.
+    """
     return write_map(
         tmp_path / "bad.json",
         region(2, b"", b"c", version=5),

@@ -176,7 +176,7 @@ def listed_as_complete(repository: Path) -> list[str]:
 
 @pytest.fixture(scope="module")
 def duration(made_week: Path, tmp_path_factory: pytest.TempPathFactory) -> float:
-    """How long an undisturbed run takes, so that moments spread over all of it."""
+    """Return the seconds that an uninterrupted merge takes, over which the signals are spread."""
     week = shutil.copytree(made_week, tmp_path_factory.mktemp("duration") / "repo")
     begun = time.monotonic()
     running = start(week)

@@ -130,7 +130,7 @@ def test_a_corrupt_backup_causes_a_warning(repository: Path) -> None:
 
 
 def killed_at(repository: Path, number: int) -> tuple[int, str]:
-    """Prune with SIGKILL before that call; the exit code, and what was said."""
+    """Run `prune`, killed before its storage call `number`; return the exit code and stderr."""
     run = subprocess.run(
         [
             *(sys.executable, "-m", "tests.commands.killed_prune", str(number)),

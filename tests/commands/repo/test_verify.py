@@ -47,7 +47,7 @@ def repository(made: Path, tmp_path: Path) -> Path:
 
 
 def damage(repository: Path, name: str = "end") -> str:
-    """Flip a bit in a file of a backup; its name."""
+    """Flip a bit in an SST file of the backup `name`, and return the file's name."""
     path = max((repository / name).glob("*.sst"))
     content = bytearray(path.read_bytes())
     content[30] ^= 1

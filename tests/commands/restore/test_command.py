@@ -180,7 +180,7 @@ def test_a_restore_that_is_stopped_leaves_no_target(
 
 @pytest.fixture
 def stopped(repository: Path, tmp_path: Path) -> Path:
-    """What a killed restore to `db [1]` left; the name has a pattern's signs."""
+    """Return the temporary directory of a killed restore to `db [1]`, a name with glob syntax."""
     done = subprocess.run(
         [
             *(sys.executable, "-c", _STOP_AT_FIRST_FILE, "restore", "--storage", str(repository)),
@@ -261,7 +261,7 @@ def test_a_running_restore_keeps_its_temporary_files(repository: Path, tmp_path:
 
 
 class _Clock:
-    """Seconds that pass when a test says so."""
+    """A fake clock that advances only when the test sets `now`."""
 
     def __init__(self) -> None:
         self.now = 0.0

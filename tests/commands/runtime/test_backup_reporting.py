@@ -30,7 +30,7 @@ END = 100
 
 
 class Night:
-    """A small store, a repository, and where each run's watchers leave what they heard."""
+    """A small store and a repository, for backups with hooks and a metrics file."""
 
     def __init__(self, base: Path) -> None:
         self.base, self.repository = base, base / "repo"
@@ -66,7 +66,7 @@ class Night:
         return f'cat >{heard}; echo "$BKCTL_STATUS $BKCTL_EXIT_CODE $BKCTL_BACKUP_NAME" >>{heard}'
 
     def heard(self) -> tuple[str, dict[str, Any], str]:
-        """Which hook ran, the report it got, and its variables."""
+        """Return the name of the hook that ran, its JSON input, and its environment variables."""
         (path,) = self.base.glob("heard.*")
         document, _, variables = path.read_text().rstrip("\n").rpartition("\n")
         return path.suffix[1:], json.loads(document), variables
@@ -169,7 +169,7 @@ def test_a_locked_repository_is_reported(night: Night) -> None:
 def waiting(
     *program: str, night: Night, given: tuple[object, ...] = ()
 ) -> Iterator[tuple[subprocess.Popen[str], IO[str]]]:
-    """A backup that waits for its region map, which is to be written into what is given."""
+    """Start a backup that blocks on its Region map; yield the process and the map's pipe."""
     theirs, ours = os.pipe()
     command = night.command("--name", "b", "--region-map", f"/dev/fd/{theirs}", *given)
     running = subprocess.Popen(

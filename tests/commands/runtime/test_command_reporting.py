@@ -35,7 +35,7 @@ def chain(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 class Place:
-    """A copy of that repository, and where watchers leave what they hear."""
+    """A copy of the repository `chain`, for commands with hooks and a metrics file."""
 
     def __init__(self, path: Path, chain: Path) -> None:
         self.path, self.repository = path, path / "repo"
@@ -65,7 +65,7 @@ class Place:
         return f'cat >{heard}; echo "$BKCTL_STATUS $BKCTL_EXIT_CODE $BKCTL_BACKUP_NAME" >>{heard}'
 
     def heard(self) -> tuple[str, dict[str, Any], str]:
-        """Which hook ran, the report it got, and its variables."""
+        """Return the name of the hook that ran, its JSON input, and its environment variables."""
         (path,) = self.path.glob("heard.*")
         document, _, variables = path.read_text().rstrip("\n").rpartition("\n")
         return path.suffix[1:], json.loads(document), variables

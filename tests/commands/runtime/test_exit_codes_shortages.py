@@ -25,7 +25,7 @@ MIB = 1 << 20
 def limited(
     kind: int, most: int, *args: object, by: tuple[str, ...] = ()
 ) -> subprocess.CompletedProcess[str]:
-    """Run `python -m bkctl` with a limit of its own."""
+    """Run bkctl with the resource limit `kind` set to `most`, under the command prefix `by`."""
     return subprocess.run(
         [*by, sys.executable, "-m", "bkctl", *map(str, args)],
         capture_output=True,
@@ -101,7 +101,7 @@ def test_few_processes(
 
 @pytest.fixture
 def full_disk(tmp_path: Path) -> Iterator[Callable[[str], Path]]:
-    """Mounts a disk of some size."""
+    """Provide a function that mounts a tmpfs of a given size, or skips the test if it cannot."""
     mounted: list[Path] = []
 
     def mount(size: str) -> Path:

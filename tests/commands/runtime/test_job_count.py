@@ -19,7 +19,7 @@ def _one_core(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """How many workers were asked for, each time that some were."""
+    """Return a list that collects the size of each worker pool that is started."""
     counts: list[int] = []
 
     def counted(count: int, *args: object) -> object:

@@ -102,7 +102,7 @@ class Runs:
         self.repository, self.base, self._store = repository, repository.parent, store
 
     def arguments(self, command: str, name: str) -> tuple[list[str], Path]:
-        """A command line, and what is there once it is through, or is gone (prune)."""
+        """Return a command's arguments, and the path that it creates or, for prune, removes."""
         options: list[object] = ["--storage", self.repository]
         outcome = self.repository / name / "backupmeta"
         if command == "backup":
@@ -134,7 +134,10 @@ class Runs:
         return subprocess.CompletedProcess(arguments, process.returncode, out, err)
 
     def signalled(self, command: str, name: str, nth: int, signum: int) -> tuple[int, str, int]:
-        """A run's exit code, what it said on stderr, and the moments after its outcome."""
+        """Run a command, and signal it at the `nth` opportunity after its work has taken effect.
+
+        Return the exit code, stderr, and the number of such opportunities, or -1 if it is unknown.
+        """
         arguments, outcome = self.arguments(command, name)
         told = self.base / "told"
         told.unlink(missing_ok=True)
@@ -158,7 +161,7 @@ def runs(sample_store: SampleStore, own_chain: Path) -> Runs:
 
 
 def prepare_prune(runs: Runs) -> None:
-    """Leave an old backup to be removed."""
+    """Make sure that the repository has an old backup `full` for `prune` to remove."""
     if not (runs.repository / "full").exists():
         arguments, _ = runs.arguments("backup", "full")
         assert bkctl(*arguments).code == 0

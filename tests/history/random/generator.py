@@ -54,7 +54,10 @@ class Generator:
         return self._transaction(actions, self._rng.randint(1, 4))
 
     def racing(self) -> Transaction:
-        """Return an ordinary transaction, or one with changes that a collation may not see."""
+        """Return a transaction to run concurrently with the undo.
+
+        It is either an ordinary one, or changes only the case or the trailing spaces of values.
+        """
         return self.ordinary() if self._rng.random() < 0.6 else self._transaction([self._recase], 3)
 
     def _transaction(self, actions, count: int) -> Transaction:
@@ -124,7 +127,7 @@ class Generator:
             self._assign(handle, self._rng.choice(similar))
 
     def _restore(self) -> None:
-        """Repair a column or a deleted row by hand."""
+        """Write back a former column value or a deleted row, as a user's manual repair would."""
         handle, row = self._rng.choice(list(self._former.items()))
         if handle not in self._rows:
             self._insert(row)

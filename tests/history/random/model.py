@@ -57,7 +57,7 @@ def changes(history: Sequence[Writes], number: int) -> Iterator[tuple[str, Row |
 
 
 def is_plain(table: Table, history: Sequence[Writes], accident: range, race: Writes) -> bool:
-    """Return whether no row can be mistaken for another one, or depend on another one."""
+    """Return whether the rows of a history can be told apart by key and reverted independently."""
     lost, gained, replaced = set(), set(), Counter()
     for number, writes in enumerate([*history, race][accident.start :], accident.start):
         rows, own_lost, own_gained = rows_after(history[:number]), set(), set()
@@ -88,7 +88,10 @@ def is_plain(table: Table, history: Sequence[Writes], accident: range, race: Wri
 def undo(
     table: Table, history: Sequence[Writes], accident: range, race: Writes, *, overwrite: bool
 ) -> Undo:
-    """Revert the transactions `accident`. `race` commits after the history has been read."""
+    """Return the expected result of undoing the transactions with the indexes `accident`.
+
+    The writes `race` commit after the undo has read the history.
+    """
     old, new = rows_after(history[: accident.start]), rows_after(history[: accident.stop])
     seen, live = rows_after(history), rows_after([*history, race])
     result = Undo()
@@ -113,7 +116,11 @@ def undo(
 def _revert(
     table: Table, before: Row | None, versions: list[Row | None], overwrite: bool
 ) -> tuple[Row | None, frozenset[int]]:
-    """Return the wanted row and its conflicting columns. `versions` starts with the accident's."""
+    """Return a row as the undo should leave it, and the positions of its conflicting columns.
+
+    `before` is the row before the accident. `versions` has the row after the accident, and after
+    each later write.
+    """
     after, now = versions[0], versions[-1]
     everything = frozenset(range(len(table.columns)))
     if before is None or after is None or now is None:
@@ -134,7 +141,10 @@ def _revert(
 def _after_race(
     table: Table, seen: Row | None, live: Row | None, wanted: Row | None
 ) -> tuple[bool, Row | None]:
-    """Return whether a racing write conflicts, and otherwise the row that is wanted after it."""
+    """Return whether a write concurrent with the undo conflicts, and the expected final row.
+
+    The undo read the row as `seen` and planned to write `wanted`; the row is now `live`.
+    """
     if live == seen:
         return False, wanted
     if seen is None or live is None or wanted is None:

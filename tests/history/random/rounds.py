@@ -42,7 +42,10 @@ class Database(Protocol):
 
 
 class Round:
-    """The histories of one seed. Any eight consecutive seeds have all combinations of modes."""
+    """Runs and checks a random history of each table, generated from one seed.
+
+    The seed's three lowest bits select an undo by time range, `--overwrite` and a concurrent write.
+    """
 
     def __init__(self, database: Database, tables: Sequence[Table], seed: int) -> None:
         self._database, self._seed, self._rng = database, seed, random.Random(seed)

@@ -19,7 +19,10 @@ DATABASE = "model"
 
 @dataclass(frozen=True)
 class Column:
-    """A column. `style` says how its literals are written; equal values have the same `fold`."""
+    """A column with its possible `values`; `style` says how their SQL literals are written.
+
+    `fold` normalizes a value, so that values that SQL treats as equal become the same bytes.
+    """
 
     name: str
     type: str
@@ -216,7 +219,7 @@ _SHAPES = (
 
 
 def tables(payloads: list[Column], copies: int = 1) -> list[Table]:
-    """Return `copies` tables of each shape, each with the next three of the `payloads`."""
+    """Return `copies` tables of each layout, each with the next three columns of `payloads`."""
     supply = cycle(payloads)
     return [
         replace(each, name=f"{each.name}_{n}", columns=(*each.columns, *islice(supply, 3)))

@@ -31,7 +31,10 @@ NARROWED = CHANGING | {40: [A, column(4, "renamed", TINY)]}
 
 
 def planned(ddl, *rows):
-    """Plan the undo of TXN. Each row has its values from column ID 2 on, by transaction."""
+    """Plan the undo of TXN in a table whose columns `ddl` gives by transaction ID.
+
+    Each of `rows` maps transaction IDs to the row's values, starting at column ID 2.
+    """
 
     def definition(columns):
         cols = [made.column(1, "id", PRIMARY, LONG), *columns]

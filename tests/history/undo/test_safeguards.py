@@ -43,7 +43,10 @@ def row(*numbers):
 
 
 def planned(info, writes, undos=()):
-    """Plan the undo of TXN. `writes` has the rows of each handle by transaction."""
+    """Plan the undo of TXN; `writes` maps each handle to its row values by transaction ID.
+
+    `undos` are the IDs of the transactions that were earlier undos.
+    """
     versions = {
         made.row_key(info.id, made.number(handle)): [
             Version(txn + 1, txn, value) for txn, value in own.items()

@@ -30,7 +30,7 @@ _BIGINT, _PRIMARY = 8, 3
 
 
 class MemoryHistory:
-    """The history of (`start_ts`, `end_ts`], from all versions of each key."""
+    """An in-memory source of the row changes in (`start_ts`, `end_ts`] for the undo planner."""
 
     is_net, notes = False, ()
 

@@ -82,7 +82,10 @@ class Model:
         )
 
     def count_free(self, found: State) -> tuple[int, int]:
-        """Count the damaged rows without a real conflict, and those of them left unreverted."""
+        """Return how many damaged rows have no real conflict, and how many of them stay damaged.
+
+        `found` has the tables after the undo.
+        """
         right, damaged = self._replay(self._bad), self._rows[-1]
         free = {who for who in right | damaged if right.get(who) != damaged.get(who)}
         free -= self._written_again() | {who for who in right if right[who] is _UNDECIDED}

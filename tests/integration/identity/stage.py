@@ -108,7 +108,7 @@ class Stage:
                 assert not wrong, f"wrong generated columns: {wrong}"
 
     def select(self, table: Table, conditions: list[str], states: list[State]) -> set[Place]:
-        """Return the handles at which any of the conditions selects a row in any of the states."""
+        """Return the (table, handle) of each row in `states` that matches any SQL condition."""
         rows = dict.fromkeys(
             _select(row | {table.handle: handle})
             for state in states

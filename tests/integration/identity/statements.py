@@ -13,7 +13,7 @@ class RefusedError(Exception):
 
 @dataclass(frozen=True)
 class Add:
-    """A relative write, such as a payment."""
+    """An assignment that adds `amount` to a column's current value, as a payment does."""
 
     amount: int
 
@@ -35,7 +35,7 @@ class World:
         return other
 
     def find(self, table: Table, ids: tuple[int, ...]) -> list[int]:
-        """Return the rows with these values of `id`, in that order."""
+        """Return the identities of the rows with these `id` values, in that order."""
         found = [who for id in ids for who, row in self.rows[table].items() if row["id"] == id]
         if not found:
             raise RefusedError
@@ -150,7 +150,7 @@ class Upsert:
 
 @dataclass(frozen=True)
 class Update:
-    """An UPDATE of the rows with some IDs, in the order in which a shift does not collide."""
+    """An UPDATE of the rows `ids`, ordered so that adding to `id` causes no duplicate key."""
 
     table: Table
     ids: tuple[int, ...]

@@ -83,7 +83,7 @@ def make_up(seed: int, shape: Shape) -> Story:
 
 
 class _Author:
-    """Choose statements that TiDB accepts. In half of the stories, most rows look alike."""
+    """Generates random statements that TiDB accepts. In half of the histories, rows look alike."""
 
     def __init__(self, random: Random, shape: Shape) -> None:
         self._random, self._shape = random, shape

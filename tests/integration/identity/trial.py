@@ -24,7 +24,10 @@ _LEFT_ALONE = 8
 
 @dataclass(frozen=True)
 class Trial:
-    """Runs and checks undos from one source; `knows_old_rows` if it has every before image."""
+    """Runs `bkctl undo` with the options `source`, and checks the results.
+
+    `knows_old_rows` is whether that source has the before image of every changed row.
+    """
 
     stage: Stage
     tidb: str

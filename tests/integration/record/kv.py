@@ -146,7 +146,7 @@ class Workload:
     def _back_up(
         self, name: str, start_ts: int, end_ts: int, start_key: bytes = b"", end_key: bytes = b""
     ) -> None:
-        """Have the leaders back up a window to no storage, and note its totals."""
+        """Have TiKV back up a time and key range to noop storage, and record the totals."""
         request = backup_service_pb2.BackupRequest(
             cluster_id=self.pd.cluster_id,
             start_key=start_key,

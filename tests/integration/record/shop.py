@@ -103,7 +103,7 @@ class _History:
         self.moments: list[dict] = []
 
     def moment(self, label: str, *statements: str) -> int:
-        """Run some orders and the statements, note all rows, and return a timestamp for them."""
+        """Run routine updates and `statements`, record all rows, and return their timestamp."""
         sql, turn = self.sql, len(self.moments)
         sql.run(f"SET tidb_enable_async_commit = {turn % 2}, tidb_enable_1pc = {turn % 2}")
         sql.run(f"UPDATE shop.orders SET status = 'shipped' WHERE id % 50 = {turn}")

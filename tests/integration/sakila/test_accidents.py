@@ -90,7 +90,11 @@ def commit(sql, accident):
 
 
 def judge(before, after, written, found, *, is_listed):
-    """Yield what a row counts as. A row that does not exist has no columns."""
+    """Yield the categories of a row's undo result, such as "wrong" or "real conflicts".
+
+    `before` and `after` are the row around the accident, `written` has the application's writes,
+    and `found` is the row after the undo. A row that does not exist has no columns.
+    """
     changed = {name for name, _ in before.items() ^ after.items()} - {"last_update"}
     if written and found:
         written = {"last_update": found["last_update"]} | written

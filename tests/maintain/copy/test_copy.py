@@ -60,7 +60,7 @@ def publish(
 
 @pytest.fixture
 def source(tmp_path: Path) -> Path:
-    """A chain of three backups of store 1, one of store 2, and what a run left unfinished."""
+    """Return a repository with a chain of three backups, an unfinished one, and one of store 2."""
     storage = LocalStorage(tmp_path / "source")
     for name, window in zip(NAMES, ((0, 10), (10, 20), (20, 30)), strict=True):
         publish(storage, tmp_path, name, window, 1)
@@ -84,7 +84,7 @@ def states(result: CopyResult) -> dict[str, str]:
 
 
 def tree(repository: Path) -> dict[str, bytes]:
-    """All files, by their paths."""
+    """Return the content of each file in a repository, by relative path."""
     files = (path for path in repository.rglob("*") if path.is_file())
     return {str(path.relative_to(repository)): path.read_bytes() for path in files}
 
@@ -118,7 +118,10 @@ def test_a_backup_is_copied_with_its_base_backups(source: Path, target: Path) ->
 
 
 class Cut(LocalStorage):
-    """Fails for good at the call that is told, before or after it has done it."""
+    """A storage whose writes fail from call number `left` on.
+
+    With `is_done_first`, a failing write still takes effect.
+    """
 
     left = 0
     is_done_first = False

@@ -23,7 +23,7 @@ Record = tuple[str, bytes, bytes]
 def take_chain(
     store: Path, repository: Path | str, cuts: Sequence[int] = WEEK, **options: Any
 ) -> list[str]:
-    """Back the store up at each cut since the one before; the backups' names, oldest first."""
+    """Back up the time range between each two consecutive `cuts`; return the names in order."""
     names = []
     for number, (start_ts, end_ts) in enumerate(itertools.pairwise(cuts)):
         names.append(f"b{number}")

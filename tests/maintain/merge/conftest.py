@@ -17,9 +17,10 @@ Chain = tuple[Path, list[str]]
 
 @pytest.fixture(scope="session")
 def taken_week(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Chain]:
-    """Takes a generated store's backups of a week, when first asked for; nobody may change them.
+    """Return a function that takes a week's backups of a generated store, once per store.
 
-    The first one has the first days together.
+    The function returns the repository, which tests must not change, and the backups' names. The
+    first backup covers several days.
     """
 
     @cache
@@ -32,7 +33,10 @@ def taken_week(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Chai
 
 @pytest.fixture
 def week(taken_week: Callable[[str], Chain], tmp_path: Path) -> Callable[..., list[str]]:
-    """Puts the first backups of a generated store's week into `repo`; gives their names."""
+    """Return a function that copies a generated store's first `count` backups into `repo`.
+
+    The function returns the names of those backups.
+    """
 
     def put(name: str, count: int = len(CUTS) - 1) -> list[str]:
         taken, names = taken_week(name)

@@ -117,7 +117,7 @@ def test_sst_file_options_are_applied(tmp_path: Path, week: Week) -> None:
 
 
 def history_of(rng: random.Random, keys: list[bytes], moments: list[int]) -> History:
-    """Puts of short and long values, deletes and rollbacks, over and over, between moments."""
+    """Return random puts, deletes and rollbacks of `keys` before each timestamp in `moments`."""
     history = History()
     for since, until in zip([0, *moments], moments, strict=False):
         for key in rng.sample(keys, len(keys) // 3):

@@ -27,9 +27,9 @@ NAMES = ["b0", "b1"]
 
 @pytest.fixture(scope="module")
 def prefix(endpoints: Endpoints, tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Where the bucket has a chain, b0 and b1; each test merges it under a name of its own.
+    """Return the bucket prefix of a chain, b0 and b1, which each test merges under a new name.
 
-    It has few files, as each is many requests.
+    The chain has few files, because each takes many requests.
     """
     prefix = tmp_path_factory.mktemp("chain").name
     url = url_of("gcs", endpoints["gcs"], prefix)

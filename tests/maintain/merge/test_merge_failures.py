@@ -151,7 +151,7 @@ def test_a_cancelled_merge_is_not_published_and_resumes_without_repeating_work(
 
 
 def abandon(repository: Path, pid: int, host: str | None = None) -> None:
-    """Let the unfinished merge `m` be one that this process began."""
+    """Make the in-progress marker of the merge `m` name the process `pid` on `host`."""
     path = repository / "m" / "backup.lock"
     claim = json.loads(path.read_text())
     claim |= {"pid": pid, "host": host or claim["host"]}

@@ -24,7 +24,7 @@ def layered(
 
 @st.composite
 def chains(draw: st.DrawFn) -> list[LayeredFile]:
-    """A few backups, each of files that do not overlap, with gaps, in any regions."""
+    """Draw the files of a backup chain; within a backup they may have gaps, but do not overlap."""
     files: list[LayeredFile] = []
     for layer in range(draw(st.integers(1, 4))):
         bounds = sorted(draw(st.sets(st.binary(max_size=2), max_size=8)))

@@ -15,7 +15,7 @@ _Record = tuple[bytes, bytes]
 
 
 def _records(draw: random.Random) -> list[tuple[bytes, int, bytes]]:
-    """(user key, timestamp, value) as `write` has them."""
+    """Return random (user key, timestamp, value) records in the order of the write CF."""
     found = []
     for number in range(draw.randint(1, 60)):
         versions = sorted(draw.sample(range(1, 1000), draw.choice((1, 1, 4))), reverse=True)

@@ -46,7 +46,7 @@ def scan(source: Source, start_ts: int, end_ts: int) -> Scanned:
 
 
 def end_of(history: History, lock: HeldLock) -> int | None:
-    """A lock's commit_ts by its primary's versions; None if rolled back, else UNDECIDED."""
+    """Return the commit_ts of a lock's primary key, None if it was rolled back, or UNDECIDED."""
     for commit_ts, version in history.versions.get(lock.primary, {}).items():
         if version.start_ts == lock.start_ts:
             return None if version.kind == "R" else commit_ts

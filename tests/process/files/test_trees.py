@@ -19,7 +19,7 @@ from bkctl.process.files.trees import (
 
 @pytest.fixture
 def victim(tmp_path: Path) -> Path:
-    """A folder of someone's that no test may change."""
+    """Return an unrelated directory that the code under test must not change."""
     folder = tmp_path / "victim"
     (folder / "deep").mkdir(parents=True)
     (folder / "deep" / "file").write_bytes(b"precious")

@@ -31,7 +31,7 @@ _LAG, _KEPT, _SPARE_FILES = 400, 100, 5
 
 
 class LiveStore(LiveWriter):
-    """The raft log, and a kv store that follows it; `unapplied` are the entries it lacks."""
+    """A Raft log and a KV store that lags behind it by the entries in `unapplied`."""
 
     def __init__(self, folder: Path) -> None:
         (folder / "raft-engine").mkdir(parents=True)

@@ -104,7 +104,10 @@ def test_gap_in_the_append_queue_is_reported_with_its_location(tmp_path: Path) -
 
 
 def rewritten(folder: Path, marks: list[bytes]) -> RaftEngineLog:
-    """Entry 10 at term 4, and a rewrite of several batches that has it and others at term 5."""
+    """Return a Raft log with entry 10 at term 4, then rewritten entries from 10 on at term 5.
+
+    Each rewritten entry is in its own batch, with the next atomic group marker in `marks`.
+    """
     FileWriter(folder, 1).write()
     file = FileWriter(folder, 1, "rewrite")
     file.add(Batch().entries(1, 10, [entry(10, 4)]))

@@ -41,7 +41,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Unpacked:
 
 
 def read_kv(store: Path, work: Path) -> dict[int, ApplyState]:
-    """The regions in the raft family that were not removed, once the logs are replayed."""
+    """Return the RaftApplyState of each non-tombstone Region by ID, after replaying the WAL."""
     with StoreSnapshot(StoreLayout(store / "db", store / "db", False), work) as view:
         flush_logs(view.db_dir, view.source)
         database = Database(view.db_dir, view.source)

@@ -263,7 +263,10 @@ def test_valid_batch_is_found_at_any_offset_after_an_invalid_one(
 
 
 def seeming_batches(items_of: Callable[[int], bytes]) -> bytes:
-    """Headers of batches that reach to the end, each followed by what seems to be its items."""
+    """Return many false log batch headers, each claiming to extend to the end of the data.
+
+    `items_of` returns the bytes that follow a header, given the claimed size of the items.
+    """
     made = b""
     for left in range(5000 * 32, 0, -32):
         header = (left << 8).to_bytes(8, "big") + (16).to_bytes(8, "big")

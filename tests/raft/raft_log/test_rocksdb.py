@@ -30,7 +30,7 @@ def state_key(region_id: int) -> bytes:
 
 
 def records() -> dict[bytes, bytes]:
-    """Regions 3, 700 and the last there can be, entries 10 to 49 each; region 9 has none."""
+    """Return Raft log records: entries 10 to 49 of Regions 3, 700 and 2**64 - 1, and none of 9."""
     made = {b"\x01\x01": b"ident", state_key(9): state(5)}
     for region_id in (3, 700, (1 << 64) - 1):
         made[state_key(region_id)] = state(49)

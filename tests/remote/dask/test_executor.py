@@ -66,7 +66,7 @@ def window(name: str) -> dict[str, object]:
 
 @pytest.fixture(scope="module")
 def stores(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    """Not to be changed."""
+    """Return the data directories of a real three-store cluster, which tests must not change."""
     return unpack("txn-three", tmp_path_factory.mktemp("txn-three"))
 
 
@@ -79,9 +79,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DaskCluster]:
 
 @pytest.fixture
 def workers(cluster: DaskCluster) -> Iterator[Callable[..., list[Worker]]]:
-    """Has a worker for each of the resources given, and at first no others.
+    """Provide a function that returns a Dask worker for each given resource specification.
 
-    Those of earlier tests go on if they fit: to start one takes seconds.
+    Matching workers of earlier tests are reused, because starting one takes seconds. The others are
+    stopped.
     """
     own: list[Worker] = []
 
@@ -138,7 +139,7 @@ SLOW = ("--rate-limit", "64KiB", "--log-format", "json", "--progress", "plain")
 def begin_slowly(
     cluster: DaskCluster, file: Path, repository: Path, *options: object
 ) -> subprocess.Popen[str]:
-    """A backup whose ranges are in work, and will be for some seconds."""
+    """Start a backup that is throttled to last some seconds; return once it is reading ranges."""
     process = begin(cluster, file, repository, *options, *SLOW)
     assert process.stderr is not None
     while '"running"' not in (line := process.stderr.readline()):
@@ -147,12 +148,12 @@ def begin_slowly(
 
 
 def majority(workers: Callable[..., list[Worker]]) -> list[Worker]:
-    """Workers for the first two stores, which have all that the three have together."""
+    """Return Dask workers for the first two stores, which have all of the cluster's data."""
     return workers(*(f"store-{store_id}=2" for store_id in STORE_IDS[:2]))
 
 
 def agents_of(worker: Worker) -> list[int]:
-    """The agents that a worker started, and their processes."""
+    """Return the process IDs of a Dask worker's remote agents and of their descendants."""
     found, asked = [], [worker.process.pid]
     while asked:
         pid = asked.pop()
@@ -257,7 +258,7 @@ def test_end_ts_before_the_gc_safe_point_is_rejected(
 def begin_with_agents(
     cluster: DaskCluster, workers: Callable[..., list[Worker]], file: Path, repository: Path
 ) -> tuple[subprocess.Popen[str], list[int]]:
-    """A backup in work, and the agents that it has on the stores' machines."""
+    """Start a throttled backup; return its process, and the process IDs of its remote agents."""
     own = majority(workers)
     began = begin_slowly(cluster, file, repository, *window_options(window("full2")))
     return began, [pid for worker in own for pid in agents_of(worker)]
@@ -361,7 +362,7 @@ def test_another_worker_finishes_the_ranges_of_a_lost_one(
 def taken(
     cluster: DaskCluster, file: Path, repository: Path, listener: Quiet, grace: float
 ) -> Report:
-    """A backup from this process, slow enough to be met by a loss."""
+    """Take a backup from this process, throttled so that a test can kill a worker during it."""
     stores = read_cluster(file)
     first, *others = (SourceOptions(store.path) for store in stores)
     asked = BackupRequest(
@@ -432,7 +433,7 @@ def test_another_version_is_refused(
 
 
 def tls_settings(folder: Path) -> dict[str, str]:
-    """Dask's TLS by one certificate that signs itself, for everyone."""
+    """Return environment variables that make all of Dask use one self-signed TLS certificate."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "dask")])
     now = datetime.now(timezone.utc)

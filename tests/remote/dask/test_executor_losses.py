@@ -27,7 +27,7 @@ from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class Losing:
-    """An Executor that loses the first jobs: each with its first range begun."""
+    """A fake executor that loses one job per item in `losses`, after starting its first range."""
 
     busy = True
     free = 1

@@ -105,7 +105,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 def ready(site: Site) -> None:
-    """Have a worker on a machine of its own for each store."""
+    """Start a Dask worker in a new network namespace for each store that has no worker yet."""
     there = {worker.name[:2] for worker in site.cluster.workers}
     for store_id in STORE_IDS:
         if f"w{store_id}" not in there:
@@ -150,7 +150,7 @@ def await_line(process: subprocess.Popen[str], text: str) -> None:
 
 
 def skip_lines(process: subprocess.Popen[str], count: int) -> None:
-    """Read so many lines of stderr, if there are as many."""
+    """Discard up to `count` lines of a process's stderr."""
     assert process.stderr is not None
     for _ in range(count):
         if not process.stderr.readline():

@@ -13,7 +13,7 @@ from bkctl.storage.url import StorageSpec, open_storage
 
 
 class Read(Struct, frozen=True):
-    """Reads an object. The first process that creates `dies_once` kills its agent."""
+    """A job that reads an object. The process that creates the file `dies_once` kills its agent."""
 
     storage: StorageSpec
     name: str

@@ -40,7 +40,10 @@ TABLES, ROWS = 4, 300
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory):
-    """An encrypted chain of two backups, whose second leaves an index behind, and their log."""
+    """Create an encrypted chain of two backups, and a log backup of the changes between them.
+
+    The second backup has a row without its index entry.
+    """
     folder, chance = tmp_path_factory.mktemp("chain"), random.Random(1)
     store, tidb = opened(folder / "store")
     with store, store.batched():

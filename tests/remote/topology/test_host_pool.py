@@ -18,7 +18,7 @@ pytestmark = pytest.mark.thorough
 
 
 def run_all(pool, jobs):
-    """Run (job, near) pairs, and return the messages of each job."""
+    """Submit each (job, near) pair to the pool, and return the emitted messages by job name."""
     messages = {job.name: [] for job, _ in jobs}
     for job, near in jobs:
         pool.submit(StoreJob(0, "", read, job), near)

@@ -30,7 +30,7 @@ def finished(number: int, files: int = 1) -> FinishedRange:
 
 
 def read(storage: LocalStorage) -> list[FinishedRange]:
-    """What is read back, but for where it was."""
+    """Return the finished ranges in the checkpoint of the backup `b`, without their `record`."""
     return [replace(each, record=None) for each in read_checkpoints(storage, "b")]
 
 

@@ -119,11 +119,11 @@ def test_exactly_one_of_two_concurrent_runs_reserves_a_name(storage: LocalStorag
 
 
 class Cut(BaseException):
-    """Stands for a kill: no code of ours catches it."""
+    """Simulates a kill, as an exception that bkctl does not catch."""
 
 
 class CutStorage(LocalStorage):
-    """Dies before or after its call number `at` that changes anything."""
+    """A storage that raises Cut before, or with `after` after, its modifying call number `at`."""
 
     def __init__(self, root: Path, at: int, after: bool) -> None:
         super().__init__(root)
@@ -155,7 +155,7 @@ class CutStorage(LocalStorage):
 
 
 def assert_whole_or_unfinished(root: Path) -> bool:
-    """Check that a backupmeta has all its files; tell whether there is one."""
+    """Return whether the backup `full` is published; if so, assert that all its files exist."""
     backup_dir = BackupDir(LocalStorage(root), "full")
     if not backup_dir.is_complete():
         with pytest.raises(UsageError, match=r"is unfinished|does not exist"):

@@ -95,7 +95,7 @@ def test_corruption_is_not_mistaken_for_encryption(lost: int, tmp_path: Path) ->
 
 
 def of_raw_v2(folder: Path) -> BrArchive:
-    """Neither the archive nor its files say as of when they are; the second pair may expire."""
+    """Build a RawKV API V2 backup by br, with no backup timestamp; its second pair has a TTL."""
     archive = BrArchive(folder, is_raw_kv=True, api_version=API_V2)
     archive.meta.end_version = 0
     archive.meta.raw_ranges.add(start_key=b"r\0\0\0", end_key=b"r\0\0\1", cf="default")
@@ -132,7 +132,10 @@ def test_a_backup_without_an_end_ts_cannot_be_compared_with_a_store(tmp_path: Pa
 
 
 def of_tables(folder: Path, *, indexed: bool, database: str = "shop") -> BrArchive:
-    """Two rows of table 104, `shop.orders`, with statistics in an object of their own."""
+    """Build a br backup of table 104, `orders`, with one row and a separate statistics file.
+
+    With `indexed`, the file list and the schemas are stored outside backupmeta.
+    """
     archive = BrArchive(folder, new_collations_enabled="True")
     row = parse_written("t104_r7")
     assert row is not None
@@ -170,7 +173,7 @@ def test_incompatibility_with_older_br_versions_is_reported(tmp_path: Path) -> N
 
 
 def everything(folder: Path) -> dict[str, bytes]:
-    """All files but the lock that a copy leaves."""
+    """Return the content of each file except `backup.lock`, by relative path."""
     return {
         str(path.relative_to(folder)): path.read_bytes()
         for path in folder.rglob("*")
@@ -201,7 +204,7 @@ def test_every_additional_metadata_file_is_verified(tables: Path, tmp_path: Path
 
 
 def refusal(archive: BrArchive) -> str:
-    """Why an archive is not read, as `verify` says it; `list` tells of it, too."""
+    """Assert that `list`, `verify` and `restore` find a backup corrupt; return verify's output."""
     folder = archive.publish()
     listed = bkctl("list", "--storage", folder, "--json").document["backups"]
     assert [backup["state"] for backup in listed] == ["damaged"]

@@ -42,7 +42,11 @@ def covered_by(backup: list[tuple[int, int | None, bool] | None]) -> list[Covere
 
 
 def after(before: int, how: tuple[int, int | None, bool] | None) -> int:
-    """What one key is complete through, once a backup is put over what it was."""
+    """Return a key's recovery point after one more backup, given the recovery point `before`.
+
+    `how` is the backup's (start_ts, recovery point, is_compared) for the key, or None if the backup
+    does not cover the key.
+    """
     if how is None:
         return 0
     start_ts, through, is_compared = how

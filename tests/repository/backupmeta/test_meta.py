@@ -130,7 +130,7 @@ def test_it_is_written_as_version_0_without_ddls() -> None:
 
 
 class Objects:
-    """Index objects by name, as they stand beside a backupmeta."""
+    """An in-memory set of the metadata index files that a backupmeta refers to, by name."""
 
     def __init__(self) -> None:
         self.content: dict[str, bytes] = {}

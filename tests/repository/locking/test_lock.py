@@ -29,7 +29,7 @@ def storage(tmp_path: Path) -> LocalStorage:
 
 
 def elsewhere(**fields: object) -> Holder:
-    """A holder on another host."""
+    """Return a repository lock holder on another host."""
     holder = structs.replace(
         this_process("backup", 1.7e9), host="other", pid=77, boot_id="another", token="theirs"
     )
@@ -37,7 +37,7 @@ def elsewhere(**fields: object) -> Holder:
 
 
 def dead_here() -> Holder:
-    """A holder on this host whose pid has been given to another process since."""
+    """Return a dead repository lock holder on this host, whose process ID has been reused."""
     here = this_process("backup", 1.7e9)
     return structs.replace(here, process_started=here.process_started + 1, token="dead")
 
@@ -199,7 +199,7 @@ def test_a_lost_lock_is_noticed_and_the_new_one_left_alone(
 
 
 class Unanswering(LocalStorage):
-    """Does what it is told and says that it failed, if asked to."""
+    """A storage whose `exchange` takes effect and then, if `fails` is set, raises an error."""
 
     fails = False
 

@@ -43,7 +43,7 @@ def another(holder: Holder) -> Holder:
 
 @pytest.fixture
 def fast(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a run finds out of processes is the same each time, and would take longest."""
+    """Replace the slow lookups of lock holders' processes with fixed answers."""
     alive = this_process("test", 0.0)
     monkeypatch.setattr(lock_object, "this_process", lambda command, now: another(alive))
     monkeypatch.setattr(Holder, "life", lambda holder: LIVES[holder.token == "dead"])
@@ -54,7 +54,7 @@ def take(lock: RepositoryLock, storage: Storage) -> None:
 
 
 class Watch:
-    """Who holds what at the moment, and how often runs got through or stepped back."""
+    """Checks that no conflicting repository locks are held, and counts successes and refusals."""
 
     def __init__(self, take: Callable[[RepositoryLock, Storage], None] = take) -> None:
         self.take = take
@@ -62,7 +62,7 @@ class Watch:
         self.came_through = self.stepped_back = 0
 
     def run(self, of: Lockable, storage: Storage) -> None:
-        """Take a lock, hold it while others go on, and let go of it."""
+        """Try to take the lock `of`, assert that no conflicting lock is held, and release it."""
         lock = RepositoryLock(storage, "test", AT_ONCE, lambda message: None, of)
         try:
             self.take(lock, storage)
@@ -117,7 +117,7 @@ def test_the_interleavings_expose_the_race_of_checking_only_first(fast: None) ->
 
 
 def look_then_take(lock: RepositoryLock, storage: Storage) -> None:
-    """What would do if there were no others."""
+    """Check for a conflicting lock and then acquire `lock`, which is unsafe under concurrency."""
     rival = ONE if lock.of == WHOLE else WHOLE
     RepositoryLock(storage, "test", AT_ONCE, print, rival).find_dead()
     lock.acquire()

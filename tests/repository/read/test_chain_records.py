@@ -36,7 +36,7 @@ KEYS += [b"\xff" * 9]
 def shown_as_columns(
     chain: ChainRecords, start: bytes, end: bytes
 ) -> dict[bytes, tuple[int, bool]]:
-    """The newest version of each key: when it was committed, and whether it is a put."""
+    """Scan a chain in batches; return (commit_ts, is a put) of each key's newest version."""
     upper = DATA_PREFIX + encode(end) if end else DATA_END
     scan = chain.scan(DATA_PREFIX + encode(start), upper)
     found: dict[bytes, tuple[int, bool]] = {}
@@ -94,7 +94,10 @@ def test_stored_records_and_decoded_pairs_of_a_chain_agree(tmp_path: Path, seed:
 
 @pytest.fixture
 def one_file(tmp_path: Path):
-    """The excerpts of a backup with one file, and its storage, which has lost the metadata."""
+    """Yield the storage of a one-file backup, and a metadata excerpt for each of its three keys.
+
+    The backup's own metadata files are deleted, so that only the excerpts describe it.
+    """
     nights = Nights(tmp_path)
     for key in (b"a", b"b", b"c"):
         nights.put(key, 1)

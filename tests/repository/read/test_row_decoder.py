@@ -20,7 +20,7 @@ from tests.tidb.stores import START_TS
 
 @pytest.fixture(scope="module")
 def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Tables, rows of them that are damaged, one of a type yet to come, and one that is gone."""
+    """Return backups of four tables: valid, corrupt, with an unknown column type, and dropped."""
     folder = tmp_path_factory.mktemp("rows")
     with TikvStore(folder / "store") as store:
         tidb = MadeTidb(store, START_TS)

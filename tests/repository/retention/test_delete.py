@@ -18,7 +18,10 @@ from tests.repository.retention.test_policy import ts
 
 @pytest.fixture
 def storage(tmp_path: Path) -> LocalStorage:
-    """A chain of three, a run that was to go on from there, and a full backup beside it."""
+    """Return a repository with a chain of three backups, and a separate full backup.
+
+    The chain's fourth backup is unfinished.
+    """
     opened = LocalStorage(tmp_path / "repo")
     publish(opened, tmp_path, "full", 0, ts(1))
     publish(opened, tmp_path, "one", ts(1), ts(2))

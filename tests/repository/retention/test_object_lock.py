@@ -29,7 +29,7 @@ DAY = 86400
 
 @pytest.fixture(params=CLOUDS)
 def storages(request: pytest.FixtureRequest, endpoints: Endpoints) -> Iterator[list[Storage]]:
-    """One place, opened to keep what is published there, and without."""
+    """Provide two storages for one bucket prefix, with and without 30 days of retention."""
     kind, prefix = str(request.param), uuid4().hex
     with ExitStack() as stack:
         url = stack.enter_context(keeping(kind, endpoints[kind]))

@@ -21,7 +21,7 @@ HOUR = 3600
 
 
 def ts(hours: float) -> int:
-    """The TSO of so many hours after new year 2026."""
+    """Return the TSO that is `hours` after the start of 2026."""
     return compose(int((START + timedelta(hours=hours)).timestamp() * 1000))
 
 

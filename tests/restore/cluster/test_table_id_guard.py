@@ -27,7 +27,7 @@ SCHEMAS = ("--start-key", "6D", "--end-key", "6E")
 
 @pytest.fixture(scope="module")
 def tables(tmp_path_factory: pytest.TempPathFactory) -> Archive:
-    """A backup of a TiDB with two tables, and one of its rows alone, which is older."""
+    """Return two backups of two tables: `all`, and the older `rows` without TiDB's meta keys."""
     folder = tmp_path_factory.mktemp("tidb")
     store, tidb = opened(folder / "store")
     with store:

@@ -56,7 +56,7 @@ def chain(name: str, repository: Path) -> None:
 
 @pytest.fixture(scope="module")
 def chain_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """Gives the repository with a shared store's chain, which is not to be changed."""
+    """Return a function that returns a shared, read-only backup chain of a generated store."""
 
     @cache
     def made(name: str) -> Path:
@@ -73,7 +73,7 @@ def full(repository: Path, name: str = "mvcc-short", **options: Any) -> None:
 
 
 def reference_sums(store: str, target: Path, end_ts: int) -> list[int]:
-    """What the native scan of a store counts as of a timestamp."""
+    """Return the pair count, bytes and checksum that refscan finds in `target` at `end_ts`."""
     shutil.copy(generated_stores() / f"{store}.regions.json", f"{target}.regions.json")
     out = target.parent / f"{target.name}.scan"
     told = subprocess.run(

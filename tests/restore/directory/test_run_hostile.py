@@ -27,7 +27,7 @@ ROUNDS = rounds(40, 2000)
 
 @pytest.fixture
 def repository(tmp_path: Path) -> Path:
-    """A backup with a sound file and one on which RocksDB crashes, their hashes being right."""
+    """Return a backup with correct hashes of a valid file and of a file that crashes RocksDB."""
     path = tmp_path / "repo"
     make_backup(path, {"default": sound_files(tmp_path)[0], "write": HOSTILE})
     return path

@@ -42,7 +42,7 @@ KEY = Cipher("aes128-ctr", bytes(range(16)))
 
 
 def dump(target: Path) -> list[bytes]:
-    """All that a directory holds, as RocksDB's own tool reads it."""
+    """Return the output of `ldb scan` for the write CF and the default CF of `target`."""
     ldb = require_tool("ldb")
     told = [
         subprocess.run(
@@ -58,14 +58,17 @@ def dump(target: Path) -> list[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Truth:
-    """A chain, and what a restore from nothing gives: as of its end, and of the one before."""
+    """A backup chain, and `dumps` of fresh restores of its last two backups.
+
+    `older` is the restored directory of the second-to-last backup.
+    """
 
     repository: Path
     older: Path
     dumps: dict[int, list[bytes]]
 
     def place_older(self, target: Path) -> None:
-        """Put the directory as of the end before where it may be changed."""
+        """Copy the restored directory of the second-to-last backup to `target`, with hard links."""
         shutil.copytree(self.older, target, copy_function=os.link)
 
 
@@ -83,12 +86,12 @@ def truth(tmp_path_factory: pytest.TempPathFactory) -> Truth:
 
 @pytest.fixture
 def elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The repository counts as one on another machine: its files are fetched."""
+    """Make restores treat the repository as remote, so that they download its files."""
     monkeypatch.setattr(restore_module, "_local_root", lambda spec: None)
 
 
 def killed(moment: int, *args: object) -> bool:
-    """Whether a run was killed at a moment; it ended well before, otherwise."""
+    """Run a restore to be killed at file operation `moment`; return False if it finishes first."""
     command = [sys.executable, "-m", "tests.restore.killed", str(moment), "restore"]
     done = subprocess.run([*command, *map(str, args)], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode in (0, -9), done.stderr
@@ -127,7 +130,7 @@ def test_an_update_that_is_killed_leaves_the_directory_old_or_new(
 
 
 class Reads:
-    """Counts the bytes that are read of SST files; the storage goes away after `most` of them."""
+    """Counts the bytes read from SST files, and makes reads fail after `most` bytes."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.total, self.most = 0, 1 << 60

@@ -30,9 +30,9 @@ from tests.support.take_backup import backup, regions_from
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A chain of two backups in `repo`, and what the first of them is restored to in `db`.
+    """Return a directory with a chain of two backups in `repo`, and the first restored in `db`.
 
-    Beside them there are another full backup, and one of other data.
+    The repository also has another full backup, and a RawKV backup.
     """
     path = tmp_path_factory.mktemp("update")
     make_store(path / "store", 200, 7)

@@ -41,7 +41,7 @@ _BEFORE = {b"k%02d" % number: b"%d" % number * 200 for number in range(30)}
 
 
 def put_back(cluster: Cluster, *options: object) -> Outcome:
-    """Undo by the newest backup beside the cluster's stores."""
+    """Run `bkctl restore --as-new` on the cluster, from the newest backup in its repository."""
     repository = cluster.store_path(1).parent / "r"
     given = ("--pd", cluster.pd_address, "--storage", repository, "--progress", "none")
     return bkctl("restore", "--as-new", *given, *options)
@@ -57,7 +57,7 @@ def write(cluster: Cluster, pairs: dict[bytes, bytes | None]) -> None:
 
 
 def backed_up(folder: Path, pairs: dict[bytes, bytes]) -> None:
-    """Make `folder/store-1`, the store of a cluster to be, and a backup of it in `folder/r`."""
+    """Write `pairs` to `folder/store-1` for a fake cluster, and back it up into `folder/r`."""
     with TikvStore(folder / "store-1") as store:
         for number, (key, value) in enumerate(pairs.items()):
             ts = START_TS + number * 10
@@ -77,7 +77,7 @@ def night(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def cluster(night: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """A backup was taken of it, and then everything was changed."""
+    """Provide a fake cluster in which keys were deleted, changed and added after its backup."""
     shutil.copytree(night, tmp_path, dirs_exist_ok=True)
     with Cluster(tmp_path, stores=1, bounds=[b"k10", b"k20"]) as cluster:
         write(cluster, {b"k%02d" % number: None for number in range(0, 30, 2)})

@@ -35,7 +35,10 @@ class Made(NamedTuple):
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
-    """Three tables: altered, so that its ids are not those of a new one; parted; temporary."""
+    """Back up three tables: one altered, one partitioned and one temporary.
+
+    The altered table's column and index IDs differ from those that a new table would get.
+    """
     folder = tmp_path_factory.mktemp("tables")
     store, tidb = opened(folder / "store")
     with store:
@@ -78,7 +81,7 @@ def entry(value: bytes, handle: int) -> bytes:
 def in_use(
     made: Made, folder: Path, **options: str
 ) -> Iterator[tuple[Cluster, LivingTidb, SqlServer]]:
-    """A cluster with a TiDB that has started."""
+    """Yield a fake cluster that TiDB has bootstrapped, its fake TiDB, and the SQL server."""
     opened(folder / "store-1")[0].close()
     with Cluster(folder, stores=1) as cluster:
         tidb = LivingTidb(cluster, made.models, **options)
@@ -97,7 +100,7 @@ def rows_of(contents: dict[bytes, bytes]) -> dict[bytes, bytes]:
 
 
 def expected_orders(table_id: int) -> dict[bytes, bytes]:
-    """What a cluster is to have of the table, under its new id."""
+    """Return the expected key-value pairs of `orders` after a restore under the ID `table_id`."""
     expected = {}
     for handle in HANDLES:
         value = b"v%d" % handle * (1 + handle * 9)

@@ -55,7 +55,7 @@ def history() -> History:
 
 @pytest.fixture(scope="module")
 def made(history: History, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder with that store, which is only read."""
+    """Return a read-only directory with a store that has `history`, and its Region map."""
     folder = tmp_path_factory.mktemp("made")
     with TikvStore(folder / "store") as tikv:
         bounds = enumerate(pairwise([*BOUNDS, b""]), 1)
@@ -68,7 +68,7 @@ def made(history: History, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def store(made: Path, tmp_path: Path) -> Path:
-    """A copy, which the test may change."""
+    """Return a copy of the shared store that the test may modify."""
     shutil.copytree(made, tmp_path, dirs_exist_ok=True)
     return tmp_path / "store"
 

@@ -13,7 +13,7 @@ _RANGES = st.lists(st.builds(KeyRange, _KEYS, _KEYS), max_size=8)
 
 
 def one_by_one(keys: KeySet, ranges: list[KeyRange]) -> list[tuple[KeyRange, int]]:
-    """What the ranges get if each takes in its turn what is left for it."""
+    """Assign each of `keys` to the first range that has it; return sorted (keys, range index)."""
     shares = []
     for number, each in enumerate(ranges):
         own = keys & KeySet.of([each])

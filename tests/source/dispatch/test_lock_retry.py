@@ -20,7 +20,7 @@ from tests.support.take_backup import Quiet, backup, files_of, request
 
 
 class Time:
-    """A clock that moves when somebody waits, and then does what is due."""
+    """A fake clock that advances in `pause`, and then runs the actions in `due` up to that time."""
 
     def __init__(self) -> None:
         self.now = 0.0

@@ -28,7 +28,10 @@ def _locked(*numbers: int) -> list[RangeFailure]:
 
 
 class Store:
-    """Shows after `lag` readings that range 1 is free; range 2 is held by a living client."""
+    """A fake store whose resolved lock in Region 1 remains visible for `lag` more reads.
+
+    The lock in Region 2 belongs to a running transaction.
+    """
 
     def __init__(self, lag: int) -> None:
         self.lag = lag

@@ -34,7 +34,7 @@ Entry = tuple[bytes, bytes]
 
 
 def scan(source: Source, db_dir: Path, start_ts: int, end_ts: int) -> list[Entry]:
-    """What a backup emits out of a view: write records, and their values' keys."""
+    """Return the write CF and default CF records that a backup reads from the snapshot `db_dir`."""
     database = Database(db_dir, source.path)
     scanner = EntryScanner(database, DATA_PREFIX, DATA_END, start_ts, end_ts)
     entries: list[Entry] = []
@@ -49,7 +49,7 @@ def scan(source: Source, db_dir: Path, start_ts: int, end_ts: int) -> list[Entry
 
 
 def collected(source: Source, file: LiveFile, deletions_count: bool) -> changes._Properties:
-    """What TiKV's collector notes of a file, worked out from its records."""
+    """Compute from an SST file's records the MVCC properties that TiKV would store in it."""
     stamps, trailers = [], []
     with FileReader(source.db_dir / file.name) as reader:
         sst = SstReader(reader, file.name, ingested=True)
@@ -153,7 +153,10 @@ SOUND = {
 
 
 def changes_with(source: Source, properties: dict[str, bytes]) -> Changes:
-    """What is to be read when the one file has these properties: versions at 20 and 10."""
+    """Give the store's only write CF file `properties`; return `find_changes` for (20, 30].
+
+    The file has versions at the timestamps 20 and 10.
+    """
     (path,) = (source.db_dir / f.name for f in source.live_files() if f.family == "write")
     keys = [versioned_key(b"k", ts) for ts in (20, 10)]
     records = [(internal(key), b"P\x09v\x01x") for key in keys]

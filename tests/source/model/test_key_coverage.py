@@ -48,7 +48,7 @@ HERE, THERE = Peer(1, 1), Peer(2, 2)
 
 @dataclass
 class Cluster(KeptOpen):
-    """Two stores' regions, of which the first store is a RocksDB; `truth` is what was committed."""
+    """A model of two stores, of which only the first has a RocksDB; `truth` has all commits."""
 
     folder: Path
     rng: random.Random
@@ -74,7 +74,7 @@ class Cluster(KeptOpen):
         )
 
     def write_some(self) -> None:
-        """Commits; those of regions that are away do not reach this store."""
+        """Commit random writes; this store misses those to Regions that it does not have now."""
         for key in self.rng.sample(KEYS, self.rng.randint(1, len(KEYS))):
             value = None if self.rng.random() < 0.3 else b"v%d" % self.ts
             ts = self.tick()
@@ -85,7 +85,7 @@ class Cluster(KeptOpen):
                 _commit(self.opened, key, ts, value)
 
     def move(self) -> None:
-        """Regions split, go and come; what comes back has caught up."""
+        """Split Regions and move them between the stores; returning Regions get missed writes."""
         for _ in range(self.rng.randint(0, 2)):
             self._split()
         for region in self.regions:
@@ -125,14 +125,14 @@ class Cluster(KeptOpen):
         self.put_states(dict.fromkeys(self.applying, PeerState.APPLYING))
 
     def put_states(self, states: dict[int, PeerState]) -> None:
-        """Write down the regions, those not named as normal ones."""
+        """Write each Region's RegionLocalState, which is Normal unless `states` has another."""
         raft = self.opened._families["raft"]
         for region in self.regions:
             state = states.get(region.id, PeerState.NORMAL)
             raft[region_state_key(region.id)] = encode_region_local_state(state, region)
 
     def pd_map(self) -> list[Region]:
-        """What PD says now."""
+        """Return the Regions with their current leaders, as PD would list them."""
         return [
             Region(r.id, r.start_key, r.end_key, r.epoch, r.peers, self._leader(r))
             for r in self.regions
@@ -165,7 +165,7 @@ def new_cluster(path: Path, rng: random.Random) -> Cluster:
 
 
 def held(path: Path, end_ts: int) -> dict[bytes, bytes]:
-    """What a restored directory shows as of a timestamp, read with RocksDB alone."""
+    """Return the pairs visible at `end_ts` in a restored directory, read with RocksDB alone."""
     families = {name: Options(raw_mode=True) for name in Rdict.list_cf(str(path))}
     access = AccessType.read_only(False)
     db = Rdict(str(path), Options(raw_mode=True), column_families=families, access_type=access)
@@ -240,7 +240,7 @@ def _take(
 
 
 def _check(cluster: Cluster, repository: Path, report: Report, target: Path) -> None:
-    """Restored, merged or refused: nothing is wrong or missing without a word."""
+    """Assert that a restore or merge of a backup has correct data, and reports missing keys."""
     truth = cluster.as_of(report.end_ts)
     try:
         result = restored(repository, target, name=report.name)

@@ -34,7 +34,10 @@ def keys_of(own: Iterable[int]) -> KeySet:
 
 
 def plan_of(cut: list[tuple[int, int]], left_out: set[int]) -> Plan:
-    """Regions of some cells each, of which some are not here."""
+    """Return a plan with a Region for each pair of indexes into BOUNDS in `cut`.
+
+    The Regions at the positions `left_out` are omitted.
+    """
     ranges = []
     for number, (first, behind) in enumerate(cut):
         start, end = (key and encode(key) for key in (BOUNDS[first], BOUNDS[behind]))
@@ -76,7 +79,7 @@ def test_read_mode_of_each_key_depends_on_the_base(
 
 
 def manners(covered: Iterable[CoveredKeys]) -> list[list[tuple[int, int | None, bool]]]:
-    """What is told of each cell's key; twice where that is told twice."""
+    """Return for each key of KEYS the (start_ts, through, is_compared) of all entries with it."""
     told = list(covered)
     return [
         [(e.start_ts, e.through, e.is_compared) for e in told if key in KeySet.of([e.keys])]

@@ -175,7 +175,7 @@ def in_parts(store: Path, repository: Path, **options: Any) -> Report:
 
 @pytest.fixture(scope="module", params=some("mvcc-long", soak=("mvcc-short",)))
 def at_rest(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A generated store's newest state with its files side by side, as compaction leaves them."""
+    """Return a generated store's latest data in non-overlapping SST files, as after compaction."""
     base = tmp_path_factory.mktemp("at-rest")
     stores = generated_stores()
     backup(stores / request.param, base / "repo", name="b", end_ts=END_TS)

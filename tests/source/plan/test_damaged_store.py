@@ -49,7 +49,7 @@ def hurt(path: Path, rng: random.Random) -> None:
 
 
 def sst_files(store: Path, *families: str) -> list[Path]:
-    """The files that count, of all families or of these."""
+    """Return the SST files that the MANIFEST lists for `families`, or for all column families."""
     manifest = next(store.glob("MANIFEST-*"))
     live = read_manifest(manifest.read_bytes(), manifest).live_files
     return [store / file.name for file in live if not families or file.family in families]

@@ -32,7 +32,7 @@ Snapshot = tuple[tuple[Region, ...], tuple[Region, ...]]
 
 @dataclass
 class World:
-    """A cluster whose leaders change where peers do, and nowhere else."""
+    """A model of a cluster's Regions, in which a leader changes only together with the peers."""
 
     rng: random.Random
     regions: dict[int, Region] = field(default_factory=dict)
@@ -139,7 +139,7 @@ def _stores(region: Region) -> list[int]:
 
 
 class Store:
-    """Store 1 at a moment, as `settle` sees it."""
+    """A fake store 1 with the Region records of one state of the model cluster."""
 
     def __init__(self, snapshot: Snapshot, *, is_live: bool) -> None:
         self.ident = SimpleNamespace(store_id=OWN)
@@ -162,7 +162,7 @@ class Store:
 
 
 class Moving:
-    """Stands in for `Opened`: each time that it is pinned anew, the store has gone on."""
+    """A fake of the opened stores, in which each `renew` moves to the next state in `stores`."""
 
     def __init__(self, stores: list[Store]) -> None:
         self._later = stores[1:]
@@ -191,7 +191,7 @@ def settled(opened: Any, maps: list[RegionMap], *, asks_pd: bool = True) -> Chec
 
 
 def _listed(world: World, first: int, last: int) -> RegionMap:
-    """A map of one moment, or the pieces of two."""
+    """Return the Region map at step `first`, sometimes with its upper keys from step `last`."""
     rng, key = world.rng, world.rng.choice(KEYS)
     one, two = world.history[first][0], world.history[last][0]
     if rng.random() < 0.6:
@@ -257,7 +257,10 @@ def _check_read(
     store: Store,
     seen: Counter[str],
 ) -> None:
-    """What is read is what the pinned store has, and this store leads it by all that is known."""
+    """Assert that a Region to be read matches the store's record of it.
+
+    Unless one of PD's `maps` has the Region, this store must be its leader.
+    """
     own = store.regions[region.id]
     assert (own.start_key, own.end_key) == (region.start_key, region.end_key), where
     assert own.epoch.version == region.epoch.version, where

@@ -48,7 +48,7 @@ ROWS = 200
 
 @pytest.fixture
 def tight(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make any deleted file too much for the volume."""
+    """Make the snapshot's disk space limit so tight that holding any deleted file exceeds it."""
     monkeypatch.setattr(Volume, "is_endangered", lambda _, free, deleted, written=0: deleted > 0)
     monkeypatch.setattr(Volume, "limits_writing", lambda _, free: False)
 

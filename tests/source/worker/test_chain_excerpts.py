@@ -16,7 +16,10 @@ pytestmark = pytest.mark.usefixtures("at_once")
 
 @pytest.fixture
 def files_of_jobs(monkeypatch):
-    """The backups whose files each job was given. A job fails if it reads metadata."""
+    """Return a list that collects, for each job, the names of the backups whose files it gets.
+
+    Also make a job fail if it reads a backup's metadata itself.
+    """
     found, run, start = [], JobRun.run, JobRun.__init__
 
     def noting(self, job, *words):

@@ -37,7 +37,7 @@ MAX_TS = (1 << 64) - 1
 
 
 class RawHistory:
-    """Puts and deletes with times to live; what they come to, worked out key by key."""
+    """Writes random RawKV API V2 puts with TTLs and deletes, and models the expected result."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -83,7 +83,7 @@ def take(path: Path, repository: Path, **options: Any) -> Report:
 
 
 def held(path: Path, end_ts: int) -> dict[bytes, bytes]:
-    """What a restored directory shows, read with RocksDB alone."""
+    """Return a restored directory's RawKV pairs that are live at `end_ts`, using only RocksDB."""
     access = AccessType.read_only(False)
     db = Rdict(str(path), Options(raw_mode=True), access_type=access)
     found: dict[bytes, bytes] = {}

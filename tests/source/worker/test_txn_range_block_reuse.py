@@ -55,13 +55,13 @@ def regions(rng: random.Random) -> RegionMap:
 
 
 def described(file: BackupFile) -> tuple[object, ...]:
-    """What must not depend on how the file was made."""
+    """Return a file's CF, key range and totals, which must not depend on block reuse."""
     counts = file.crc64xor, file.total_kvs, file.total_bytes
     return file.cf, file.start_key, file.end_key, *counts
 
 
 def content(folder: Path, files: list[BackupFile]) -> list[list[Record]]:
-    """The records of each file, which is sound."""
+    """Assert that each SST file is valid, and return the records of each."""
     found = []
     for file in files:
         with FileReader(folder / file.name) as reader:
@@ -71,7 +71,7 @@ def content(folder: Path, files: list[BackupFile]) -> list[list[Record]]:
 
 
 def by_rocksdb(path: Path, files: list[Path]) -> list[Record]:
-    """The records of files of one family, as RocksDB reads them once it has taken them in."""
+    """Ingest SST files of one CF into a new RocksDB at `path`, and return its records."""
     db = Rdict(str(path), Options(raw_mode=True))
     if files:
         db.ingest_external_file(list(map(str, files)), IngestExternalFileOptions())
@@ -81,7 +81,7 @@ def by_rocksdb(path: Path, files: list[Path]) -> list[Record]:
 
 
 def compare(store: Path, codec: str, **options: Any) -> Iterator[Path]:
-    """Take a backup both ways; returns the files of the one that takes blocks over."""
+    """Assert that backups with and without block reuse agree; yield the files made with reuse."""
     folder = store.parent / "backups"
     found = []
     for name, recompress in (("taken", False), ("anew", True)):
@@ -101,7 +101,7 @@ def compare(store: Path, codec: str, **options: Any) -> Iterator[Path]:
 
 
 def window(rng: random.Random, number: int) -> dict[str, Any]:
-    """What is backed up of a store: all, what changed, raw pairs, all of an earlier time."""
+    """Return options for a full, incremental, RawKV or earlier full backup, by `number` % 4."""
     if number % 4 == 2:
         return {"is_raw": True, "load_regions": whole, "end_ts": NEW}
     region_map = regions(rng)

@@ -115,7 +115,7 @@ def test_a_block_of_an_unknown_kind() -> None:
 
 
 def with_index(*entries: tuple[bytes, BlockHandle]) -> bytes:
-    """A file of BLOCKS with an index of one's own."""
+    """Return an SST file with the data blocks BLOCKS, and the given (key, handle) index entries."""
     builder = TableBuilder()
     handles = [builder.add(encode_block(block)) for block in BLOCKS]
     properties = builder.properties(BLOCKS, len(builder.out))

@@ -31,7 +31,7 @@ CODECS = ["none", "snappy", "zlib", "bz2", "lz4", "lz4hc", "zstd"]
 
 
 def read_all(path: Path) -> list[tuple[bytes, bytes]]:
-    """All records by blocks, having checked that reading by records and verifying agree."""
+    """Return an SST file's records; assert that it is valid, and that block reads match a scan."""
     with FileReader(path) as reader:
         sst = SstReader(reader, path.name)
         by_block = [

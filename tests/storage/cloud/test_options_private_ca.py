@@ -63,7 +63,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @contextmanager
 def encrypted(upstream: str, authority: Path) -> Iterator[FaultProxy]:
-    """A proxy that speaks TLS before a server that does not."""
+    """Run a proxy that terminates TLS in front of the plain HTTP server `upstream`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(authority / "server.pem", authority / "server.key")
     with FaultProxy(upstream, tls=context).running() as proxy:

@@ -98,7 +98,7 @@ def by_rocksdb(database: Database, lower: bytes, upper: bytes) -> Pairs:
 
 
 def by_columns(database: Database, lower: bytes, upper: bytes) -> tuple[Pairs, bool]:
-    """The records, and whether they were read without RocksDB to the end."""
+    """Return a batch scan's write CF records, and whether it never fell back to RocksDB."""
     scan = database.scan_columns("write", lower, upper)
     found: Pairs = []
     while (read := scan.take()) is not None:

@@ -38,7 +38,7 @@ class MadeTables(Tables):
         return {"write": self.made}
 
     def add(self, level: int, blocks: Sequence[Sequence[Record]], rng: random.Random) -> None:
-        """Write a file, whose index tells of a block its last key or one behind it."""
+        """Write an SST file whose index keys are at, or just after, the last key of each block."""
         builder = TableBuilder(codec=rng.choice([0, 4]))
         index = []
         for number, block in enumerate(blocks):
@@ -65,7 +65,7 @@ def some_keys(rng: random.Random) -> list[bytes]:
 
 
 def some_runs(rng: random.Random) -> list[list[Record]]:
-    """Records in order, by runs: dense ones and sparse ones, with large and small values."""
+    """Return random sorted runs of records, dense or sparse, with large or small values."""
     keys = sorted(some_keys(rng))
     sequences = iter(rng.sample(range(1, 1 << 20), 4000))
     runs = []
@@ -93,7 +93,7 @@ def cut(records: Sequence[Record], most: int, rng: random.Random) -> list[Sequen
 
 
 def add_run(tables: MadeTables, number: int, run: list[Record], rng: random.Random) -> None:
-    """One file of level 0, or a level of its own with a file for each few keys."""
+    """Add a sorted run as one L0 file, or as several small files at level `number` + 1."""
     most = rng.choice([1, 3, 30])
     if rng.random() < 0.7:
         tables.add(0, cut(run, most, rng), rng)

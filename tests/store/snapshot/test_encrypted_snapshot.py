@@ -143,7 +143,7 @@ def test_a_key_dictionary_without_a_file_dictionary_is_rejected(plain_store: Pat
 
 
 def forget(store: EncryptedStore, pattern: str) -> str:
-    """Take the entries of some files out of the dictionary."""
+    """Remove the files that match `pattern` from the file dictionary; return one file's name."""
     paths = list((store.path / "db").glob(pattern))
     for path in paths:
         del store.infos[f"{store.seen_at}/db/{path.name}"]

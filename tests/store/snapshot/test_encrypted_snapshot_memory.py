@@ -88,7 +88,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 @pytest.fixture
 def deleted_ranges(tmp_path: Path) -> Path:
-    """A data directory with range deletions in files and in the log, and writes behind them."""
+    """Return a data directory with range tombstones in SST files and the WAL, and later writes."""
     path = tmp_path / "data" / "db"
     fill(path)
     command = [sys.executable, "-c", DELETER, str(path)]

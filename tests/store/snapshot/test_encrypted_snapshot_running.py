@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("shared_memory")]
 
 @contextlib.contextmanager
 def changing(monkeypatch: pytest.MonkeyPatch, change: Callable[[int], None]) -> Iterator[None]:
-    """Let a running TiKV act whenever the dictionary is about to be read."""
+    """Call `change` with a running count before each reload of the encryption dictionaries."""
     refresh, calls = AtRest.refresh, iter(range(1000))
 
     def changed(self: AtRest) -> None:
@@ -39,7 +39,7 @@ def changing(monkeypatch: pytest.MonkeyPatch, change: Callable[[int], None]) -> 
 
 @pytest.fixture
 def moving_store(tmp_path: Path) -> tuple[EncryptedStore, Path]:
-    """An encrypted store, and the files of it later: flushed, compacted, with a new data key."""
+    """Return an encrypted store, and a copy after a flush, a compaction and a data key rotation."""
     data = tmp_path / "data"
     fill(data / "db")
     plain = shutil.copytree(data, tmp_path / "plain")

@@ -37,9 +37,10 @@ def _options() -> rocksdict.Options:
 
 
 class TitanStore(TikvStore):
-    """A TikvStore whose values of `min_size` bytes and more lie in blob files.
+    """A TikvStore that keeps values of at least `min_size` bytes in blob files.
 
-    A file holds `per_file` values; the files' forms are `forms`, in turn.
+    Each file holds `per_file` values, and is written with the next BlobFileWriter options in
+    `forms`.
     """
 
     def __init__(

@@ -46,7 +46,11 @@ def all_metadata(folder: Path) -> dict[str, Metadata]:
 def compact(
     folder: Path, from_ts: int, until_ts: int, *, least_parts: int = 1, batches: bool = False
 ) -> None:
-    """Compact each table that has `least_parts`. `batches` gives the layout after TiKV 8.5."""
+    """Compact a time range of a log backup into SST files, and write a migration for them.
+
+    Each combination of table, CF and record type needs at least `least_parts` logical files to be
+    compacted. `batches` selects the layout of releases after TiKV 8.5.
+    """
     metadata, out = all_metadata(folder), f"v1/compactions/run_{from_ts:016X}{until_ts:016X}"
     groups: dict[tuple, list[Source]] = defaultdict(list)
     for file in (file for each in metadata.values() for file in each.file_groups):
@@ -116,7 +120,11 @@ def _merge(folder: Path, name: str, sources: list[Source]) -> LogFileSubcompacti
 
 
 def migrate(folder: Path, edits: int | None = None) -> None:
-    """Merge the migrations. With `edits`, stop after so many, between a file and its metadata."""
+    """Merge all migrations into BASE, and apply their edits.
+
+    With `edits`, simulate a crash after that many edits: the next edit deletes its data files, but
+    does not update their metadata.
+    """
     base = Migration(version=2)
     for path in sorted(folder.glob("v1/migrations/*"), key=lambda path: path.name != "BASE"):
         base.MergeFromString(path.read_bytes())

@@ -29,7 +29,7 @@ def encode_bytes(key: bytes) -> bytes:
 
 
 def split(files: Iterable[backup_pb2.File], borders: set[bytes]) -> list[Region]:
-    """SplitKeysAndScatter: the regions of a cluster that had these borders, then."""
+    """Return the Regions after br's SplitKeysAndScatter, given the earlier split keys `borders`."""
     ends = [end for _, end in sorted({file.start_key: file.end_key for file in files}.items())]
     if encode_bytes(ends[0]) > encode_bytes(ends[-1] + b"\0"):
         raise ValueError("startKey > endKey")
@@ -38,7 +38,7 @@ def split(files: Iterable[backup_pb2.File], borders: set[bytes]) -> list[Region]
 
 
 def restored(folder: Path, borders: set[bytes]) -> Iterator[Record]:
-    """RunRestoreTxn: each file by itself, for each region that it reaches into."""
+    """Yield the records that br's RunRestoreTxn would ingest, by file and overlapping Region."""
     meta = backup_pb2.BackupMeta.FromString((folder / "backupmeta").read_bytes())
     regions = split(meta.files, borders)
     for file in meta.files:

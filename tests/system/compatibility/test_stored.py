@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 
 @pytest.fixture(scope="module", params=RELEASES)
 def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stored:
-    """What a release stored; tests leave it as it is."""
+    """Return the test data that an earlier release wrote, which tests must not change."""
     return Stored(request.param, tmp_path_factory.mktemp(request.param))
 
 
@@ -132,7 +132,10 @@ def test_keys_led_by_another_store_are_a_gap_that_the_next_backup_fills(
 
 
 def check_gap(stored: Stored, repository: Path, following: str) -> None:
-    """The newest backup tells that it lacks the region GAP, and the `following` one has it."""
+    """Assert that the newest backup reports the Region GAP as missing, and the next one has it.
+
+    This takes the next backup, under the name `following`.
+    """
     newest = ENDS[ENDS.index(following) - 1]
     start, end = (row_key(101, number(row)).hex().upper() for row in (8, 16))
     pairs = stored.pairs(newest).items()

@@ -35,19 +35,19 @@ Fresh = Callable[..., Any]
 
 @pytest.fixture(scope="module", params=RELEASES)
 def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stored:
-    """What a release stored; tests leave it as it is."""
+    """Return the test data that an earlier release wrote, which tests must not change."""
     return Stored(request.param, tmp_path_factory.mktemp(request.param))
 
 
 @pytest.fixture
 def unfinished(stored: Stored, tmp_path: Path) -> Path:
-    """Two backups, and what was to follow them, for a test to change."""
+    """Return a modifiable repository with two published backups and later, interrupted ones."""
     return shutil.copytree(stored.folder / "unfinished", tmp_path / "unfinished")
 
 
 @pytest.fixture(scope="module")
 def fresh(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Fresh:
-    """Return the sums of an uninterrupted backup of the same release's store."""
+    """Return a function that takes an uninterrupted backup of the store, and returns its `sums`."""
 
     @cache
     def take(end: str, *more: str) -> tuple[object, ...]:
@@ -63,13 +63,13 @@ def fresh(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Fresh:
 
 
 def sums(report: Any) -> tuple[object, ...]:
-    """What a backup holds, by its report."""
+    """Return the time range, base, totals, checksum and covered keys from a backup's report."""
     fields = ("start_ts", "end_ts", "base", "total_kvs", "total_bytes", "crc64xor", "covered")
     return tuple(report[name] for name in fields)
 
 
 def finished_files(backup: Path) -> set[str]:
-    """The files that the records of finished ranges name."""
+    """Return the names of the SST files that a backup's checkpoint lists."""
     records = [path.read_text() for path in backup.glob("checkpoint/*.json")]
     return set(re.findall(r"\w+\.sst", "".join(records)))
 

@@ -53,13 +53,13 @@ def key() -> Path:
 
 @pytest.fixture
 def shown(unpacked: Unpacked) -> Path:
-    """The store, not to be changed."""
+    """Return the real encrypted store, which tests must not change."""
     return unpacked(NAME)[0]
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Path:
-    """The store, for the test to change."""
+    """Return a copy of the real encrypted store that the test may modify."""
     (path,) = unpack(NAME, tmp_path)
     return path
 
@@ -98,7 +98,7 @@ def counts(outcome: Outcome) -> dict[str, Any]:
 
 
 def key_dictionary(store: Path, key: Path) -> pb.KeyDictionary:
-    """The store's data keys, unencrypted by code that is none of bkctl's."""
+    """Return the store's data keys, decrypted independently of bkctl."""
     sealed = pb.EncryptedContent()
     sealed.ParseFromString((store / "key.dict").read_bytes()[16:])
     master = AESGCM(bytes.fromhex(key.read_text().strip()))
@@ -111,7 +111,7 @@ def data_keys(store: Path, key: Path) -> list[bytes]:
 
 
 def decrypted(store: Path, key: Path, plain: Path) -> Path:
-    """The store without encryption, made so by code that is none of bkctl's."""
+    """Decrypt the store into `plain` independently of bkctl, and return the copy's path."""
     keys = key_dictionary(store, key)
     infos = pb.FileDictionary()
     log = (store / "file.dict").read_bytes()
@@ -260,7 +260,7 @@ def test_the_key_is_found_where_tikv_has_it(store: Path, key: Path, tmp_path: Pa
 
 
 def seal_with_kms(path: Path) -> None:
-    """Have a dictionary of keys say that a KMS keeps its master key."""
+    """Change a key dictionary's metadata to say that AWS KMS holds its master key."""
     content = pb.EncryptedContent.FromString(path.read_bytes()[16:])
     content.metadata["kms_vendor"] = b"aws"
     content.metadata["kms_ciphertext_key"] = b"sealed"
@@ -311,7 +311,10 @@ def reading(store: Path, key: Path | None) -> object:
 
 
 def reading_alike(plain: Path, path: Path, content: bytes, damaged: bytes) -> object:
-    """What is read of the plain store with the same damage; None if it is refused."""
+    """Read the decrypted store `plain` with the damage that turned `content` into `damaged`.
+
+    Return None if bkctl refuses the store, or if it has no file with the name of `path`.
+    """
     twin = plain / "db" / path.name
     if not twin.exists():
         return None
@@ -327,7 +330,7 @@ def reading_alike(plain: Path, path: Path, content: bytes, damaged: bytes) -> ob
 
 
 class Stopping(Quiet):
-    """Stops all workers in the middle of a run, once, and looks at the files there are."""
+    """A listener that suspends all workers and calls `look` after each of the first two ranges."""
 
     def __init__(self, look: Callable[[], None]) -> None:
         super().__init__(self._stop)
@@ -389,7 +392,7 @@ def test_a_run_stopped_in_the_middle_shows_no_value_and_no_key(
 
 
 def files_with(secrets: list[bytes], folder: Path) -> list[Path]:
-    """Files on a disk that hold one of the secrets; those in memory are none."""
+    """Return the files under `folder` that contain one of `secrets`, except links to memfds."""
     found = []
     for path in folder.rglob("*"):
         in_memory = path.is_symlink() and "memfd:" in os.path.realpath(path)

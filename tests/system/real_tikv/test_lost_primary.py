@@ -26,9 +26,9 @@ PRIMARY, SECONDARY = LOCKS + b"0030", LOCKS + b"0035"
 
 
 def settle_files(db_dir: Path) -> None:
-    """Have all records in SST files, each of `write` in a block of its own.
+    """Flush all records to SST files, with a separate block for each write CF record.
 
-    Those of the keys before LOCKS go: a block for each would take a while.
+    Write CF records before the key LOCKS are deleted, because a block for each would be slow.
     """
 
     def options() -> Options:

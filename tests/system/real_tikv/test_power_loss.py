@@ -30,7 +30,7 @@ STORES = some(("txn-three", 1), soak=(("one", 0), ("dead3", 0), ("dead3", 1), ("
 
 
 def back_up(store: Path, name: str) -> tuple[int, Any, str]:
-    """Back the window of acknowledged writes up; (exit code, report, what was said)."""
+    """Back up the range of the acknowledged writes; return the exit code, report and stderr."""
     window = next(w for w in truth(name)["windows"] if w["name"] == "acked")
     repository = store.parent / f"repository-{len(list(store.parent.iterdir()))}"
     options = ["--start-ts", window["start_ts"], "--end-ts", window["end_ts"], "--json"]
@@ -43,7 +43,7 @@ def back_up(store: Path, name: str) -> tuple[int, Any, str]:
 
 
 def kv_log(store: Path) -> Path:
-    """The newest of the kv store's logs."""
+    """Return the newest WAL file of the KV RocksDB."""
     return max((store / "db").glob("*.log"), key=lambda path: int(path.stem))
 
 
@@ -120,7 +120,7 @@ def test_random_truncation_loses_nothing_that_the_raft_log_has(
 
 
 def logged_writes(store: Path, name: str) -> dict[bytes, bytes]:
-    """The acknowledged writes that the raft log has as committed: keys of `write`, and values."""
+    """Return the acknowledged values that are committed in the Raft log, by write CF key."""
     acked = {
         b"z" + memcomparable(key) + struct.pack(">Q", MAX - ts): value
         for key, value, ts in acked_writes(name)
@@ -154,7 +154,7 @@ def memcomparable(key: bytes) -> bytes:
 
 
 def committed(store: Path) -> dict[bytes, bytes] | None:
-    """The puts that the view shows: keys of `write`, and values. None where it is refused."""
+    """Return the values in a snapshot of the store by write CF key, or None if bkctl refuses it."""
     try:
         with open_source(SourceOptions(store)) as source:
             if any(replica_status.trouble for replica_status in source.replica_statuses):
@@ -171,7 +171,7 @@ def committed(store: Path) -> dict[bytes, bytes] | None:
 
 
 def put(key: bytes, record: bytes, values: dict[bytes, bytes]) -> Iterator[bytes]:
-    """The value of a record of `write` that is a put."""
+    """Yield the value of a write CF record if it is a put; `values` has the default CF."""
     if record[:1] != b"P":
         return
     at = 1

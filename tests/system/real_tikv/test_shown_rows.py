@@ -18,7 +18,7 @@ Rows = dict[str, list[dict[str, bytes | None]]]
 
 
 def plain(value: Any) -> bytes | None:
-    """The bytes of a value, in our JSON or in that of what SQL said."""
+    """Convert a JSON value from bkctl or from recorded SQL results to bytes, or None for NULL."""
     if isinstance(value, dict):
         return bytes.fromhex(value["hex"])
     return None if value is None else str(value).encode()

@@ -73,7 +73,7 @@ def test_tables_are_created_as_tidb_shows_them(real: Real) -> None:
 
 
 def simplified(statement: str) -> str:
-    """Without what says the same in other words, and without counters, which tables may lack."""
+    """Normalize equivalent spellings in a CREATE statement, and remove its AUTO_INCREMENT value."""
     statement = re.sub(r"CHARACTER SET utf8mb4 (?=COLLATE)| AUTO_INCREMENT=\d+", "", statement)
     statement = re.sub(r"/\*T! (DEFINER=\S+) \*/", r"\1", statement)
     statement = statement.replace("`root`@`%`", "`root`@`127.0.0.1`")
@@ -101,7 +101,7 @@ def test_values_are_written_as_tidb_writes_them(real: Real, name: str) -> None:
 
 
 def as_default(column: Column, value: Any) -> Iterator[Column]:
-    """The column with a value as its default; nothing for those that can have none."""
+    """Yield `column` with `value` as its origin default, unless the value cannot be a default."""
     if column.type.kind == BIT:
         encoded = base64.b64encode(bytes.fromhex(value["hex"])).decode()
         yield replace(column, origin_default_bit=encoded)

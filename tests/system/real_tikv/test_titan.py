@@ -30,7 +30,7 @@ def store(unpacked: Unpacked) -> Path:
 
 
 def run(*args: object) -> str:
-    """What a run of bkctl prints; it must end well."""
+    """Run a bkctl command that must succeed, and return its stdout."""
     outcome = bkctl(*args)
     assert outcome.code == 0, outcome.stderr
     return outcome.stdout

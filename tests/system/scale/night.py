@@ -42,7 +42,10 @@ def generate(folder, rows):
 
 
 def run_with_proof(path):
-    """Run bkctl as if the store were running, and had given the proof in the file `path`."""
+    """Run bkctl as if the store were running, and the cluster had confirmed its replicas.
+
+    The file `path` has the `Proof` that the replicas are up to date, as MessagePack.
+    """
     from bkctl.__main__ import program
     from bkctl.raft import replayed_store
     from bkctl.raft.raft_apply import replayer

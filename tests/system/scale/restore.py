@@ -66,7 +66,7 @@ class Repository(LocalStorage):
 
 
 class Pd:
-    """A PD that has scattered every `step`-th Region, and whose other Regions stayed in place."""
+    """A fake PD with Regions split at `keys`, in which groups of adjacent Regions share stores."""
 
     members, cluster_id = "pd:2379", 1
 
@@ -151,7 +151,7 @@ def _ignore(*arguments):
 
 @dataclass(frozen=True)
 class Simulated:
-    """The CPU seconds of the plan and of one job, and what became of the jobs."""
+    """A simulated restore's CPU seconds for planning and per job, and its counts of work done."""
 
     plan_seconds: float
     job_seconds: float

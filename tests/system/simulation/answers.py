@@ -14,7 +14,10 @@ _ALL = ("--start-key", "00", "--end-key", "FF")
 
 
 def check_backup(site: Site, own: Published, dice: random.Random) -> None:
-    """Check the new backup `own`, and at random an older one, `get`, `latest` and a restore."""
+    """Check the new backup `own` against the model.
+
+    Sometimes also check another backup, `bkctl get`, the name `latest` and a restore.
+    """
     if site.asks_late:
         return
     check_scan(site, own)

@@ -119,7 +119,10 @@ class Target(NamedTuple):
 
 @contextmanager
 def target(made: Backup, directory: Path, **models: Json | None) -> Iterator[Target]:
-    """`models` replaces what TiDB creates for a table; it rejects a table whose model is None."""
+    """Yield a fake cluster with a TiDB, into which the backup `made` can be restored.
+
+    `models` overrides the TableInfo that TiDB creates, by table name; None rejects the table.
+    """
     opened(directory / "store-1")[0].close()
     with Cluster(directory, stores=1) as cluster:
         tidb = LivingTidb(cluster, filter(None, (made.models | models).values()))

@@ -24,7 +24,7 @@ def _redacting() -> Iterator[None]:
 
 
 def messages_with_keys() -> Iterator[tuple[str, str]]:
-    """Each text in the program that has a key in hexadecimal in it, made with KEY; and where."""
+    """Yield each of bkctl's f-strings with a hexadecimal key, filled with KEY, and its location."""
     for path in sorted(PACKAGE.rglob("*.py")):
         # Keys for people have their own way, which is to be tested below.
         if path.parent.name in ("proto", "bench") or path == PACKAGE / "ui/terminal/keys.py":

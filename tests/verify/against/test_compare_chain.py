@@ -40,7 +40,10 @@ def edit_report(folder: Path, changes: dict[str, Any]) -> None:
 
 @pytest.fixture
 def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
-    """One whose backups go by timestamps alone, as earlier releases did, and so can be wrong."""
+    """Return a chain that finds changes only by timestamp, as earlier releases did.
+
+    Its incremental backups can therefore miss changes.
+    """
     monkeypatch.setattr(
         taking,
         "find_timestamp_eligible_keys",
@@ -255,7 +258,7 @@ def test_an_uncommitted_raft_entry_in_a_backup_is_reported_as_the_cause(
 
 
 class History:
-    """What a store really went through, never collected: the truth about a chain's end."""
+    """A model with every version that a store ever had, unaffected by GC."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng, self.ts = rng, 10
@@ -277,7 +280,7 @@ class History:
         return self.versions[key][max(seen)] if seen else None
 
     def is_shown(self, key: bytes, end_ts: int, safe_point: int) -> bool:
-        """Whether a store that is collected up to there still tells what the key was."""
+        """Return whether the key's state at `end_ts` can still be read after GC at `safe_point`."""
         newest = max((ts for ts in self.versions[key] if ts <= safe_point), default=0)
         return newest <= end_ts and (safe_point <= end_ts or self.at(key, end_ts) is not None)
 
@@ -315,13 +318,13 @@ def test_errors_in_random_chains_are_found_if_the_store_can_reveal_them(
 
 
 class RawChain(Chain):
-    """The same of raw pairs."""
+    """A RawKV store, and a chain of backups of it."""
 
     def __init__(self, folder: Path, api_version: int) -> None:
         super().__init__(folder, api_version, is_raw=True)
 
     def put(self, key: bytes, value: bytes | None, ts: int = 0) -> None:
-        """Put a pair as it is stored; V2 keys have a timestamp behind them."""
+        """Put an already encoded value, or delete the key; with API V2, as the version `ts`."""
         if self.api_version == API_V2:
             key = encode(b"r\0\0\0" + key) + encode_ts(ts)
         self.opened.put_raw(key, value)

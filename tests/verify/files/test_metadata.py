@@ -52,13 +52,13 @@ def change_meta(folder: Path, change: Callable[[BackupMeta], BackupMeta]) -> Non
 
 
 def overwrite(path: Path, content: bytes) -> None:
-    """Without emptying it first: file systems write such a file out to the disk at once."""
+    """Overwrite a file without truncating it, which would make the file system flush it at once."""
     with path.open("r+b") as file:
         file.write(content)
 
 
 def forget_hash(folder: Path) -> None:
-    """Leave the report as runs wrote it that recorded no hash of backupmeta."""
+    """Remove the hash of backupmeta from the report, as in backups that did not record it."""
     report = json.loads((folder / "report.json").read_text())
     del report["backupmeta_sha256"]
     (folder / "report.json").write_text(json.dumps(report))
