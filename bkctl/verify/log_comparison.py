@@ -88,7 +88,9 @@ class _NoPairError(UsageError):
 
 
 class LogComparer:
-    """Adds comparisons to `found`, the verification of a log's files.
+    """Checks that replaying a log backup onto a base gives the data of later backups or stores.
+
+    The results are added to `found`, which starts as the result of verifying the log's files.
 
     A comparison that cannot be made, for lack of backups or keys, adds a notice.
     """
@@ -108,9 +110,10 @@ class LogComparer:
         self._open.close()
 
     def with_backups(self, names: Sequence[str] | None, *, is_optional: bool) -> None:
-        """Compare with each named backup, with the newest if `names` is empty, or else with all.
+        """Compare the replayed log backup with later backups, and add the results to `found`.
 
-        With `is_optional`, it is not worth a notice if the log leads to none of them.
+        `names` selects the backups: None means all, and an empty sequence the newest usable backup.
+        If no backup can be compared, a notice is added, unless the comparison `is_optional`.
         """
         usable = {each.name: each for each in later_backups(self._catalog, self._log)}
         before = self.found
@@ -133,9 +136,10 @@ class LogComparer:
             self.found = _with_remarks(self.found, notices=[notice])
 
     def with_stores(self, against: Against, base: str | None, known: ReplicaCheck | None) -> None:
-        """Compare with stores, from the backup `base` or the newest one that fits.
+        """Compare the replayed log backup with the stores, and add the result to `found`.
 
-        `known` is the comparison of their replicas, if it was made.
+        The log is replayed onto the backup `base`, by default the newest usable backup. `known` is
+        the result of comparing the stores' replicas with one another, if that was done.
         """
         with self._reporting("the stores"):
             request = self._request
@@ -191,10 +195,11 @@ class LogComparer:
     def _with_open_stores(
         self, against: Against, base: str | None, meta: BackupMeta, source: StoreSource
     ) -> Verification:
-        """Compare at the newest time that the log and the stores have.
+        """Compare the replayed log backup with the stores, at the latest time that both cover.
 
-        The file times of a copied store say nothing. So if the log turns out to have commits that
-        are later than all of the stores', the comparison is repeated for the stores' last commit.
+        The stores' time is estimated from file times, which are wrong for a copied store. So if the
+        log turns out to have commits after the stores' last commit, the comparison is repeated at
+        the timestamp of that commit.
         """
         stores = source.stores
         if not self._log.is_of_cluster(stores.ident.cluster_id):
@@ -256,7 +261,10 @@ class LogComparer:
 
     @contextlib.contextmanager
     def _replayed(self, bases: Sequence[BackupSummary], end_ts: int) -> Iterator[Replayed]:
-        """Yield the first of `bases` that a restore to `end_ts` accepts, with the log."""
+        """Yield the log backup up to `end_ts`, on top of the first usable backup in `bases`.
+
+        Raise UsageError if a restore would accept none of them, or _NoPairError if there are none.
+        """
         request, problems = self._request, []
         log = self._log
         for each in bases:
@@ -305,7 +313,11 @@ class LogComparer:
         results: Sequence[JobResult],
         counts: ReplayCounts,
     ) -> Verification:
-        """Add the `results` to `counts`, and return the verification with the comparison."""
+        """Return a copy of `self.found` with the outcome of one comparison of the replayed log.
+
+        The workers' `results` are added to `counts`, which `judge` turns into findings. `later`
+        names the backup that the log was compared with, or is None for stores.
+        """
         for each in results:
             counts.add(each.replayed or ReplayCounts())
         findings = tuple(judge.findings(counts.groups, explains=True))

@@ -15,7 +15,10 @@ _LEVELS = [level.value for level in Level]
 
 
 def record_backup(records: CheckRecords, backup: BackupSummary, found: Verification) -> None:
-    """Record the verification of `backup`, whose summary was read before the verification began."""
+    """Save the result `found` of verifying `backup` in the repository's records of checks.
+
+    The summary `backup` must have been read before the verification started.
+    """
     record_files(records, backup.subject, backup.findings, found)
     if found.damages or found.errors:
         return
@@ -44,7 +47,11 @@ def record_comparisons(records: CheckRecords, catalog: Catalog, found: Verificat
 def record_files(
     records: CheckRecords, subject: str, before: Sequence[OpenFinding], found: Verification
 ) -> None:
-    """Record the corrupt files of a backup or log; clear the findings `before` that are gone."""
+    """Save in the repository which files of the backup or log backup `subject` are corrupt.
+
+    `before` has the earlier findings, which are cleared if the verification `found` has disproved
+    them. If all files were checked and are valid, a passed check is recorded.
+    """
     records.update(subject, found.corrupt, list(_checked_again(before, found)))
     if not (found.corrupt or found.errors or found.part_read):
         level = Level.DEEP if found.level is Level.ROWS and found.status != "ok" else found.level

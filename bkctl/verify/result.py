@@ -95,7 +95,10 @@ class Verification(Struct, frozen=True):
         return "failed" if self.errors else "ok"
 
     def with_bases(self, bases: Sequence[Verification]) -> Verification:
-        """Return the result for the entire chain, given those of the base backups."""
+        """Return a copy of this result that also reports corrupt or unverified base backups.
+
+        `bases` are the results of verifying those backups.
+        """
         damages, errors = list(self.damages), list(self.errors)
         for base in bases:
             unusable = f"its base backup {base.name} is not usable: "

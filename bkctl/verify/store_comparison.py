@@ -107,7 +107,10 @@ class StoreComparison:
         return Compared(add_up_chain(found, counted, chain.is_collected), results, request.replicas)
 
     def _compare_replicas(self, request: SourceRequest, context: RunContext) -> ReplicaCheck | None:
-        """Compare several stores with one another, so that a backup is held to their majority."""
+        """Compare the stores' replicas with one another; return None if there is only one store.
+
+        The result lets the backup be compared with the data on which most replicas agree.
+        """
         if not request.others:
             return None
         if self._against.remote is not None:

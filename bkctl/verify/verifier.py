@@ -123,9 +123,9 @@ class Verifier:
         return self._catalog
 
     def newest(self, store_id: int | None = None, *, of_each_chain: bool = False) -> list[str]:
-        """Return the backup that `restore latest` takes, and then others that are also the newest.
+        """Return the names of the newest backups, starting with the choice of `restore latest`.
 
-        These are a later backup of the same data that is corrupt or partial, and, with
+        The list also has any later backup of the same data that is corrupt or partial, and, with
         `of_each_chain` or if `latest` is ambiguous, the newest backups of other data. `store_id`
         limits the choice to one store. Raise UsageError if there is no backup.
         """

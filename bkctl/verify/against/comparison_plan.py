@@ -118,7 +118,10 @@ def source_request(against: Against, meta: BackupMeta, jobs: int) -> SourceReque
 
 
 def check_stores(source: StoreSource, meta: BackupMeta) -> Assignment | None:
-    """Check the open stores; return where their keys are intact, if one of several is damaged.
+    """Check that the open stores can be compared with the backup that `meta` describes.
+
+    If one of several stores is corrupt, return which stores have the affected key ranges intact.
+    Otherwise return None.
 
     Raise CorruptionError if a Region's Raft log cannot be applied. If replicas are being selected,
     such a Region is skipped instead.
@@ -130,7 +133,9 @@ def check_stores(source: StoreSource, meta: BackupMeta) -> Assignment | None:
 
 
 def avoid_damage(parts: Iterable[Comparable], assignment: Assignment) -> Iterator[Comparable]:
-    """Split `parts`, so that keys are compared only with a replica that is current and undamaged.
+    """Split the ranges `parts`, so that each is compared only with a current, intact replica.
+
+    `assignment` says which store has that replica. A range without one gets a `trouble` message.
 
     Damage to a store must not be reported as a difference from the backup.
     """
@@ -195,7 +200,7 @@ def plan_comparison(
 
 
 def _in_scope(parts: _Parts, scope: KeySet) -> _Parts:
-    """Yield the subranges of `parts` that are in the backup's `scope`."""
+    """Clip each (key range, read settings) item to `scope`, the keys that the backup selected."""
     for segment, snapshot in parts:
         for keys in scope.within(segment.keys).ranges:
             yield replace(segment, start_key=keys.start_key, end_key=keys.end_key), snapshot

@@ -6,7 +6,8 @@
     later      a1  b3      d2      b differs: the log lacks the commit at 3
 
 Only values are compared, because a restore is right if a reader sees the same data. The commit
-timestamps explain a difference, and show when the later side cannot prove one.
+timestamps explain a difference, and show when it may be due to the later backup or store instead of
+the log.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ class ReplayFault(str, Enum):
 
 
 class KeyGroup(Struct, frozen=True, order=True):
-    """The rows of a table or partition, one of its indexes, or meta keys.
+    """Identifies the keys whose differences are counted together when a log backup is checked.
+
+    A group is the rows of a table or partition, the entries of one index, or TiDB meta keys.
 
     `table_id` is 0 for keys of no table, and `index_id` is 0 unless the keys are index entries.
     """
@@ -51,7 +54,10 @@ class KeyGroup(Struct, frozen=True, order=True):
 
 
 class DifferingKeyExample(Struct, frozen=True):
-    """A differing key. `commit_ts` is that of the later side's version, or 0 if it has none."""
+    """A key that differs between a replayed log backup and a later backup or store.
+
+    `commit_ts` is that of the key's version in the later backup or store, or 0 if it has none.
+    """
 
     raw_key: bytes
     fault: ReplayFault
@@ -59,9 +65,10 @@ class DifferingKeyExample(Struct, frozen=True):
 
 
 class GroupDifferences(Struct):
-    """The differing keys of one group.
+    """Counts and examples of the keys of one table or index that a replayed log gets wrong.
 
-    `first_ts` and `last_ts` bound the commits that only the later side has, or are 0.
+    `first_ts` and `last_ts` bound the commits that are in the later backup or store but not in the
+    log backup. They are 0 if there are no such commits.
     """
 
     counts: dict[ReplayFault, int] = {}
@@ -74,7 +81,7 @@ class GroupDifferences(Struct):
         return sum(self.counts.values())
 
     def add(self, other: GroupDifferences) -> None:
-        """Include the keys of `other`, which follow those counted so far."""
+        """Add the counts and examples of `other`, whose keys follow the keys counted so far."""
         for fault, count in other.counts.items():
             self.counts[fault] = self.counts.get(fault, 0) + count
         self.examples += other.examples[: MAX_EXAMPLES - len(self.examples)]
@@ -83,11 +90,12 @@ class GroupDifferences(Struct):
 
 
 class ReplayCounts(Struct):
-    """The result for some key ranges.
+    """The differences between a replayed log backup and its reference, a later backup or store.
 
-    - `undecided`: the differing keys whose state the later side cannot prove.
-    - `newest_ts`: the newest commit that was seen on the later side.
-    - `ahead_ts`: the newest replayed commit of a differing key that the later side lacks.
+    - `groups`: the keys that the replay gets wrong, by table or index.
+    - `undecided`: the differing keys for which the reference itself may be wrong.
+    - `newest_ts`: the newest commit that was seen in the reference.
+    - `ahead_ts`: the newest replayed commit of a differing key that the reference does not have.
     """
 
     groups: dict[KeyGroup, GroupDifferences] = {}
@@ -96,7 +104,7 @@ class ReplayCounts(Struct):
     ahead_ts: int = 0
 
     def add(self, other: ReplayCounts) -> None:
-        """Include the result of later key ranges."""
+        """Add the differences in `other`, whose key ranges follow the ranges counted so far."""
         for own, more in ((self.groups, other.groups), (self.undecided, other.undecided)):
             for group, tally in more.items():
                 own.setdefault(group, GroupDifferences()).add(tally)
@@ -105,11 +113,13 @@ class ReplayCounts(Struct):
 
 
 class Certainty(Struct, frozen=True):
-    """What the two sides can prove about the time `end_ts`.
+    """The limits of comparing a replayed log backup with a later backup or store, as of `end_ts`.
 
-    - `through`: the later side may lack commits after this, and any commit to `unsure` keys.
-    - `forgets`: the later side may have lost keys that were deleted or replaced after `end_ts`.
-    - `meta_since`: if the base has no meta keys, its end. Older meta keys are then not expected.
+    - `through`: the later backup or store may be missing commits after this timestamp.
+    - `unsure`: the keys for which it may be missing commits of any time.
+    - `forgets`: whether it may have lost keys that were deleted or replaced after `end_ts`.
+    - `meta_since`: the base backup's end timestamp, if the base has no TiDB meta keys. The replay
+      is then not expected to have older meta keys.
     """
 
     end_ts: int
@@ -120,7 +130,7 @@ class Certainty(Struct, frozen=True):
 
 
 class _KeyStates(Struct, frozen=True):
-    """For each differing key, whether one side has a value, and its last commit, or 0."""
+    """Two arrays with an item per key: whether it has a value, and its last commit_ts (or 0)."""
 
     exists: Mask
     commit_ts: U64
@@ -133,7 +143,11 @@ def count_differences(
     certainty: Certainty,
     advance: Advance,
 ) -> ReplayCounts:
-    """Compare `base` after the changes `logged` with `later`. Each may include deletes."""
+    """Apply the changes `logged` to the data `base`, and count the keys that differ from `later`.
+
+    All three are sorted streams of batches, which may include deletes. `certainty` decides which
+    differences prove a fault of the log backup. `advance` receives the keys and bytes read.
+    """
     found = ReplayCounts()
     for step in aligned([base, logged, later]):
         replayed, changes, theirs = (step.get(number) for number in range(3))
@@ -148,7 +162,10 @@ def count_differences(
 def _differing(
     ours: PairBatch | None, theirs: PairBatch | None
 ) -> tuple[ByteStrings, _KeyStates, _KeyStates]:
-    """Return the keys whose visible values differ, in order, and their state on each side."""
+    """Find the keys whose visible values differ between two batches; None is an empty batch.
+
+    Return (sorted keys, their states in `ours`, their states in `theirs`).
+    """
     if ours is None or theirs is None:
         keys = (ours or theirs or PairBatch.of([])).keys
     elif ours.keys.equals(theirs.keys):
@@ -166,7 +183,10 @@ def _differing(
 
 
 def _at(keys: ByteStrings, batch: PairBatch | None) -> tuple[_KeyStates, ByteStrings]:
-    """Return the state and the value of each of `keys`, which include those of `batch`."""
+    """Look up `keys` in `batch`, and return (each key's existence and commit_ts, its value).
+
+    `keys` must be sorted and include all keys of `batch`. The value of an absent key is arbitrary.
+    """
     if batch is None:
         return _KeyStates(np.zeros(len(keys), np.bool_), np.zeros(len(keys), np.uint64)), keys
     if len(batch) == len(keys):
@@ -207,7 +227,10 @@ def _tally(
     ours: _KeyStates,
     theirs: _KeyStates,
 ) -> None:
-    """Add the differing keys at the positions `rows` to the tallies of their groups."""
+    """Count the differing `keys` at the positions `rows` in `tallies`, by table or index.
+
+    `ours` has the keys' states after the log replay, and `theirs` in the later backup or store.
+    """
     faults = {
         ReplayFault.MISSING: ~ours.exists,
         ReplayFault.EXTRA: ~theirs.exists,
@@ -238,7 +261,7 @@ def _within(keys: ByteStrings, wanted: KeySet) -> Mask:
 
 
 def _groups(keys: ByteStrings) -> Iterator[tuple[KeyGroup, int, int]]:
-    """Yield each run of keys that belong to one group, with its bounds."""
+    """Split sorted keys by table and index, and yield (group, start position, stop position)."""
     first = 0
     while first < len(keys):
         key, stop = keys[first], first + 1

@@ -49,7 +49,12 @@ class Judge:
                 self._note(Handled.NOT_IN_BASE, table.full_name)
 
     def changed_definitions(self, expected: KeySet, *, has_all_tables: bool) -> ReplayCounts:
-        """Compare the tables' definitions, for a later backup that has no meta keys."""
+        """Return the tables whose schema after the log replay differs from the later backup's.
+
+        This is for a later backup that has schemas only in backupmeta, and no TiDB meta keys. Only
+        tables within the keys `expected` are compared. If that backup `has_all_tables`, a table
+        that exists only after the replay can also be a difference.
+        """
         ours = {each.id: each for each in self._replayed.tables}
         found = ReplayCounts()
 
@@ -77,7 +82,12 @@ class Judge:
         return found
 
     def undeleted_definitions(self, compared: KeySet) -> ReplayCounts:
-        """Find the definitions of a base without meta keys that only the log fails to delete."""
+        """Return a difference for each dropped table whose drop is missing from the log backup.
+
+        Such a table survives the replay unchanged, but is not in the later backup or store. This is
+        needed only if the base backup has no TiDB meta keys; otherwise the comparison of keys finds
+        it. Only tables whose meta key is in `compared` are considered.
+        """
         found, replayed = ReplayCounts(), self._replayed
         if replayed.has_meta_keys:
             return found
@@ -92,7 +102,10 @@ class Judge:
     def findings(
         self, tallies: dict[KeyGroup, GroupDifferences], *, explains: bool
     ) -> list[ReplayFinding]:
-        """Return those differences that a restore does not handle, users' tables first."""
+        """Return a finding for each table or index in `tallies` that a restore would get wrong.
+
+        User tables come first. With `explains`, the causes of the first findings are looked up.
+        """
         system = {e for t in self._tables if t.database.is_system for e in t.physical_ids}
         groups = sorted(
             self._wrong_groups(tallies),
@@ -156,12 +169,15 @@ def _one_key(key: bytes, fault: ReplayFault) -> GroupDifferences:
 
 
 def _document(table: TableInfo) -> Document:
-    """Parse a definition without keeping it, because there can be 100,000s."""
+    """Return a table's parsed schema without caching it, as there can be 100,000s of tables."""
     return replace(table).document
 
 
 def _outline(table: TableInfo) -> object:
-    """Return the parts of a definition that every version of br copies unchanged."""
+    """Return a table's name, partitions, indexes and columns, for comparing two schemas.
+
+    Only the fields that every version of br copies unchanged are included.
+    """
     columns = [
         [column.get(each) for each in _COLUMN_FIELDS]
         + [kind.get(each) for each in _TYPE_FIELDS if isinstance(kind := column.get("type"), dict)]

@@ -1,4 +1,4 @@
-"""Choose the backups that a log is checked with, and the keys that are compared."""
+"""Choose the backups that a log backup is checked against, and the keys that are compared."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ _LEAST_BYTES, _USUAL_BYTES = 8 << 20, 256 << 20
 
 
 def later_backups(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:
-    """Return the backups whose data the log reaches, best first.
+    """Return the backups that a replay of the log backup can be compared with, best first.
 
-    The best is the newest of the entire cluster that ends within the log. Of those that end later,
-    the log reaches only the recovery point.
+    The best is the newest backup of the entire cluster that ends within the log's time range. A
+    backup that ends after the log is included only if the log reaches its recovery point.
     """
     end_ts = log.range.end_ts
     found = (each for each in usable_bases(catalog, log) if each.facts.reach <= end_ts)
@@ -60,9 +60,10 @@ def later_backups(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:
 def bases_before(
     catalog: Catalog, log: LogBackup, ts: int, later: BackupSummary | None
 ) -> list[BackupSummary]:
-    """Return the backups that end in the log and before `ts`, best first.
+    """Return the backups onto which the log backup can be replayed up to `ts`, best first.
 
-    The best is the newest intact one with the keys of `later`, or of the whole cluster without it.
+    They end within the log's time range and before `ts`. The best is the newest intact backup that
+    covers the keys of the backup `later`, or the entire cluster if `later` is None.
     """
 
     def has_all_keys(backup: BackupSummary) -> bool:
@@ -125,7 +126,7 @@ class Replayed:
 
     @cached_property
     def has_meta_keys(self) -> bool:
-        """Whether the base has TiDB's meta keys, or is of a store without any."""
+        """Whether the base backup has TiDB's meta keys, or needs none because it has no tables."""
         return has_meta_keys(self.base) or not self.base_tables
 
     @cached_property
@@ -146,9 +147,10 @@ class Replayed:
         return GapFinder(self.log, base)
 
     def expected(self, tables: Sequence[TableInfo]) -> KeySet:
-        """Return the keys of those later `tables` that a restore from this base must get right.
+        """Return the keys that a restore from the base backup and the log must get right.
 
-        Without tables, the data is not TiDB's, and all keys that a log observes are returned.
+        `tables` are the tables of the later backup or store. If there are none, the data is not
+        TiDB's, and the result is all keys that both the base and a log backup cover.
         """
         in_base = self.base.coverage.complete_keys
         if not tables:
@@ -160,10 +162,11 @@ class Replayed:
         return (wanted & known) | META_KEYS
 
     def _created(self, tables: Sequence[TableInfo]) -> KeySet:
-        """Return the keys of the tables that the log alone must have.
+        """Return the keys of the tables that may be newer than the base, and so only in the log.
 
-        The log may have lost the DDL that shows which these are. But TiDB allocates IDs in
-        ascending order, so a backup of a whole cluster has each user table that is not newer.
+        The log may have lost the DDL that created them. But TiDB allocates IDs in ascending order,
+        and a base backup of an entire cluster has every older user table. Any other user table in
+        `tables` must then be new.
         """
         last = self.base.chain.backups[-1]
         scope = self.base.chain.summary(last).facts.scope
@@ -178,7 +181,10 @@ def _keys_of(tables: Iterable[TableInfo]) -> KeySet:
 
 
 def split_keys(keys: KeySet, files: Iterable[BackupFile], jobs: int) -> Iterator[ComparedRange]:
-    """Split `keys`, which are bounded, into pieces that have similar sizes in `files`."""
+    """Split `keys` into key ranges for `jobs` workers, each with a similar share of `files`.
+
+    The share is measured in bytes. `keys` must have an upper bound.
+    """
     ordered = sorted(
         (each for each in files if keys.meets(each.keys)), key=lambda each: each.start_key
     )
@@ -199,6 +205,6 @@ def split_keys(keys: KeySet, files: Iterable[BackupFile], jobs: int) -> Iterator
 
 
 def require_overlap(keys: KeySet, base: ChainReader, later: str) -> None:
-    """Raise UsageError if there are no table keys to compare."""
+    """Raise UsageError if `keys`, which `base` and `later` have in common, are only meta keys."""
     if not keys - META_KEYS:
         raise UsageError(f"backup {base.backups[-1]} and {later} have no table in common")

@@ -37,8 +37,9 @@ if TYPE_CHECKING:
 
 
 class ReplaySpec(Struct, frozen=True):
-    """The inputs of one comparison, which `token` identifies.
+    """The inputs for comparing a base backup plus a log backup with a later backup or stores.
 
+    - `token`: identifies the comparison.
     - `base`, `later`: the names of the chains' backups. `later` is empty for stores.
     - `start_ts`, `end_ts`: the log's commits in this time range are applied.
     """
@@ -54,7 +55,10 @@ class ReplaySpec(Struct, frozen=True):
 
 
 class ReplayReader:
-    """The chains and the log of a comparison, which a worker opens once. It must be closed."""
+    """Replays a log backup onto its base, and compares the result with a later backup or a store.
+
+    A worker opens one reader for all key ranges of a comparison. It must be closed.
+    """
 
     def __init__(self, spec: ReplaySpec, repository: StorageSpec, log: StorageSpec) -> None:
         self.spec = spec
@@ -65,7 +69,7 @@ class ReplayReader:
         self._log = LogWindow(opened, spec.start_ts, spec.end_ts, spec.work_dir)
 
     def salvaging(self) -> ReplayReader:
-        """Return a view that applies what remains of a damaged log."""
+        """Return a copy of this reader that skips corrupt log backup data instead of failing."""
         view = copy(self)
         view._log = replace(self._log, log=self._log.log.salvaging(LogSalvage()))
         return view
@@ -77,7 +81,7 @@ class ReplayReader:
     def compare_with_backup(
         self, keys: KeySet, certainty: Certainty, advance: Advance
     ) -> ReplayCounts:
-        """Compare `keys` with the later chain."""
+        """Replay the log for `keys`, and return the differences from the later backup chain."""
         later = self._later
         assert isinstance(later, ChainReader)
         if self._has_same_changes(later, keys, advance):
@@ -87,7 +91,10 @@ class ReplayReader:
     def compare_with_store(
         self, database: Database, keys: KeySet, certainty: Certainty, advance: Advance
     ) -> ReplayCounts:
-        """Compare `keys` with a store. Locks do not matter, because the log has only commits."""
+        """Replay the log for `keys`, and return the differences from the store `database`.
+
+        Transaction locks do not matter, because a log backup has only commits.
+        """
         newest_ts = 0
 
         def stored() -> Iterator[PairBatch]:
@@ -121,9 +128,10 @@ class ReplayReader:
                 yield version
 
     def _has_same_changes(self, later: ChainReader, keys: KeySet, advance: Advance) -> bool:
-        """Return whether `later` only adds the log's changes to the base, which is then not read.
+        """Return whether the chain `later` is the base chain plus exactly the logged changes.
 
-        This makes the check of an incremental backup cost as much as its changes.
+        Only `keys` are compared. If True, the base need not be read, so the cost of checking an
+        incremental backup depends only on the size of its changes.
         """
         last = len(self._base.backups) - 1
         if later.backups[: last + 1] != self._base.backups:

@@ -58,11 +58,12 @@ class Handled(str, Enum):
 class LogComparison(Struct, frozen=True):
     """The result of comparing the backup `base` plus a log with the backup `later`, or with stores.
 
-    - `keys`: the keys that were read on the later side.
-    - `handled`: the names of the tables and indexes that are no finding, by reason.
-    - `undecided`: the differing keys whose state at `end_ts` the later side cannot prove.
+    - `keys`: the number of keys read from the later backup or the stores.
+    - `handled`: the names of the tables and indexes whose differences are not reported, by reason.
+    - `undecided`: the differing keys whose state at `end_ts` the later backup or stores may have
+      wrong.
     - `is_complete`: whether all key ranges could be read.
-    - `names`: the tables, by which keys are shown.
+    - `names`: the table names, for displaying keys.
     """
 
     base: str

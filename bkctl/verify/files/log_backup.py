@@ -134,7 +134,7 @@ class LogChecker:
         )
 
     def _check_files(self, times: LogRange, migrations: Migrations) -> list[DataFile]:
-        """Check the files that the metadata lists, and return the others."""
+        """Check the log data files that `.meta` files list, and return the unlisted data files."""
         # TiKV writes a data file before its metadata, so this order is safe while the task runs.
         names = list_metadata(self._storage, self._backup_dir)
         sizes = list_log_files(self._storage, self._backup_dir, LOG_DATA_FOLDER)
@@ -166,7 +166,7 @@ class LogChecker:
     def _check_compactions(
         self, log: LogRange, migrations: Migrations, names: list[str], sizes: dict[str, int]
     ) -> None:
-        """Check the SST files that stand in for deleted data files."""
+        """Check the SST files into which br has compacted log data files, which they replace."""
         storage, backup_dir, times = self._storage, self._backup_dir, _commit_times(log)
         compactions = Compactions(storage, backup_dir, migrations, names, log.start_ts)
         first = self._first_needed if log.is_truncated else 0
@@ -214,7 +214,11 @@ class LogChecker:
         ]
 
     def _report_absent(self, times: LogRange) -> None:
-        """Report the missing files, except those that a truncation removed before their `.meta`."""
+        """Report the log data files that a `.meta` file lists but that do not exist.
+
+        Files that are not needed after a truncation of the log are not reported, because a
+        truncation can delete data files before their `.meta` files.
+        """
         for path, parts in self._absent.items():
             needed = [
                 part
@@ -227,7 +231,10 @@ class LogChecker:
                 self._add(path, "is missing", min(part.min_ts for part in needed))
 
     def _check_unlisted(self, files: list[DataFile], times: LogRange) -> None:
-        """Report the files that have commits, or values of commits, that no listed file has."""
+        """Report the unlisted data `files` that a restore needs, which suggests a lost `.meta`.
+
+        A file is needed if it has a commit, or a committed value, that no listed file has.
+        """
         log = LogBackup(self._storage, self._backup_dir, self._keys)
         # Damage to the listed files is reported already.
         check = log.salvaging(LogSalvage()).damage_check(self._work_dir)
@@ -250,7 +257,10 @@ class LogChecker:
             )
 
     def _is_committed(self, log: LogBackup, values: Missing) -> bool:
-        """Return whether a logged commit needs a value in the key range of an unlisted file."""
+        """Return whether a commit in the log needs a default CF value from an unlisted data file.
+
+        `values` has the key range and the timestamp of the values that no listed file has.
+        """
         salvage, keys, times = LogSalvage(), values.keys, log.range
         after_ts = max(times.start_ts, values.ts)
         view = log.salvaging(salvage)
@@ -289,7 +299,10 @@ class LogChecker:
             self._report(path, e, min_ts)
 
     def _check_values(self, times: LogRange) -> None:
-        """Read all versions, one table at a time, which limits the size of temporary files."""
+        """Report Put records in the log backup whose default CF value is missing.
+
+        The log is read one table at a time, which limits the size of temporary files.
+        """
         log = LogBackup(self._storage, self._backup_dir, self._keys)
         starts = [table_prefix(id) for id in sorted(self._table_ids) if 0 < id <= MAX_TABLE_ID]
         for start, end in pairwise([b"", *starts, b""]):
@@ -313,7 +326,11 @@ def _commit_times(log: LogRange) -> TimestampRange:
 
 
 def _check_records(part: LogPart, records: Records) -> None:
-    """Raise CorruptionError if a record is outside the bounds by which readers skip parts."""
+    """Raise CorruptionError if a log record is outside the key or time bounds in its metadata.
+
+    `part` is the section of a data file that holds `records`. Readers skip sections by these
+    bounds, so they would miss such a record.
+    """
     info, has_writes = part.info, part.is_write and part.adds_versions
     for key, value in records:
         is_within = (

@@ -36,14 +36,20 @@ _MOST_NAMED = 8
 
 
 class VerifyWorkers:
-    """A pool of at most `jobs` local workers, which start when they are needed, and the `hosts`."""
+    """Runs verification jobs in at most `jobs` local processes, or on the remote `hosts`.
+
+    The local processes start when they are needed.
+    """
 
     def __init__(self, jobs: int, hosts: BackupHosts | None = None) -> None:
         self.jobs, self.hosts = jobs, hosts
         self.pool = WorkerPool(run_verify_job)
 
     def hosts_reaching(self, *wanted: tuple[StorageSpec, Sequence[str]]) -> Workers | None:
-        """Return the hosts that read each storage's named objects, or None to work locally."""
+        """Return the workers of the hosts that can read `wanted`, or None to work locally.
+
+        Each item of `wanted` is a storage and the names of objects to try in it.
+        """
         return None if self.hosts is None else self.hosts.reaching(*wanted)
 
     def run(
@@ -93,7 +99,7 @@ def has_plain_keys_in(meta: BackupMeta) -> bool:
 
 
 class _ComparisonReads:
-    """Tracks the key ranges that comparisons still read, so that other files can be released."""
+    """Tracks the key ranges left to compare, so that store snapshots can release unneeded files."""
 
     def __init__(
         self,

@@ -52,9 +52,10 @@ class CompareJob(Struct, frozen=True):
 
 
 class ReplayJob(Struct, frozen=True):
-    """A job that compares a base backup plus a log with a later side, in the `keys` of `segment`.
+    """A job that compares a base backup plus a log backup with a later backup or a store.
 
-    If that side is a store, `store` has the directory of its snapshot and its own path.
+    It compares the `keys` within the key range `segment`. For a store, `store` is (directory of its
+    snapshot, path of the store).
     """
 
     number: int

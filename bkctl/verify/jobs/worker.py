@@ -54,7 +54,7 @@ class _OpenedDatabase:
 
 
 class _OpenedReplay:
-    """Caches the chains and the log's index for the further key ranges of a comparison."""
+    """Caches a worker's open backup chains and log backup, for comparing further key ranges."""
 
     def __init__(self) -> None:
         self._reader: ReplayReader | None = None

@@ -1,4 +1,4 @@
-"""Compare all rows with their indexes and counters in one pass over a source."""
+"""Compare all rows with their indexes and ID counters, in one scan of a backup or of stores."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ TABLE_KEYS = KeySet((KeyRange(TABLE, b"u"),))
 
 
 class Suspect(Struct, frozen=True):
-    """An index that differs from its rows; `keys` are those of both, if they can be matched."""
+    """An index that does not match its table's rows, and whose faulty rows are yet to be found.
+
+    `keys` covers the rows and the index entries. It is None if only their counts can be compared.
+    """
 
     part: PartId
     finding: IndexFinding
@@ -39,9 +42,10 @@ class Suspect(Struct, frozen=True):
 
 
 class Summed(Struct, frozen=True):
-    """The result of the first pass.
+    """The counts and hash sums from the first scan of all rows and index entries.
 
-    `read` are the keys that were read and are certain, and `damaged` some of the others.
+    `read` are the keys that were read and are reliable. `damaged` are the keys that are lost,
+    omitted or uncertain, or whose scan failed.
     """
 
     totals: FirstPassTotals
@@ -50,7 +54,9 @@ class Summed(Struct, frozen=True):
 
 
 class TableFindings(Struct, frozen=True):
-    """What the first pass shows of one table. The report does not have the `suspects` yet.
+    """The result of checking one table in the first scan of its rows and index entries.
+
+    `suspects` are the indexes that do not match the rows; they are not in `report` yet.
 
     `may_lag` means that the table was read from replicas that may lack recent writes.
     """
@@ -64,7 +70,7 @@ class TableFindings(Struct, frozen=True):
 
 
 def summed(source: PlannedSource, result: RunResult) -> Summed:
-    """Add up the summaries of a first pass, and remove them from `result`."""
+    """Add up the per-range totals of a scan of rows and indexes, and remove them from `result`."""
     totals = FirstPassTotals()
     while result.contents:
         totals.merge(msgspec.msgpack.decode(result.contents.pop().digest, type=FirstPassTotals))
@@ -81,7 +87,10 @@ def judge(tables: CheckedTables, sums: Summed) -> Iterator[TableFindings]:
 
 
 def combined(reports: Sequence[RowReport], skipped: Iterable[SkippedCheck] = ()) -> RowReport:
-    """Return the sum of reports, with what the tables' definitions have excluded (`skipped`)."""
+    """Merge reports of row checks into one report.
+
+    `skipped` adds the checks that were not attempted because of the tables' schemas.
+    """
     found = [each for report in reports for each in report.skipped]
     absent = {(e.place.database, e.place.table) for e in found if e.reason is Skip.NOT_COVERED}
     found += (each for each in skipped if (each.place.database, each.place.table) not in absent)
@@ -150,7 +159,11 @@ class _TableFindings:
     def _index(
         self, table: CheckedTable, checked: CheckedIndex, owner: int, row_ids: tuple[int, ...]
     ) -> bool:
-        """Compare index entries under table ID `owner` with rows; return False if skipped."""
+        """Compare the index `checked` with its rows, record any mismatch, and return True.
+
+        The entries are stored under the table or partition ID `owner`, and the rows under the IDs
+        `row_ids`. Return False if either could not be read or decoded completely.
+        """
         part, rows = (owner, checked.index.id), [(each, ROWS) for each in row_ids]
         self._note_undecodable(table, owner, checked)
         tally = self._totals.tallies.get(part, FingerprintBalance())

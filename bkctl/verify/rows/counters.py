@@ -21,7 +21,10 @@ HANDLE = 0
 
 
 class Counter(Struct, frozen=True, array_like=True):
-    """A counter whose next value must exceed the bits `mask` of a column in every row."""
+    """A table's ID allocator, such as AUTO_INCREMENT, and the column that it fills.
+
+    In every row, `column value & mask` must be less than `next_value`.
+    """
 
     name: str
     column_id: int
@@ -29,12 +32,15 @@ class Counter(Struct, frozen=True, array_like=True):
     next_value: int
 
     def is_behind(self, highest: int) -> bool:
-        """Return whether a row has reached the counter. An exhausted one allocates nothing."""
+        """Return whether `highest`, the greatest ID in the rows, has reached the next value.
+
+        Return False for an exhausted counter, because it allocates no more IDs.
+        """
         return highest >= self.next_value and self.next_value not in (MAX_SIGNED, MAX_UNSIGNED)
 
 
 def counters_of(table: Table, *, has_separate: bool) -> list[Counter]:
-    """Return the counters of a table whose definition has their next values.
+    """Return a table's ID counters, except those whose next value is not recorded in `table`.
 
     With `has_separate`, AUTO_INCREMENT does not share the counter of the row IDs.
     """

@@ -62,7 +62,7 @@ class Rows:
                 check_values(column, cells.values, cells.is_null)
 
     def fingerprints(self, checked: CheckedIndex) -> U64:
-        """Return the fingerprint of each row's entry in an index."""
+        """Return for each row the hash that its entry in the index `checked` must have."""
         state = self.targets
         columns = indexed_columns(self._table, checked.index)
         for column, part in zip(columns, checked.index.columns, strict=True):
@@ -125,7 +125,7 @@ class IndexBatch:
         return b"t" + self._parts.table_ids[number] + b"_r" + self._handles[number]
 
     def fingerprints(self) -> U64:
-        """Return the fingerprint of each entry."""
+        """Return a hash of each index entry's partition, handle and indexed values."""
         index, state = self._checked.index, self.targets
         places, data = self._parts.restored()
         with _among(places):
@@ -145,7 +145,11 @@ class IndexBatch:
     def _hashes(
         self, column: Column, length: int, in_key: ByteStrings, own: I64, restored: ByteStrings
     ) -> U64:
-        """Hash a column of the keys, together with the `restored` data of the entries `own`."""
+        """Return a hash of each index entry's value of `column`, to compare with the row's value.
+
+        `in_key` has the values from the index keys. `restored` has TiDB's restored data, only for
+        the entries at the positions `own`. `length` is the index's prefix length, or -1.
+        """
         if hashing.has_sort_key(column):
             # For a column of the primary key, the restored data can exceed the index's prefix.
             restored = hashing.prefixes(column, restored, length)
@@ -167,7 +171,11 @@ class IndexBatch:
         return hashes
 
     def _check_form(self, rest: I64) -> None:
-        """Check that exactly the entries with unique values have no handle in the key."""
+        """Raise DamagedRowError if an index entry stores its row handle in the wrong place.
+
+        The handle belongs in the value if the index is unique and no indexed column is NULL, and
+        otherwise in the key. `rest` has the number of bytes after the indexed columns in each key.
+        """
         index, is_distinct = self._checked.index, self._parts.is_distinct
         must_be = np.full(len(rest), index.is_unique)
         for cells in self._values:
@@ -182,7 +190,10 @@ class IndexBatch:
 
 
 def _has_space_counts(table: Table) -> bool:
-    """Return whether restored data has only the number of a padded string's trailing spaces."""
+    """Return whether the table's index values store only a trailing-space count per `_bin` string.
+
+    Otherwise, TiDB's restored data in an index value has the entire string.
+    """
     return table.is_common_handle and table.common_handle_version == 1
 
 
@@ -206,7 +217,7 @@ def _present(places: I64, cells: Cells) -> tuple[I64, ByteStrings]:
 
 
 def _with_slack(values: ByteStrings) -> ByteStrings:
-    """Return strings whose buffer may be read a few bytes beyond each of them."""
+    """Return `values`, copied if necessary so that the buffer has 8 bytes after the last string."""
     if int((values.starts + values.lengths).max(initial=0)) + 8 <= len(values.data):
         return values
     return ByteStrings(np.concatenate((values.data, SLACK)), values.starts, values.lengths)
@@ -214,7 +225,10 @@ def _with_slack(values: ByteStrings) -> ByteStrings:
 
 @contextmanager
 def _among(places: I64) -> Iterator[None]:
-    """Convert the position in a DamagedRowError from among `places` to the entire batch."""
+    """Renumber the row in a DamagedRowError from a `with` block that handles a subset of a batch.
+
+    `places` has the subset's positions in the batch, so row `n` becomes row `places[n]`.
+    """
     try:
         yield
     except DamagedRowError as e:

@@ -31,7 +31,11 @@ class UnreadKeysError(BkctlError):
 
 
 def located(source: PlannedSource, verdicts: Sequence[TableFindings], scan: Scan) -> RowReport:
-    """Return the tables' report, with examples of faulty rows if further scans can find them."""
+    """Merge the per-table results `verdicts` into a report, with examples of faulty rows.
+
+    The examples come from scanning the mismatched indexes and their rows again. If those keys
+    cannot be read, the report has the error instead.
+    """
     suspects = [each for verdict in verdicts for each in verdict.suspects]
     try:
         found = RowReport(mismatches=tuple(_locate(source, suspects, scan)))
@@ -41,7 +45,9 @@ def located(source: PlannedSource, verdicts: Sequence[TableFindings], scan: Scan
 
 
 def _locate(source: PlannedSource, suspects: Sequence[Suspect], scan: Scan) -> list[IndexFinding]:
-    """Return the findings, the first ones with counts and examples.
+    """Scan mismatched indexes and their rows again, and return a finding for each index.
+
+    Up to `MOST_LOCATED` findings get counts and examples of the faulty rows and entries.
 
     An index that no longer differs is left out: its replica has caught up since the first pass.
     """
@@ -81,7 +87,11 @@ def _locate(source: PlannedSource, suspects: Sequence[Suspect], scan: Scan) -> l
 
 
 def _summaries(source: PlannedSource, keys: KeySet, scan: Scan, **task: Any) -> Iterator[bytes]:
-    """Scan `keys` in portions, and yield the summaries of their ranges."""
+    """Scan `keys`, several key ranges at a time, and yield each range's encoded result.
+
+    `task` has the `RowCheckPass` fields that say what to compute. Raise UnreadKeysError if some
+    keys cannot be read.
+    """
     planned = (KeyRange(each.raw_start_key, each.raw_end_key) for each in source.ranges)
     starts = [each.start_key for each in planned if keys.meets(each)][_PORTION::_PORTION]
     for start, end in zip([b"", *starts], [*starts, b""], strict=True):
@@ -94,7 +104,10 @@ def _summaries(source: PlannedSource, keys: KeySet, scan: Scan, **task: Any) -> 
 
 
 def _examples(listed: Sequence[ListedRow]) -> Iterator[FaultExample]:
-    """Yield the first fault among a row and the entries that point to it."""
+    """Yield the first mismatch, if any, between one row and the index entries that point to it.
+
+    `listed` has those entries, and the row unless it is missing.
+    """
     row = next((each for each in listed if not each.entry_key), None)
     entries = sorted((each for each in listed if each.entry_key), key=lambda each: each.entry_key)
     if row is None:

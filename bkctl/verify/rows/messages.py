@@ -1,4 +1,4 @@
-"""Define what the workers return for a key range in each pass of the check."""
+"""Define what workers return for a key range when they check rows against indexes."""
 
 from __future__ import annotations
 
@@ -15,21 +15,25 @@ PartId = tuple[int, int]
 
 
 class FingerprintBalance(Struct, array_like=True, gc=False):
-    """The numbers of rows and entries, and the rows' fingerprints minus the entries'."""
+    """The counts of a table's rows and an index's entries, and a checksum that compares them.
+
+    `total` is the sum of the hashes expected from the rows minus the sum of the entries' hashes,
+    modulo 2^64. It is 0 if the index matches the rows.
+    """
 
     rows: int = 0
     entries: int = 0
     total: int = 0
 
     def add(self, rows: int, entries: int, total: int) -> None:
-        """Add the counts and fingerprints of further keys."""
+        """Add row and index entry counts, and `total`, the difference of their hash sums."""
         self.rows += rows
         self.entries += entries
         self.total = (self.total + total) % (1 << 64)
 
 
 class FirstPassTotals(Struct, array_like=True):
-    """The result of the first pass, for one range or for all.
+    """The counts and hash sums from the first scan of rows and indexes, in one key range or all.
 
     - `highest`: the greatest allocated value by table ID and number of the counter.
     - `errors`: by table ID, why the table could not be checked.
@@ -44,11 +48,14 @@ class FirstPassTotals(Struct, array_like=True):
     size: int = 0
 
     def tally(self, part: PartId) -> FingerprintBalance:
-        """Return the tally of the rows or of an index, which starts at zero."""
+        """Return the running totals of a table's rows or of one index, creating them if needed.
+
+        `part` is (table or partition ID, index ID or `ROWS`).
+        """
         return self.tallies.setdefault(part, FingerprintBalance())
 
     def note_highest(self, counter: tuple[int, int], value: int) -> None:
-        """Record a value that a counter has allocated."""
+        """Keep the greatest ID seen in the rows for `counter`, a (table ID, counter index) pair."""
         self.highest[counter] = max(value, self.highest.get(counter, 0))
 
     def merge(self, other: FirstPassTotals) -> None:
@@ -65,7 +72,11 @@ class FirstPassTotals(Struct, array_like=True):
 
 
 class ListedRow(Struct, frozen=True, array_like=True):
-    """A row, or with `entry_key` an entry that points to it, with its fingerprint for an index."""
+    """A row that may not match an index or, if `entry_key` is set, an entry that points to it.
+
+    `part` identifies the index. `fingerprint` is the hash of the entry or, for a row, the hash that
+    its entry must have.
+    """
 
     part: PartId
     row_key: bytes

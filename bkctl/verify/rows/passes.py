@@ -37,7 +37,7 @@ _MOST_ENTRIES_OF_ROW = 4
 
 
 class _Pass(RangeSummary):
-    """Passes each batch of a listed table's rows or entries to `take`."""
+    """The base class of scans that pass each batch of table rows or index entries to `take`."""
 
     room = _BATCH_BYTES
 
@@ -75,21 +75,24 @@ class _Pass(RangeSummary):
         keys: ByteStrings,
         values: ByteStrings,
     ) -> None:
-        """Process rows, or entries of the index `checked`."""
+        """Process a batch of entries of the index `checked`, or of rows if `checked` is None."""
         raise NotImplementedError
 
     def finish(self) -> list[PendingFile]:
         return []
 
     def abandon(self) -> None:
-        """Do nothing, because there are no files."""
+        """Do nothing: unlike a backup, this scan has no unfinished output files to delete."""
 
     def discard(self) -> None:
-        """Do nothing, because there are no files."""
+        """Do nothing: unlike a backup, this scan has no output files to delete."""
 
 
 class Summing(_Pass):
-    """A scan that computes `FirstPassTotals`. A few undecodable keys end a table or index early."""
+    """A scan that counts rows and index entries and sums their hashes, as `FirstPassTotals`.
+
+    After a few keys of a table or index fail to decode, the rest of its keys are skipped.
+    """
 
     def __init__(self, tables: CheckedTables, *, reads_all: bool) -> None:
         super().__init__(tables, reads_all=reads_all)
@@ -147,7 +150,7 @@ class Summing(_Pass):
 
 
 class _Examining(_Pass):
-    """Passes the fingerprints of the `wanted` indexes to `examine`."""
+    """A scan that hashes the `wanted` indexes' entries and rows, and passes them to `examine`."""
 
     def __init__(self, tables: CheckedTables, wanted: Collection[PartId]) -> None:
         super().__init__(tables)
@@ -171,12 +174,12 @@ class _Examining(_Pass):
             self.examine(part, entries, entries.fingerprints())
 
     def examine(self, part: PartId, batch: Rows | IndexBatch, fingerprints: U64) -> None:
-        """Process the fingerprints that rows or entries have for one index."""
+        """Process a batch of rows or entries of the index `part`, with one hash for each."""
         raise NotImplementedError
 
 
 class Sketching(_Examining):
-    """A scan that produces an encoded `Sketch` of the fingerprints of each index."""
+    """A scan that builds a `Sketch` per index: a fixed-size summary that reveals unmatched rows."""
 
     def __init__(self, tables: CheckedTables, wanted: Collection[PartId]) -> None:
         super().__init__(tables, wanted)

@@ -1,4 +1,4 @@
-"""Run one pass of the check over some keys of a source."""
+"""Scan keys of a backup or of stores on workers, to check rows against indexes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Scan = Callable[..., "RunResult"]
 
 @contextlib.contextmanager
 def sharing(tables: CheckedTables, context: RunContext, work_dir: Path | None) -> Iterator[Path]:
-    """Make the tables available to the workers, and yield the path of their file."""
+    """Write the table schemas to a temporary file that the workers can read, and yield its path."""
     with PrivateFolder("bkctl-rows-", work_dir) as folder:
         path = folder / "tables"
         with temp_file_errors(folder):
@@ -42,7 +42,9 @@ def sharing(tables: CheckedTables, context: RunContext, work_dir: Path | None) -
 def scanning(
     source: PlannedSource, tables: CheckedTables, context: RunContext, work_dir: Path | None
 ) -> Iterator[Scan]:
-    """Make the tables available to the workers, and yield a function that runs a pass.
+    """Share the table schemas with the workers, and yield a function that scans `source`.
+
+    The function takes the keys to scan, and `RowCheckPass` fields that say what to compute.
 
     The function raises CancelledError, and the error of a host that made a range fail.
     """
@@ -63,7 +65,7 @@ def scanning(
 
 
 def read_keys(source: PlannedSource, result: RunResult) -> KeySet:
-    """Return the keys that a scan has read, and of which none is lost or uncertain."""
+    """Return the keys that a scan has read, without the keys that are lost or uncertain."""
     done = KeySet.of(KeyRange(e.raw_start_key, e.raw_end_key) for e in result.done_ranges)
     damaged = (*source.lost, *source.omitted, *source.uncertain, *result.lost, *result.uncertain)
     return done - KeySet.of(each.keys for each in damaged)

@@ -26,13 +26,16 @@ _SPARE_BITS = np.uint64(16)
 
 
 def shortened(hashes: U64) -> I64:
-    """Return the part of each hash that a sketch keeps."""
+    """Truncate 64-bit hashes to the high bits that a `Sketch` stores."""
     kept: I64 = (hashes >> _SPARE_BITS).view(np.int64)
     return kept
 
 
 class Remainder(Struct, frozen=True):
-    """The rows and entries without a match, and the shortened targets of some of them."""
+    """The numbers of rows without an index entry, and of index entries without a row.
+
+    They are estimates unless `is_exact`. `targets` has truncated hashes of some affected row keys.
+    """
 
     rows: int
     entries: int
@@ -41,25 +44,36 @@ class Remainder(Struct, frozen=True):
 
 
 class Sketch:
-    """A sum of fingerprints, which does not depend on their order."""
+    """A fixed-size summary of row and index entry hashes, in which matching pairs cancel out.
+
+    It consists of invertible Bloom lookup tables, and does not depend on the order of the hashes.
+    """
 
     def __init__(self) -> None:
         self._cells = np.zeros(_SHAPE, np.int64)
 
     def add(self, targets: U64, fingerprints: U64, count: int) -> None:
-        """Add each fingerprint `count` times: 1 for rows, and -1 for entries."""
+        """Add the hashes `fingerprints` of rows (`count` is 1) or index entries (`count` is -1).
+
+        `targets` has the hash of the row key to which each fingerprint belongs.
+        """
         _add(self._cells, shortened(targets), shortened(fingerprints), count)
 
     def encode(self) -> bytes:
-        """Return the sketch for `merge`."""
+        """Serialize the sketch, so that another process can pass it to `merge`."""
         return zlib.compress(self._cells.astype("<i8").tobytes(), 1)
 
     def merge(self, encoded: bytes) -> None:
-        """Add another sketch."""
+        """Add the contents of another sketch, as serialized by `encode`."""
         self._cells += np.frombuffer(zlib.decompress(encoded), "<i8").reshape(_SHAPE)
 
     def remainder(self) -> Remainder:
-        """Read the levels from the sparsest one down, until one has too many fingerprints."""
+        """Return how many rows and index entries have no match, with some of their row key hashes.
+
+        The sketch's lookup tables sample 1/2, 1/4, ... of the hashes, and are decoded sparsest
+        first. If a table is too full to decode, the counts are extrapolated from the sparser
+        tables.
+        """
         cells, counts, targets = self._cells.copy(), list[int](), list[int]()
         scale = 1
         for level in reversed(range(_LEVELS)):
@@ -90,7 +104,11 @@ def _add(cells: I64, targets: I64, prints: I64, count: int) -> None:
 
 
 def _peel(cells: I64, level: int) -> Iterator[tuple[int, int]]:
-    """Remove the fingerprints that are alone in a cell; yield the target and count of each."""
+    """Decode the invertible Bloom lookup table number `level`, removing its items from `cells`.
+
+    Yield (truncated row key hash, count) for as long as some cell holds a single item. The count is
+    positive for a row and negative for an index entry.
+    """
     for _ in range(_TABLES * _CELLS):
         own = cells[:, level, cells[_COUNT, level] != 0]
         counts = own[_COUNT]

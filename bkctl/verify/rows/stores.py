@@ -46,7 +46,7 @@ _LOCKED_SCHEMAS = "a transaction has locked TiDB's schemas"
 
 
 class FirstPass:
-    """The check of all tables in the stores of the plan `read`.
+    """Checks the rows of stores against their indexes, during the caller's scan of plan `read`.
 
     Scan the plan within `summing`, pass the result to `take`, close the stores, and call `finish`.
     A failure of the check is part of its report, and is not raised.
@@ -70,7 +70,7 @@ class FirstPass:
 
     @contextlib.contextmanager
     def summing(self, context: RunContext) -> Iterator[RowCheckPass | None]:
-        """Yield the consumer for the scan, or None if the schemas could not be read."""
+        """Yield the scan task that hashes rows and indexes, or None if schemas are unreadable."""
         if self._tables is None:
             yield None
             return
@@ -78,7 +78,11 @@ class FirstPass:
             yield RowCheckPass(path, reads_all=True)
 
     def take(self, result: RunResult, newest_ts: int) -> tuple[int, int] | None:
-        """Judge the tables; return the number and bytes of all keys if `summing` has read them."""
+        """Compare each table with its indexes from the scan's `result`, and keep the findings.
+
+        `newest_ts` is the stores' newest commit. Return the (count, bytes) of the scanned key-value
+        pairs, or None if the schemas were unreadable and nothing was checked.
+        """
         self._newest_ts = newest_ts
         if self._tables is None:
             return None
@@ -90,7 +94,7 @@ class FirstPass:
         return sums.totals.kvs, sums.totals.size
 
     def finish(self, request: SourceRequest, context: RunContext) -> RowReport:
-        """Open the stores of `request` again if some tables need it, and return the report."""
+        """Return the report, after reading mismatched or locked tables again from new snapshots."""
         again = {
             table_id: each
             for table_id, each in self._verdicts.items()
@@ -119,7 +123,11 @@ class FirstPass:
         return combined([*reports, *(each.report for each in kept)], self._skipped)
 
     def _second_ts(self, again: dict[int, TableFindings]) -> int:
-        """Return a timestamp whose commits have arrived, and that GC is unlikely to have passed."""
+        """Return the timestamp at which to read the tables in `again` a second time.
+
+        It is old enough for its commits to have reached the replicas, and recent enough that GC is
+        unlikely to have passed it.
+        """
         end_ts = self._job.scope.end_ts
         may_lag = any(each.may_lag for each in again.values())
         if self._newest_ts and (may_lag or self._is_live):
@@ -145,7 +153,11 @@ def _failed(error: BkctlError) -> RowReport:
 def _tables(
     source: StoreSource, found: CheckedPlan, read: ReadPlan, ts: int, ids: Collection[int] = ()
 ) -> tuple[CheckedTables, list[SkippedCheck]]:
-    """Return the tables with these `ids`, or all tables."""
+    """Read the stores' schemas as of `ts`, and return (tables to check, checks to skip).
+
+    `ids` selects the tables; if it is empty, all are selected. Raise _DamagedSchemasError if TiDB's
+    meta keys are incomplete.
+    """
     damaged = KeySet.of(each.keys for each in (*read.lost, *read.uncertain, *read.cover.uncovered))
     if (damaged | _keys(each.backup_range for each in read.refused)).meets(_META_KEYS):
         raise _DamagedSchemasError(DAMAGED_SCHEMAS)
@@ -154,7 +166,10 @@ def _tables(
 
 
 def _check_again(first: dict[int, TableFindings], source: StoreSource) -> RowReport:
-    """Check the tables of `first`, or all if it is empty, and find examples where they differ."""
+    """Check tables against their indexes a second time, and report examples of faulty rows.
+
+    `first` maps the IDs of these tables to their first results. If it is empty, check all tables.
+    """
     scope = source.request.scope.checked_of(source.stores.ident.api_version, source.stores.path)
     found = source.check(scope)
     gc = check_gc(source.request, scope, source.stores)
@@ -182,7 +197,10 @@ def _check_again(first: dict[int, TableFindings], source: StoreSource) -> RowRep
 
 
 def _verdicts(tables: CheckedTables, sums: Summed, read: ReadPlan) -> dict[int, TableFindings]:
-    """Judge the tables by ID, and mark those that depend on a Region without a quorum."""
+    """Compare each table's rows with its indexes, and return the results by table ID.
+
+    `may_lag` is set for a table whose data or schema is in a Region without a Raft quorum.
+    """
     ids = set(read.minority)
     minority = _keys(each for each in read.plan.ranges if each.region.id in ids)
     has_old_schemas = minority.meets(_META_KEYS)

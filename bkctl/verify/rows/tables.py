@@ -59,7 +59,10 @@ class CheckedTable(Struct, frozen=True):
         return KeySet.of(KeyRange(table_prefix(each), table_prefix(each + 1)) for each in ids)
 
     def owner(self, index: Index, row_id: int) -> int:
-        """Return the ID under which an index has the entries of the rows under `row_id`."""
+        """Return the table ID in the keys of `index`, for the table or partition ID `row_id`.
+
+        That is `row_id` itself, unless the index is global.
+        """
         return self.model.id if index.is_global else row_id
 
     def place(self, physical_id: int = 0, index: Index | None = None) -> TablePlace:
@@ -84,13 +87,13 @@ class CheckedTables(Struct, frozen=True):
         return None if number is None else _unpack(self.packed[number])
 
     def encode(self) -> bytes:
-        """Return the content of a file for `load_tables`."""
+        """Serialize the table schemas, for a file that workers read with `load_tables`."""
         return msgspec.msgpack.encode(self)
 
 
 @lru_cache(maxsize=1)
 def load_tables(path: Path) -> CheckedTables:
-    """Read the tables that the command has written for the workers."""
+    """Read the schemas of the tables to check from the file that the main process wrote."""
     return msgspec.msgpack.decode(path.read_bytes(), type=CheckedTables)
 
 
@@ -105,9 +108,9 @@ _DECODER = msgspec.msgpack.Decoder(CheckedTable)
 def select_tables(
     infos: Iterable[TableInfo], document_of: Callable[[TableInfo], Document]
 ) -> tuple[CheckedTables, list[SkippedCheck]]:
-    """Return the tables to check, and what their definitions exclude from the check.
+    """Return (tables whose rows can be checked, checks that the tables' schemas rule out).
 
-    `document_of` returns a definition with the next values of its counters.
+    `document_of` returns a table's schema, including the next values of its ID counters.
     """
     tables, skipped = CheckedTables([], {}), list[SkippedCheck]()
     for stored in infos:
@@ -123,7 +126,10 @@ def select_tables(
 def tables_in_meta_keys(
     schemas: SchemaReader, ids: Collection[int] = ()
 ) -> tuple[CheckedTables, list[SkippedCheck]]:
-    """Return the tables to check, read from TiDB's meta keys: all tables, or those with `ids`."""
+    """Read TiDB's meta keys, and return (tables whose rows can be checked, checks to skip).
+
+    `ids` selects the tables; if it is empty, all are selected.
+    """
     infos = list(schemas.all_tables(keep_unreadable=True))
     schemas.read_counters(infos)
     wanted = (each for each in infos if not ids or each.id in ids)
@@ -205,7 +211,10 @@ def _uncompared(columns: list[Column], unknown: set[int]) -> Iterator[tuple[Skip
 
 
 def _without_unknown_defaults(table: Table) -> tuple[Table, set[int]]:
-    """Find the columns whose value in older rows is unknown, and let those rows have NULL."""
+    """Return (schema with unknown column defaults set to NULL, IDs of those columns).
+
+    These are the defaults that apply to rows written before the column was added.
+    """
     columns, unknown = [], set()
     for column, fixed in zip(table.cols or (), with_read_time(table, 0).cols or (), strict=True):
         try:

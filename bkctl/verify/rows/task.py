@@ -1,4 +1,4 @@
-"""Define what the workers do in the passes of the check."""
+"""Define the task that workers run in each scan that checks rows against indexes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ if TYPE_CHECKING:
 
 
 class RowCheckPass(Consumer, frozen=True):
-    """Sums up all tables in the file `tables`, or examines some indexes.
+    """Specifies what workers compute in one scan that checks rows against indexes.
 
-    - `reads_all`: whether the keys of no table are read and counted too, as a backup does.
-    - `sketched`: the indexes to return sketches of.
-    - `listed`: the indexes whose rows and entries to list, each with their shortened targets.
+    By default, they count and hash the rows and indexes of all tables in the schema file `tables`.
+
+    - `reads_all`: whether keys outside these tables are read and counted too, as a backup does.
+    - `sketched`: if set, build a `Sketch` of each of these indexes instead.
+    - `listed`: if set, list rows and their entries instead. Each item is an index and the truncated
+      hashes of the wanted row keys.
     """
 
     tables: Path

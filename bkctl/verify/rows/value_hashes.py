@@ -58,7 +58,7 @@ def string_hashes(strings: ByteStrings) -> U64:
 
 
 def has_sort_key(column: Column) -> bool:
-    """Return whether index keys have the column as weights of its collation, if it is enabled."""
+    """Return whether index keys store the column as collation weights, if new collations are on."""
     return column.type.kind in kinds.TEXTS and not (is_padded(column) or _is_exact(column))
 
 
@@ -68,7 +68,10 @@ def is_padded(column: Column) -> bool:
 
 
 def keeps_spaces(column: Column) -> bool:
-    """Return whether a padded column's trailing spaces are in every entry's key or value."""
+    """Return whether index entries preserve trailing spaces that the column's collation ignores.
+
+    This holds for VARCHAR with a padding `_bin` collation. The spaces are in the key or the value.
+    """
     return is_padded(column) and column.type.kind in _VARCHARS
 
 
@@ -77,7 +80,10 @@ def _is_exact(column: Column) -> bool:
 
 
 def value_hashes(column: Column, values: ByteStrings) -> U64:
-    """Return a number for each value, as row format 2 encodes it; trailing spaces may not count."""
+    """Return a 64-bit hash of each column value; `values` are in TiDB's row format 2.
+
+    Trailing spaces are ignored if the column has a padding `_bin` collation.
+    """
     kind = column.type.kind
     if kind in kinds.INTEGER_TYPES or kind == kinds.YEAR:
         return kinds.decode_integers(column, values).view(np.uint64)
@@ -148,7 +154,7 @@ def _decimal_hashes(column: Column, values: ByteStrings) -> U64:
 
 
 def _as_decimals(values: ByteStrings, rows: I64, precision: int, scale: int) -> ByteStrings:
-    """Encode the values at `rows` with another precision and scale, if they fit."""
+    """Re-encode the DECIMALs at the positions `rows` with this precision and scale, if they fit."""
     if not len(rows):
         return values
     converted = []
