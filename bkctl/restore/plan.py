@@ -128,12 +128,15 @@ class RestorePlan(Struct, frozen=True):
 
     @property
     def listed_damage(self) -> ChainDamage:
-        """The damage among the requested keys, and among the schemas by which they were chosen."""
+        """The backup chain's damage within the requested keys and TiDB's schema keys."""
         return self.losses.within(self.requested | SCHEMA_KEYS)
 
     @property
     def is_inexact(self) -> bool:
-        """Whether keys are lost or older beyond what the backup records and `--partial` accepts."""
+        """Whether some keys are lost, or are restored in an older state than the backup's.
+
+        Losses that the backup itself records, which `--partial` accepts, do not count.
+        """
         return bool(self.lost or self.listed_damage.older)
 
     @property

@@ -14,7 +14,7 @@ _SILENT = ("Disconnected", "Down")
 
 
 def selection_of(what: RestoreRequest, plan: RestorePlan) -> str:
-    """Return the options that select a plan's backup, whatever is added to the repository later."""
+    """Return `--name` and `--at` options that select this backup even after newer ones exist."""
     names = [each.name for each in plan.chain]
     if not what.storage.overlay:
         return f"--name {names[-1]}"

@@ -119,7 +119,7 @@ class Checkpoint(Generic[_State]):
         self.lease = 0
 
     def read(self, kind: type[_State]) -> bool:
-        """Set `state` to the stored one, if any. Return False if that cannot be parsed."""
+        """Load `state`, of type `kind`, if it is stored; return False if it cannot be parsed."""
         content = b""
         with self._storing(), suppress(NotFoundError):
             content = self._storage.read(self._name, _MAX_BYTES)
@@ -171,7 +171,11 @@ class Checkpoint(Generic[_State]):
             self._is_changed = False
 
     def guard(self) -> float:
-        """Raise StorageError if another run has taken over; an importer calls it as its `Guard`."""
+        """Raise StorageError if another run has taken over the checkpoint's lock.
+
+        An importer calls this as its `Guard` before it writes. The result is the deadline for the
+        write, which is always infinite.
+        """
         assert self._lock is not None
         with self._storing():
             self._lock.check()
@@ -190,7 +194,7 @@ class Checkpoint(Generic[_State]):
             self.state, self._is_changed = None, False
 
     def missing_error(self) -> UsageError:
-        """Return the error for `--resume` without a checkpoint, which names the other restores."""
+        """Return the error for `--resume` without a checkpoint, listing any unfinished restores."""
         others = "; ".join(islice(self._others(), _MOST_LISTED))
         advice = (
             f"Other restores into this cluster are unfinished: {others}. To continue one, select "
@@ -318,7 +322,7 @@ class RestoreCheckpoint:
         request: ClusterRequest,
         warn: Callable[[str], None] | None,
     ) -> None:
-        """Prepare a context manager. `warn` is None for a dry run, which only reads."""
+        """Prepare the checkpoint, which `with` opens. `warn` is None for a read-only dry run."""
         subject = CheckpointSubject(cluster_id, f"{selection_of(request.what, plan)} with --pd")
         place, digest = request.checkpoint_storage, _digest(cluster_id, plan)
         self._opening = open_checkpoint(

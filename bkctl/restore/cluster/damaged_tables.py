@@ -32,8 +32,10 @@ class TableDamage(Struct, frozen=True):
 
     - `ranges`: the damage among the table's rows and index entries.
     - `rows`: the damage among its rows.
-    - `dangling`, `incomplete`, `stale`: its indexes, as the module describes them.
-    - `has_doubted_definition`, `has_doubted_counters`: these meta keys are not exact.
+    - `dangling`, `incomplete`, `stale`: its indexes that have entries for lost rows, that are
+      missing entries, and in which any entry can be wrong.
+    - `has_doubted_definition`, `has_doubted_counters`: the meta keys with its schema or its ID
+      counters may be wrong.
     """
 
     ranges: ChainDamage

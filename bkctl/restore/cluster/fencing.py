@@ -63,7 +63,10 @@ class Fence:
                 thread.join()
 
     def expire(self, holders: str) -> None:
-        """Wait until the recorded lease, if any, has expired. `holders` says who may have it."""
+        """Wait until the PD lease in the checkpoint, if any, expires, so that no old job can write.
+
+        `holders` names the workers that may still have the lease, for messages.
+        """
         pd, lease = self._pd, self._checkpoint.lease
         if not lease:
             return

@@ -53,7 +53,9 @@ class HostContext(Struct, frozen=True):
 
 
 class HostJob(Struct, frozen=True):
-    """A call of `work(host, argument)`. The pool adapts `storage` and sets `work_dir`.
+    """A job that calls `work(host, argument)` in a worker on one of the cluster's hosts.
+
+    The worker pool adapts `storage` to that host, and sets `work_dir`.
 
     The job can ingest data only until its `lease` in PD expires.
     """

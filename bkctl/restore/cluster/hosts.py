@@ -69,9 +69,10 @@ class HostWork:
     ) -> Generator[tuple[_A, _R], None, None]:
         """Call a picklable function on the hosts, and yield each argument with its result.
 
-        A job is a raw user key in the cluster, near which it runs, and the argument. Results come
-        in any order. An error of a job is raised. If the iteration ends early, the hosts' workers
-        are stopped. Otherwise, no job can write afterwards, even on a host that was lost.
+        Each job is (raw user key, argument), and runs on a host with a replica of that key if
+        possible. Results come in any order. An error of a job is raised. If the iteration ends
+        early, the hosts' workers are stopped. Otherwise, no job can write afterwards, even on a
+        host that was lost.
         """
         lost_before = self._pool.lost_jobs
         with self._fence.leased() as lease:
@@ -116,7 +117,11 @@ def choose_route(
     fence: Fence,
     warn: Callable[[str], None],
 ) -> tuple[ReadPlace, HostWork | None]:
-    """Return where the backup is read, and the hosts' workers, or None if this machine reads it."""
+    """Decide whether the cluster's hosts or this machine read the backup and upload its data.
+
+    Return (the decision and its reason, the runner of jobs on the hosts). The runner is None if
+    this machine does the work.
+    """
     pool = request.hosts
     if pool is None:
         return ReadPlace(), None
@@ -140,7 +145,7 @@ def choose_route(
 
 
 def in_jobs(items: Sequence[_A], size_of: Callable[[_A], int]) -> Iterator[Sequence[_A]]:
-    """Group adjacent items, which are in key order, and yield groups from all over the key space.
+    """Group `items`, which are in key order, into jobs of limited size, and yield them shuffled.
 
     Adjacent Regions can be on the same stores, so jobs in key order would leave the others idle.
     """

@@ -82,7 +82,7 @@ class RepairReport(Struct, frozen=True):
 
 
 class _Removal(Struct, frozen=True):
-    """The indexes from which to delete the entries that point into `lost`."""
+    """A table's indexes from which to delete the entries that point to the `lost` row keys."""
 
     table: Table
     indexes: tuple[Index, ...]
@@ -113,7 +113,8 @@ class IndexRepair:
     def remove_dangling_entries(self, loader: Loader, folder: Path) -> None:
         """Delete the index entries that point to lost rows; this can be repeated.
 
-        The deletes follow the backup's timestamp, as of which the cluster still equals the backup.
+        The deletes are committed at the backup timestamp plus 1, so a read at the backup timestamp
+        still matches the backup.
         """
         for number, removal in self._removals.items():
             counts: list[int] = []
@@ -241,10 +242,10 @@ class IndexRepair:
         )
 
     def _removable(self, table: Table, damage: TableDamage) -> tuple[Index, ...]:
-        """Return the indexes in which exactly the entries that point into lost ranges dangle.
+        """Return the indexes that can be repaired by deleting all entries for the lost row ranges.
 
-        That is not so if the ranges have rows after all, from a newer backup of the chain or from
-        another restore, or if another restore may still add the absent rows or the entries.
+        That is unsafe if those ranges have rows after all, from a newer backup of the chain or from
+        another restore, or if another restore may still add the missing rows or index entries.
         """
         if not damage.dangling or damage.rows.absent:
             return ()

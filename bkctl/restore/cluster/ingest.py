@@ -84,7 +84,10 @@ class Loader(Struct, frozen=True):
             file.path.unlink()
 
     def _next_part(self, source: _Source, end: bytes, cuts: ExitStack) -> SstPart:
-        """Return the upload with a file's remaining records before `end`, which `cuts` removes."""
+        """Return an upload with an SST file's records that are not ingested yet, up to key `end`.
+
+        If the records must be copied to a temporary file, closing `cuts` deletes that file.
+        """
         path, family, key = source.file.path, source.file.family, source.next_key
         if key != source.first_key or source.last_key >= end or not is_extensible(source.sst):
             path = path.with_name(f"{path.name}.cut")

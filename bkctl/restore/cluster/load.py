@@ -37,7 +37,10 @@ OnLoaded = Callable[[PlannedFile], None]
 
 
 def in_groups(files: Iterable[PlannedFile]) -> Iterator[Group]:
-    """Group a plan's files. Values without a `write` file of the same range come first."""
+    """Group the SST files to restore by backup and key range, and yield them in ingestion order.
+
+    Within a backup, default CF files without a write CF file of the same range come first.
+    """
     for _, own in groupby(files, _backup_of):
         groups: dict[object, Group] = {}
         for planned in own:
@@ -52,7 +55,11 @@ def load_here(
     host: HostContext,
     validator: SstValidator,
 ) -> tuple[Finding, ...]:
-    """Load files through this machine. Stop at corrupt ones, and return the findings about them."""
+    """Fetch, validate and ingest groups of SST files through this machine.
+
+    `on_loaded` receives each ingested file. Stop at the first batch that has corrupt files, and
+    return the findings about them. Return an empty tuple on success.
+    """
     local_root = Path(what.storage.path) if what.storage.scheme == "local" else None
     size = what.jobs * _GROUPS_PER_JOB
     batches = (
@@ -81,7 +88,11 @@ def load_here(
 def load_on_hosts(
     groups: Iterable[Group], on_loaded: OnLoaded, what: RestoreRequest, hosts: HostWork
 ) -> tuple[Finding, ...]:
-    """Load files on the cluster's hosts. Stop at a corrupt one, and return the finding about it."""
+    """Have the cluster's hosts fetch, validate and ingest groups of SST files.
+
+    `on_loaded` receives each ingested file. Stop at the first corrupt file, and return the finding
+    about it. Return an empty tuple on success.
+    """
     for stage in _stages(groups):
         jobs = (
             (some[0][0].keys.start_key, _LoadJob(some, what.verify, what.cipher))

@@ -127,9 +127,9 @@ class _SstBatch:
 
 
 def _without_padding(keys: ByteStrings) -> ByteStrings:
-    """Copy keys of several lengths next to each other, with their common prefixes.
+    """Pack keys of different lengths into one buffer, and precompute their shared prefix lengths.
 
-    The SST writer then needs no memory in proportion to the longest key for all others.
+    This saves the SST writer the memory for padding every key to the length of the longest.
     """
     if keys.width is not None:
         return keys

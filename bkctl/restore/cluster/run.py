@@ -89,10 +89,10 @@ class ClusterResult(Struct, frozen=True):
     - `taken_up`: the number of files that an earlier, interrupted restore had ingested.
     - `differences`: the key ranges that did not match the backup when they were read back.
     - `pairs_read`: the number of key-value pairs read back, or None without a read-back.
-    - `settings`: the outcome for TiDB settings such as resource groups; None unless TiDB's
-      meta keys are restored.
+    - `settings`: the outcome for TiDB settings such as resource groups; None unless TiDB's meta
+      keys are restored.
     - `repair`: the tables that lost, uncertain or older keys affect.
-    - `route`: the way that the data takes.
+    - `route`: whether the cluster's hosts or this machine read the backup.
     """
 
     plan: RestorePlan

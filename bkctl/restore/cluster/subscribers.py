@@ -29,7 +29,10 @@ _INFOS_PER_REQUEST = 16
 
 
 class LogTask(Struct, frozen=True):
-    """A br log backup task. The `keys` of one with a filter do not include any later table."""
+    """A br log backup task, and the `keys` that it records.
+
+    If the task has a table filter, `keys` does not include tables created after the task.
+    """
 
     label: str
     keys: KeySet = ALL_TABLES
@@ -62,7 +65,10 @@ class Changefeed(Struct, frozen=True):
         return self.tables is None or self.tables.takes(*name)
 
     def follows_rename(self, old: TableName, new: TableName) -> bool:
-        """Return whether loading `old` and renaming it gives the same result as loading `new`."""
+        """Return whether the changefeed handles a table that is loaded as `old` and renamed `new`.
+
+        That is so if its downstream gets the same result as from loading the table as `new`.
+        """
         taken = self.takes(old), self.takes(new)
         return not any(taken) or (all(taken) and self.is_mirror)
 
@@ -77,23 +83,29 @@ class Subscribers(Struct, frozen=True):
     feeds: Sequence[Changefeed]
 
     def of_keys(self, keys: KeySet, names: Sequence[TableName] | None = None) -> list[Subscriber]:
-        """Return the subscribers to writes to `keys`. `names` are those keys' tables, if known."""
+        """Return the log backup tasks and changefeeds that capture writes to `keys`.
+
+        `names` are the tables that these keys belong to, or None if they are unknown.
+        """
         feeds = (e for e in self.feeds if names is None or any(map(e.takes, names)))
         return [*(e for e in self.tasks if e.keys & keys), *(feeds if keys & ALL_TABLES else ())]
 
     def of_new_table(self, name: TableName) -> list[Subscriber]:
-        """Return the subscribers that should get the rows of a table that is created now."""
+        """Return the log backup tasks and changefeeds that would capture a new table `name`."""
         tasks = (each for each in self.tasks if not ALL_TABLES - each.keys)
         return [*tasks, *(each for each in self.feeds if each.takes(name))]
 
 
 def describe_bypass(subscriber: Subscriber, what: str) -> str:
-    """Return the warning for a subscriber that misses the rows `what`, with the remedy."""
+    """Return a warning that a log backup task or changefeed misses ingested data, with a remedy.
+
+    `what` describes that data in the message.
+    """
     return f"{subscriber.label} does not get {what}, because they are ingested; {subscriber.remedy}"
 
 
 def find_subscribers(urls: str, tls: Tls | None) -> Subscribers:
-    """Ask the PD at `urls` for the subscribers; raise UsageError if it does not answer."""
+    """Ask PD for the log backup tasks and changefeeds; raise UsageError if it does not answer."""
     try:
         tasks = [
             LogTask(f"log backup task {name!a}", KeySet.of(KeyRange(*e) for e in own) or ALL_TABLES)

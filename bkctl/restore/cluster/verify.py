@@ -97,7 +97,9 @@ def split_at_file_boundaries(files: Sequence[PlannedFile]) -> Iterator[RestoredR
 
 
 class _Comparison(Struct, frozen=True):
-    """A key range to read from the cluster as of `ts`, and its totals or the files that have them.
+    """A job that reads a key range from the cluster as of `ts`, and compares it with the backup.
+
+    `expected` is the backup's key count, size and checksum, or the files to compute them from.
 
     `now` is the Unix time, in seconds, at which RawKV expiry is evaluated.
     """
@@ -133,14 +135,20 @@ class ReadBack:
         self._ranges = list(split_at_file_boundaries(plan.files))
 
     def here(self, storage: Storage) -> Iterator[Compared]:
-        """Compare the ranges on this machine, and yield the result for each."""
+        """Compare the restored ranges with the backup on this machine.
+
+        Yield (number of key-value pairs read, difference or None) for each range.
+        """
         with self._pd.threads(self._jobs, "read") as threads:
             for first in range(0, len(self._ranges), _RANGES_AT_ONCE):
                 some = map(self._comparison, self._ranges[first : first + _RANGES_AT_ONCE])
                 yield from threads.map(lambda each: each.run(self._pd, storage), some)
 
     def on_hosts(self, hosts: HostWork) -> Iterator[Compared]:
-        """Compare the ranges on the cluster's hosts, and yield the results in any order."""
+        """Compare the restored ranges with the backup on the cluster's hosts.
+
+        Yield (number of key-value pairs read, difference or None) for each range, in any order.
+        """
         jobs = (
             (some[0].keys.start_key, [*map(self._comparison, some)])
             for some in in_jobs(self._ranges, lambda own: sum(each.file.size for each in own.files))

@@ -64,7 +64,11 @@ Warn = Callable[[str], None]
 
 
 class Announcer:
-    """Writes the `IngestRecord` of one restore, whose keys have the commit timestamp `ts`."""
+    """Writes markers to the cluster that name the tables into which a restore ingests data.
+
+    A log backup misses ingested data but captures these `IngestRecord` markers, so its readers can
+    detect the gap. `ts` is the commit timestamp of the ingested keys.
+    """
 
     def __init__(self, stores: StoreClient, tables: Sequence[TableInfo], ts: int) -> None:
         self._stores, self._ts = stores, ts
@@ -72,7 +76,10 @@ class Announcer:
         self._ids: set[int] = set()
 
     def announced(self, changes: Iterator[PairBatch]) -> Iterator[PairBatch]:
-        """Yield each batch after recording its tables, so that the record survives a crash."""
+        """Yield each batch of `changes` after writing an ingestion marker for its tables.
+
+        The marker is written first, so that it exists even if the restore crashes.
+        """
         for batch in changes:
             keys = batch.keys
             ends = [keys[0], keys[len(keys) - 1]] if len(keys) else []
@@ -85,7 +92,10 @@ class Announcer:
             yield batch
 
     def finish(self) -> None:
-        """Record all tables again, for a base backup that was taken meanwhile, and clean up."""
+        """Write one ingestion marker for all changed tables, and then delete it from the cluster.
+
+        A log backup then shows the ingestion even after a base backup taken during the restore.
+        """
         if self._ids:
             record = IngestRecord(self._ts, tuple(sorted(self._ids)))
             self._write(record)
@@ -243,10 +253,10 @@ class _OverwriteRun:
         return 0
 
     def _warn_of_subscribers(self, part: _Overwriter) -> None:
-        """Name the subscribers that miss ingested changes.
+        """Warn about each log backup task and changefeed that will miss the ingested changes.
 
-        Several transactions are no alternative: a state between two of them can violate a unique
-        index, which stops a changefeed.
+        Writing the changes in several transactions instead is not safe: the state between two
+        transactions can violate a unique index, which stops a changefeed.
         """
         what = f"changes of more than {MOST_KEYS:,} keys or {MOST_BYTES >> 20} MiB"
         subscribers = find_subscribers(self._request.pd, self._request.tls)

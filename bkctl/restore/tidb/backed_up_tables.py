@@ -88,7 +88,10 @@ class BackedUpTables:
         renames: Renames,
         empty_indexes: Collection[tuple[int, int]],
     ) -> None:
-        """Select the tables, or raise UsageError. `empty_indexes` are table and index IDs."""
+        """Select the tables to restore, or raise UsageError.
+
+        `empty_indexes` has (table ID, index ID) for each index whose entries are not in the backup.
+        """
         self._plan, self._empty_indexes = plan, empty_indexes
         self.reader = ChainReader(plan.loaded, what.cipher)
         newest, self._meta = self.reader.newest
@@ -112,7 +115,7 @@ class BackedUpTables:
             self._examine_damage(wanted)
 
     def _examine_damage(self, wanted: TableFilter) -> None:
-        """Find the selected tables that lost, uncertain or older keys affect, and note that."""
+        """Record which selected tables the backup's damage affects, and add warnings about them."""
         losses = self._plan.losses
         if databases := self._schemas.databases:
             selected = [each for each in databases if wanted.may_take_from(each.name)]
@@ -152,7 +155,10 @@ class BackedUpTables:
         return damage is not None and damage.has_doubted_counters
 
     def loaded_parts(self, each: ChosenTable, created: Table) -> list[MovedPart]:
-        """Return the rows and indexes to load into a table."""
+        """Return the old and new key prefixes of a table's rows and of each index to load.
+
+        `created` is the table in the cluster. Indexes that may not match the rows are omitted.
+        """
         skipped = {index.id for index in self.unreliable(each)}
         parts = moved_parts(each.table, created)
         return [part for part in parts if part.old.index_id not in skipped]

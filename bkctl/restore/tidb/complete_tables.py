@@ -37,7 +37,7 @@ _SET_COUNT = (
 
 
 def changing_indexes(table: Table, record: TableProgress) -> set[str]:
-    """Return the lower-case names of the indexes that completing a table may add or drop."""
+    """Return the lower-case names of the indexes that a restore may add or drop after the load."""
     names = {index.name.folded for index in _plan(table, "", record).indexes}
     return names | {repair.free_index_name(table), _WEAK_PRIMARY} if names else names
 
@@ -55,7 +55,7 @@ def _is_like(built: Index, index: Index) -> bool:
 
 
 class TableCompleter:
-    """Runs the statements that complete loaded tables, under their temporary names.
+    """Runs SQL to rebuild indexes, check rows and set ID counters, before tables are renamed.
 
     `check_seconds` is the time spent in ADMIN CHECK TABLE. `counters` has the definitions of the
     completed tables with the counter values that they must have. `changed` has a message for each
@@ -78,7 +78,11 @@ class TableCompleter:
     def complete(
         self, each: ChosenTable, record: TableProgress, found: Table, has_doubted_counters: bool
     ) -> str:
-        """Complete the table whose current definition is `found`. Return its problem, or ""."""
+        """Rebuild a loaded table's missing indexes, check the table, and raise its ID counters.
+
+        `found` is its current schema in the cluster. Return a description of the problem, or "" on
+        success. `has_doubted_counters` means that the backup's ID counters may be wrong.
+        """
         is_checked = record.stage >= Stage.CHECKED
         try:
             if not is_checked:
@@ -101,7 +105,7 @@ class TableCompleter:
             self._sql.rows(statement)
 
     def _rebuild_indexes(self, each: ChosenTable, record: TableProgress, found: Table) -> bool:
-        """Build the indexes that were not loaded; return whether all are as they were.
+        """Build the indexes that were not loaded; return False if any is no longer unique.
 
         `found` is the table's current definition. A unique index that the rows violate becomes an
         ordinary one, with a note, so that no row is dropped.
@@ -175,7 +179,7 @@ class TableCompleter:
             self._tables.notes[each.new_name].append(note)
 
     def _problem_with(self, each: ChosenTable, rows: int, *, is_checked: bool) -> str:
-        """Count a table's `rows`, and run ADMIN CHECK TABLE unless the table `is_checked`.
+        """Check that a table has `rows` rows; run ADMIN CHECK TABLE too, unless it `is_checked`.
 
         Return a description of the problem, or an empty string if the table passes.
         """

@@ -245,7 +245,7 @@ class NewTables:
         return table
 
     def keep(self, finished: Iterable[ChosenTable]) -> None:
-        """Count objects and their databases as finished, so that `removal` leaves them out."""
+        """Mark tables or sequences and their databases as finished, so that cleanup keeps them."""
         for each in finished:
             self._made.pop(each.new_name, None)
             self._finished.append(each)

@@ -61,7 +61,9 @@ _MOST_KEYS, _MOST_BYTES = 8192, 2 << 20
 
 
 class Inserter(Struct, frozen=True):
-    """Runs one transaction at a time, with up to `jobs` requests in flight.
+    """Writes restored data to TiKV in transactions, which log backups and changefeeds capture.
+
+    It runs one transaction at a time, with up to `jobs` requests in flight.
 
     `take` throttles the bytes, and `seconds` is how long to wait for another transaction's lock.
     """
@@ -97,7 +99,7 @@ class Inserter(Struct, frozen=True):
 
 
 def _transactions(batches: Iterable[PairBatch]) -> Iterator[tuple[dict[bytes, bytes], int]]:
-    """Yield the pairs of each transaction, and their size."""
+    """Split key-value pairs into transactions, and yield (values by key, bytes) for each."""
     pairs, size = dict[bytes, bytes](), 0
     for batch in batches:
         for key, value in zip(batch.keys.tolist(), batch.values.tolist(), strict=True):
@@ -129,7 +131,11 @@ _Span = tuple[PartToLoad, KeyRange]
 
 
 class TableLoader(Struct, frozen=True):
-    """Loads tables with `workers`, which run on the hosts, or on this machine under `guard`."""
+    """Loads backed-up rows and index entries into the new tables, under their new IDs.
+
+    `workers` run on the cluster's hosts or on this machine. Before this machine writes, it calls
+    `guard`, which raises an error if another run has taken over the restore.
+    """
 
     into: ClusterRequest
     plan: RestorePlan
@@ -145,9 +151,10 @@ class TableLoader(Struct, frozen=True):
         on_loaded: OnLoaded,
         is_loaded: Callable[[PartToLoad, KeyRange], bool] = lambda moving, keys: False,
     ) -> None:
-        """Load `parts`, which are sorted by their new keys, except the slices that `is_loaded`.
+        """Load tables' rows and indexes into the cluster, in key ranges of about one Region.
 
-        It receives their key ranges as they are in the backup.
+        `parts` must be sorted by their new keys. A range is skipped if `is_loaded` returns True for
+        its part and its keys in the backup. `on_loaded` is called after each loaded range.
         """
         into, borders = self.into, choose_split_keys(self.plan, self.into.region_size)
         spans = [span for span in _spans(parts, borders) if not is_loaded(*span)]
@@ -212,7 +219,10 @@ class TableLoader(Struct, frozen=True):
 
 
 def _reporting(on_loaded: OnLoaded, wanted: Iterable[ChainExcerpt], advance: Advance) -> OnLoaded:
-    """Return `on_loaded`, with a progress report. A file counts once one of its slices is done."""
+    """Wrap the callback `on_loaded`, so that it also reports progress to `advance`.
+
+    `wanted` are the key ranges to load. A backup file counts as done once any of its ranges is.
+    """
     left = {name: size for each in wanted for name, size in each.file_sizes.items()}
     counter = FileCounter(len(left), sum(left.values()), advance)
 
@@ -224,7 +234,10 @@ def _reporting(on_loaded: OnLoaded, wanted: Iterable[ChainExcerpt], advance: Adv
 
 
 def _spans(parts: Sequence[PartToLoad], borders: Sequence[bytes]) -> Iterator[_Span]:
-    """Cut each part's keys in the backup at the sorted `borders`."""
+    """Split the backed-up key range of each table's rows or index at the sorted keys `borders`.
+
+    Yield (item of `parts`, key range in the backup).
+    """
     for moving in parts:
         for start, end in pairwise((*slice_starts(moving.part, borders), moving.part.old.end)):
             yield moving, KeyRange(start, end)
@@ -237,7 +250,10 @@ def slice_starts(part: MovedPart, borders: Sequence[bytes]) -> list[bytes]:
 
 
 def _split_keys(spans: Sequence[_Span]) -> list[bytes]:
-    """Return the keys at which Regions start: each new table, and each further slice of a part."""
+    """Return the sorted Region split keys for loading the key ranges `spans`, with the new IDs.
+
+    Regions are split at the start of each table, and between the ranges of its rows or of an index.
+    """
     return sorted(
         {
             table_prefix(moving.part.new.table_id)

@@ -27,7 +27,11 @@ class LoadMethods(Struct, frozen=True):
     records: Mapping[TableName, TableProgress]
 
     def choose(self, source: BackedUpTables) -> None:
-        """Choose how to load each table yet to be created. The smallest get transactions."""
+        """Choose between SST ingestion and transactions for each table that is not created yet.
+
+        Tables that a log backup or changefeed captures get transactions, smallest first, up to
+        `MOST_BYTES` in total. So does a table whose rename a changefeed could not follow.
+        """
         if not (self.subscribers.tasks or self.subscribers.feeds):
             return
         sizes, counted, total = source.file_sizes(), set[str](), 0
@@ -58,7 +62,7 @@ class LoadMethods(Struct, frozen=True):
         return any(feed.takes(each.new_name) for feed in self.subscribers.feeds)
 
     def obstacle_to_rename(self, each: ChosenTable) -> str:
-        """Return the changefeed that would not follow a table to its final name, or ""."""
+        """Return the label of a changefeed that cannot handle the table's final rename, or ""."""
         old, new = self.tables.temporary_name(each), each.new_name
         feeds = self.subscribers.feeds if old != new else ()
         return next((feed.label for feed in feeds if not feed.follows_rename(old, new)), "")
@@ -73,7 +77,7 @@ class LoadMethods(Struct, frozen=True):
             )
 
     def gap_warnings(self) -> Iterator[str]:
-        """Yield a warning for each subscriber that does not get all rows."""
+        """Yield a warning for each log backup task or changefeed that misses restored rows."""
         tables = [e for e in self.tables.remaining if e.has_rows and not e.table.temp_table_type]
         ingested = [each for each in tables if not self.records[each.new_name].is_logged]
         for task in self.subscribers.tasks:
@@ -89,7 +93,7 @@ class LoadMethods(Struct, frozen=True):
                 yield describe_bypass(feed, f"the rows of {_names(own)}")
 
     def written_for(self, each: ChosenTable) -> tuple[str, ...]:
-        """Return the subscribers for which a table is written as transactions."""
+        """Return the log backups and changefeeds for which a table is loaded in transactions."""
         if not self.records[each.new_name].is_logged:
             return ()
         return tuple(one.label for one in self.subscribers.of_new_table(each.new_name))

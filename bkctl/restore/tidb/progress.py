@@ -44,7 +44,8 @@ class TableProgress(Struct, omit_defaults=True):
     - `source`: a digest of the table's definition and files in the backup.
     - `rebuilt`: the IDs in the backup of the indexes that TiDB builds.
     - `last_index_id`: the highest index ID that the table was created with.
-    - `slicing`, `slices`: the digest of its `Slicing`, and the numbers of the ingested slices.
+    - `slicing`, `slices`: a digest of how it is split into key ranges (slices), and the numbers of
+      the ingested slices.
     - `rows`, `size`: the totals of those slices.
     - `ts`: no record of those slices has a later commit timestamp.
     - `notes`, `is_exact`: its notes from `NewTables`, and whether its unique indexes are unique.
@@ -69,12 +70,12 @@ class TableProgress(Struct, omit_defaults=True):
     is_in_place: bool = False
 
     def use_slicing(self, digest: str) -> None:
-        """Forget which slices were ingested if the table is now split at different keys."""
+        """Forget the ingested key ranges if the `digest` of the table's split keys has changed."""
         if digest != self.slicing:
             self.slicing, self.slices, self.rows, self.size = digest, Numbers(), 0, 0
 
     def add_slice(self, number: int, totals: SliceTotals, now: int) -> None:
-        """Record that a slice was completely ingested by the timestamp `now`."""
+        """Record that the table's key range `number` was completely ingested by the TSO `now`."""
         self.slices.add(number)
         self.rows, self.size, self.ts = self.rows + totals.rows, self.size + totals.size, now
 
@@ -83,7 +84,8 @@ class Progress(Struct):
     """The progress of a restore of tables.
 
     - `stamp`: the number in the temporary names.
-    - `region_size`: decides the slices, so a resumed restore keeps it.
+    - `region_size`: determines the key ranges in which tables are loaded, so a resumed restore
+      keeps it.
     - `tables`: one entry for each chosen table, in their order.
     - `databases`: for each database that the restore creates, the position of one of its tables.
     """
@@ -102,7 +104,11 @@ def digest_of(value: object) -> str:
 
 
 def definition_digest(table: Table, changing_indexes: Collection[str] = ()) -> str:
-    """Return a digest of a table's IDs and definition, without what the restore itself changes."""
+    """Return a digest of a table's IDs and schema, to detect changes by other clients.
+
+    It ignores what the restore itself changes: the table's name, its ID counters, and the indexes
+    named in `changing_indexes`.
+    """
 
     def unindexed(column: Column) -> Column:
         return replace(column, type=replace(column.type, flags=column.type.flags & ~_INDEX_FLAGS))
@@ -122,22 +128,28 @@ def definition_digest(table: Table, changing_indexes: Collection[str] = ()) -> s
 
 
 class Slicing:
-    """Numbers the slices of one table, in the order of their keys in the backup."""
+    """Numbers the key ranges in which a table is loaded, so that a checkpoint can list them.
+
+    The numbers follow the order of the keys in the backup.
+    """
 
     def __init__(self, parts: Iterable[MovedPart], borders: Sequence[bytes]) -> None:
-        """`parts` are the table's loaded rows and indexes, which the sorted `borders` divide."""
+        """Split `parts`, a table's rows and indexes to load, at the sorted keys `borders`."""
         self._parts = sorted(parts, key=lambda part: part.old.prefix)
         self._starts = [start for part in self._parts for start in slice_starts(part, borders)]
         self.digest = digest_of(self._starts)
 
     def number(self, start: bytes) -> int:
-        """Return the number of the slice that starts at this key of the backup."""
+        """Return the number of the table's key range that starts at the backup key `start`."""
         number = bisect_left(self._starts, start)
         assert self._starts[number] == start
         return number
 
     def row_ranges(self, numbers: Numbers) -> Iterator[KeyRange]:
-        """Yield the keys that the rows of some slices have in the cluster."""
+        """Yield the table's key ranges with these `numbers`, as keys in the target cluster.
+
+        Ranges of index entries are omitted.
+        """
         for part in self._parts:
             first, last = self.number(part.old.prefix), bisect_left(self._starts, part.old.end)
             for start, end in numbers.within(first, last) if part.has_rows else ():

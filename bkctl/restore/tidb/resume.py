@@ -34,7 +34,7 @@ from bkctl.tidb.tablecodec import TablePart
 
 
 class UnloadedTable(Struct, frozen=True):
-    """A `created` table that is not completely loaded, with its `loaded_parts` and progress."""
+    """A table that exists in the cluster but is not fully loaded, with its data and progress."""
 
     chosen: ChosenTable
     created: Table
@@ -48,7 +48,10 @@ def load_remaining(
     borders: Sequence[bytes],
     checkpoint: Checkpoint[Progress],
 ) -> None:
-    """Load the rest of `tables`, which `loader` slices at `borders`, and store them as LOADED."""
+    """Load the remaining key ranges of `tables`, and checkpoint the tables as LOADED.
+
+    `borders` are the keys at which `loader` splits the tables into ranges.
+    """
     parts: list[PartToLoad] = []
     loading: dict[int, tuple[TableProgress, Slicing]] = {}
     for each in tables:
@@ -81,7 +84,10 @@ def load_remaining(
 def adopt_objects(
     tables: NewTables, records: Mapping[TableName, TableProgress], found: Mapping[TableName, Table]
 ) -> None:
-    """Record in `tables` which of the objects `found` in the cluster an earlier run created."""
+    """Record in `tables` which of the cluster's tables (`found`) an interrupted restore created.
+
+    Views and sequences count as tables. `records` has the progress from that restore's checkpoint.
+    """
     for each in tables.remaining:
         record, final = records[each.new_name], found.get(each.new_name)
         if final is not None and _is_own(each, record, final):
@@ -94,7 +100,7 @@ def adopt_objects(
 
 
 def _is_own(each: ChosenTable, record: TableProgress, found: Table) -> bool:
-    """Return whether the object with the final name is this restore's, and not a user's."""
+    """Return whether this restore, and not a user, created the table, view or sequence `found`."""
     if record.id or each.has_rows:
         return found.id == record.id
     if each.table.view is not None:
@@ -125,7 +131,10 @@ class ResumeInspector:
         *,
         resumes: bool,
     ) -> None:
-        """`sources` has the digests of the backup's tables; `slicing` gets the created table.
+        """Prepare to inspect the `tables` that an interrupted restore left in the cluster.
+
+        `sources` has a digest of each table's schema and files in the backup. `slicing` returns how
+        a created table is split into key ranges for loading.
 
         `resumes` says whether the user has asked to keep the loaded data.
         """
@@ -133,7 +142,9 @@ class ResumeInspector:
         self._tables, self._stores, self._sources, self._slicing = tables, stores, sources, slicing
 
     def obstacle(self, each: ChosenTable, record: TableProgress, found: Table | None) -> str | None:
-        """Return None if the object `found` can be kept, or else the reason for a warning.
+        """Return why an interrupted restore's table or sequence must be recreated, or else None.
+
+        `found` is its schema in the cluster, or None if it does not exist.
 
         The reason is empty if no usable data is lost. Raise UsageError if a resumed run selects
         other data, and ClusterError if TiKV cannot tell whether the table was written to.

@@ -73,7 +73,10 @@ class RewritePool:
         steps: deque[Future[None] | tuple[Slice, SliceTotals]] = deque()
 
         def finish_steps(max_loading: int = self._jobs) -> None:
-            """Report the ingested slices, waiting while over `max_loading` batches are left."""
+            """Call `done` for each ingested key range, in order.
+
+            Wait for as long as more than `max_loading` batches of SST files are pending.
+            """
             while steps:
                 if isinstance(step := steps[0], tuple):
                     done(*step)
@@ -121,7 +124,9 @@ class Slice(Struct, frozen=True):
 
 
 class LocalSlice(Struct, frozen=True):
-    """A job that rewrites a slice into SST files in `folder`, which no other job uses.
+    """A job that writes a backed-up key range with new table IDs into SST files in `folder`.
+
+    No other job may use that directory.
 
     `ts` is the commit timestamp of the records. It is taken as late as possible, because a backup
     of the target cluster between that timestamp and the ingestion would miss them.
@@ -143,7 +148,7 @@ class FilesWritten(Struct, frozen=True):
 
 
 class SliceTotals(Struct, frozen=True):
-    """The row count of a rewritten slice, which is 0 for index entries, and its size in bytes."""
+    """The row count of a restored key range, which is 0 for index entries, and its bytes."""
 
     rows: int
     size: int
@@ -163,7 +168,10 @@ _storage = OpenedStorage()
 
 
 def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Run a `LocalSlice`. Emit FilesWritten for each batch, then SliceTotals or SliceFailed."""
+    """Write a backed-up key range with new table IDs into SST files, in a worker process.
+
+    Emit FilesWritten for each batch of files, then SliceTotals or SliceFailed.
+    """
     try:
         job.folder.mkdir()
         storage = _storage.get(job.storage)
@@ -174,7 +182,10 @@ def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[],
 
 
 def load_slices(host: HostContext, slices: Sequence[Slice]) -> list[SliceTotals]:
-    """Rewrite and ingest slices on a host, each at a new commit timestamp."""
+    """Rewrite backed-up key ranges with new table IDs, and ingest them from a cluster host.
+
+    Each range gets a new commit timestamp. Return the row count and size of each range.
+    """
     tso = host.loader.stores.pd.tso
     return [
         _rewrite(each, host.storage, tso(), host.folder, host.loader.load_all) for each in slices
@@ -198,7 +209,10 @@ def _rewrite(
 def move_slice(
     job: Slice, storage: Storage, write: Callable[[Iterator[PairBatch]], None]
 ) -> SliceTotals:
-    """Pass a slice's pairs with their new IDs to `write`, which must consume all of them."""
+    """Read a backed-up key range, replace its table and index IDs, and pass the data to `write`.
+
+    `write` must consume all batches. Return the range's row count and size.
+    """
     heartbeat.note(f"table {job.name}")
     part, pairs, size = job.part, 0, 0
     step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1

@@ -227,9 +227,10 @@ class _TableRestore:
             self._use(self._new_progress())
 
     def _inspect(self, found: dict[TableName, Table]) -> None:
-        """Keep the progress of the unchanged tables, and note the others for a new start.
+        """Decide which tables of an interrupted restore to keep, and which to load again.
 
-        Only with `resume` is a table dropped that someone has changed.
+        `found` has their schemas in the cluster. A table that another client has changed is marked
+        to be dropped only with `--resume`; otherwise UsageError is raised.
         """
         tables, resumes = self._tables, self._request.into.resume
         inspector = ResumeInspector(
@@ -419,7 +420,7 @@ class _TableRestore:
                 self._problems.setdefault(each.new_name, problem)
 
     def _record_logged(self, created: dict[TableName, Table]) -> None:
-        """Write a record that tells a log backup's readers which tables were fully logged."""
+        """Write a marker that tells log backup readers which tables were loaded in transactions."""
         logged = (table for name, table in created.items() if self._records[name].is_logged)
         if ids := tuple(each for table in logged for each in physical_ids(table)):
             record = IngestRecord(self._pd.tso(), ids, is_logged=True)
