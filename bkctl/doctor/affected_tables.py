@@ -47,7 +47,10 @@ def find_affected(ranges: Iterable[UncoveredKeys], diagnosis: Diagnosis) -> Affe
 
 
 def _is_of_tidb(diagnosis: Diagnosis, keys: KeySet) -> bool:
-    """Return whether TiDB has written the stores, which their keys show even without schemas."""
+    """Return whether the stores hold TiDB data, judging by key prefixes if schemas are unreadable.
+
+    `keys` are the damaged key ranges, whose bounds may also have a table prefix.
+    """
     ends = (table_of(key) for each in keys.ranges for key in (each.start_key, each.end_key))
     return (
         diagnosis.trial.names is not None

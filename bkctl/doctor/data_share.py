@@ -60,9 +60,10 @@ def share_of(ranges: KeySet, profiles: Iterable[SizeProfile]) -> float | None:
 
 
 def size_profile(source: Source, *, has_plain_keys: bool) -> SizeProfile:
-    """Estimate how a store's bytes were distributed before the damage, at about `_POINTS` keys.
+    """Estimate how a store's bytes, including lost files, are distributed over its keys.
 
-    Only the indexes of files that are large for the store are read, so a large store costs nothing.
+    The result has about `_POINTS` sample keys. An SST file's index block is read only if the file
+    is a large fraction of the store, so a large store needs no reads.
     """
     files = [each for each in source.live_files() if each.family in _FAMILIES]
     step = sum(each.size for each in files) // _POINTS
@@ -80,7 +81,11 @@ def size_profile(source: Source, *, has_plain_keys: bool) -> SizeProfile:
 
 
 def _pieces(source: Source, file: LiveFile, step: int) -> list[LiveFile]:
-    """Divide a file into pieces of at least `step` bytes, each with a key from its middle."""
+    """Split an SST file into key ranges of about `step` bytes, by its index block.
+
+    Each range is returned as a copy of `file`, with the range's size, and a key from its middle as
+    `smallest_key`.
+    """
     pieces: list[LiveFile] = []
     start, size = file.smallest_key, 0
     if file.size > step:

@@ -147,7 +147,7 @@ def _diagnose(checked: tuple[StoreCheck, ...], try_out: Callable[[Rescue], Trial
 
 
 def _with_differences(stores: Sequence[StoreCheck], trial: Trial) -> tuple[StoreCheck, ...]:
-    """Return the stores, marked as damaged where the other replicas contradict them."""
+    """Return the store checks, marking as damaged each store that other replicas contradict."""
     damaged = {} if trial.replicas is None else trial.replicas.damaged_stores
     return tuple(
         replace(store, damage=(*store.damage, damaged[store.ident.store_id]))
@@ -160,9 +160,10 @@ def _with_differences(stores: Sequence[StoreCheck], trial: Trial) -> tuple[Store
 def _try(
     rescue: Rescue, try_out: Callable[[Rescue], Trial], *, is_last: bool
 ) -> tuple[Rescue, Trial]:
-    """Try a backup, and add the options that a missing quorum or a running TiKV requires.
+    """Try a backup, and return (`rescue` with any further options it needs, the trial's outcome).
 
-    `is_last` is whether an incomplete result would be accepted, so that a second trial is worth it.
+    It waits for locks if only those of a running TiKV made it fail. If a Raft quorum is missing and
+    an incomplete backup is acceptable (`is_last`), it is tried again with `--allow-minority`.
     """
     trial = try_out(rescue)
     if is_last and trial.needs_minority and not rescue.allows_minority:
@@ -195,7 +196,10 @@ def _obstacle(checked: Sequence[StoreCheck], readable: Sequence[StoreCheck]) -> 
 
 
 def _candidates(checked: tuple[StoreCheck, ...]) -> Iterator[Rescue]:
-    """Yield the candidate backups to try, in the order of preference (see the module docstring)."""
+    """Yield the backups to try, in order of preference.
+
+    A backup without rescue options comes first, then `--skip-damaged` with ever fewer stores.
+    """
     readable = tuple(store for store in checked if not store.error)
     is_raw = any(store.has_raw_pairs for store in readable) and not any(
         store.has_transactions for store in readable

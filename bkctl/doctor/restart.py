@@ -7,7 +7,7 @@ bits, so a wide one costs nothing. PD's TSO is not recovered: it starts at its h
 
 **One store is damaged.** The cluster can do without it if the other stores elect a leader for every
 Region. That is what replica selection does, including the membership changes that are only in the
-Raft logs. The proof is therefore a backup plan for the other stores that lacks nothing.
+Raft logs. So the store can be removed if a backup plan for the other stores is complete.
 """
 
 from __future__ import annotations

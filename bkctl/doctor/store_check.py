@@ -189,7 +189,10 @@ def _inspect(
 
 
 def _data_bounds(source: Source, family: str) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the first and last key of each file or lost range of a column family with user data."""
+    """Yield (first key, last key) of each SST file and lost key range in a column family.
+
+    Files and ranges without user data are skipped.
+    """
     files = ((f.smallest_key, f.largest_key) for f in source.live_files() if f.family == family)
     lost = ((each.lower, each.upper) for each in source.lost if each.family == family)
     return (keys for keys in (*files, *lost) if keys[1] >= DATA_PREFIX and keys[0] < DATA_END)

@@ -175,7 +175,10 @@ def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True
 
 @phase("comparing the replicas")
 def _compare(trial: Trial, request: SourceRequest, context: RunContext) -> None:
-    """Compare the replicas, and record the result or error in `trial`, so the rescue can go on."""
+    """Compare the stores' replicas, and record the result in `trial`.
+
+    If the comparison fails, its error is recorded instead, so that the trial backup can continue.
+    """
     try:
         trial.replicas = compare_replicas(request, context)
     except _NOT_FINDINGS:
@@ -187,7 +190,11 @@ def _compare(trial: Trial, request: SourceRequest, context: RunContext) -> None:
 def _read(
     trial: Trial, source: StoreSource, *, scans: bool
 ) -> tuple[ScanOutcome, FirstPass | None]:
-    """Plan and scan the stores, and note their Regions and table names in `trial`."""
+    """Plan a trial backup and, if `scans` is set, read its data; record the Regions in `trial`.
+
+    Table names are recorded too. Return (what the backup would save, the started check of rows
+    against indexes). The check is None if no TiDB tables were scanned.
+    """
     _note_regions(trial, source.stores)
     trial.names = _table_names(source.stores) if scans else None
     scope = source.request.scope.checked_of(source.stores.ident.api_version, source.stores.path)

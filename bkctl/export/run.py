@@ -149,7 +149,10 @@ def _move_to_hosts(
 def _with_schema_losses(
     report: ExportReport, request: ExportRequest, contents: Contents, by_id: Sequence[ExportedTable]
 ) -> ExportReport:
-    """Add to the report that schemas are missing; `by_id` are the tables exported without one."""
+    """Return a copy of the export report with messages about missing table schemas.
+
+    `by_id` are the tables that were exported without a schema.
+    """
     losses = [contents.schemas.loss] if contents.schemas.loss else []
     if not by_id:
         return replace(report, damaged=tuple(losses))

@@ -70,8 +70,9 @@ def table_by_id(table_id: int, fields: Collection[int]) -> Table:
 class RowsById:
     """A batch of rows of a table without a schema, split into values by column ID and type.
 
-    `known` are the fields that the exported table has, and `fields` those that these rows have.
-    `others` has the indexes of the key-value pairs that are not TiDB rows, which are left out.
+    A field is a column ID and a stored type, combined in one integer. `known` are the fields that
+    the exported table has, and `fields` those that these rows have. `others` has the indexes of the
+    key-value pairs that are not TiDB rows, which are left out.
     """
 
     def __init__(self, raw_keys: ByteStrings, stored: ByteStrings, known: Collection[int]) -> None:

@@ -103,7 +103,7 @@ class ExportedTables(Struct, frozen=True, dict=True):
     skips_meta: bool = False
 
     def lacks_schema(self, part: TablePart) -> bool:
-        """Return whether the keys of `part` are rows that are exported by table ID."""
+        """Return whether `part` has the rows of a schemaless table that is exported by its ID."""
         return (
             bool(self.id_database)
             and part.index_id is None
@@ -112,7 +112,10 @@ class ExportedTables(Struct, frozen=True, dict=True):
         )
 
     def with_found(self, found: Mapping[int, frozenset[int]]) -> ExportedTables:
-        """Return a copy with a table for each schemaless table ID in `found`, with its columns."""
+        """Return a copy that also exports the tables without a schema that workers have found.
+
+        `found` maps each table ID to the column IDs and types seen in its rows.
+        """
         added = [
             self._table_by_id(table_id, fields)
             for table_id, fields in sorted(found.items())

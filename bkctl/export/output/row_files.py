@@ -106,9 +106,10 @@ class RowFiles:
     def _write_segment(
         self, table: ExportedTable, segment: EntrySegment, long_values: LongValues, by_id: int = 0
     ) -> None:
-        """Write entries with their values. With --skip-damaged, skip those whose value is lost.
+        """Fetch the default CF values of a batch of write CF records, and export the rows.
 
-        If `by_id` is set, the entries are rows of the table with that ID, which has no schema.
+        With --skip-damaged, a row whose value is lost is skipped. If `by_id` is set, the rows
+        belong to the table with that ID, which has no schema.
         """
         pending = [segment]
         while pending:
@@ -132,9 +133,10 @@ class RowFiles:
     def _skip_lost_value(
         self, table: ExportedTable, entries: EntrySegment, error: CorruptionError
     ) -> int:
-        """List the entry whose value `error` is about as skipped, and return its position.
+        """Record that the row whose lost value caused `error` is skipped; return its position.
 
-        Raise the error if it is not about one entry, or if --skip-damaged is not set.
+        The position is within the write CF records `entries`. Raise the error if it is not about
+        one of these records, or if --skip-damaged is not set.
         """
         if error.raw_key is None:
             raise error
@@ -177,7 +179,11 @@ class RowFiles:
         self._saver.discard(self._files)
 
     def _write_by_id(self, table_id: int, entries: EntrySegment, values: ByteStrings) -> None:
-        """Write rows of a table that has no schema, or record the fields that it still lacks."""
+        """Export rows of a table that has no schema, with columns named by their IDs.
+
+        If the rows have columns that were not known yet, only record those columns. The key range
+        is then exported again.
+        """
         raw_keys, stored = decode_raw_keys(entries.keys), merge_values(entries, values)
         table = self._tables.by_id.get(table_id)
         known = frozenset[int]() if table is None else table.fields
@@ -342,11 +348,10 @@ class _List:
 
 
 def export_raw(settings: ExportSettings, scan: RangeScan) -> list[PendingFile]:
-    """Write the RawKV data of the key range `brange` to export files, and return these files.
+    """Write the RawKV data of the key range `scan.brange` to export files, and return the files.
 
-    `number` is the range's number, which appears in the file names. `saver` saves finished files to
-    the destination. `advance` receives the numbers of pairs and bytes written so far. Errors from
-    writing the files or from `advance` propagate to the caller.
+    `scan.advance` receives the numbers of pairs and bytes written so far. Errors from writing the
+    files or from `scan.advance` propagate to the caller.
     """
     task, brange, files = scan.task, scan.brange, RowFiles(settings, scan)
     bounds = brange.data_start_key, brange.data_end_key

@@ -156,7 +156,10 @@ def chain_contents(
 
 
 def _without_tables(schemas: Schemas, excluded: KeySet) -> Schemas:
-    """Return the schemas without the tables in `excluded`, and the databases that have no other."""
+    """Return the schemas without the tables in the keys `excluded`, and without empty databases.
+
+    System databases are always kept.
+    """
     tables = tuple(each for each in schemas.tables if not is_excluded(each, excluded))
     used = {each.database.id for each in tables}
     databases = tuple(each for each in schemas.databases if each.id in used or each.is_system)

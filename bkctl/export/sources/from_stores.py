@@ -154,7 +154,7 @@ class StoreContents(Contents):
 
 
 def _read_schemas(peek: _Peek, stores: Stores, scope: Scope, wanted: TableFilter | None) -> Schemas:
-    """Read the definitions that TiDB keeps in the stores, with the reader that `peek` opens."""
+    """Read TiDB's table schemas from the stores; `peek` opens the reader for their meta keys."""
     if scope.is_raw or not may_have_schemas_in(stores):
         return Schemas()
     with peek() as schemas:

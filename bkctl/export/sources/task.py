@@ -1,4 +1,4 @@
-"""Defines the consumer of an export, with which the workers write rows instead of SST files."""
+"""Defines the task with which workers write scanned rows to export files instead of SST files."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class RowExporter(ExportSettings, frozen=True):
-    """A consumer that writes key ranges as CSV, SQL or Parquet files."""
+    """The worker task of an export, which writes scanned key ranges as CSV, SQL or Parquet."""
 
     def begin_range(self, scan: RangeScan) -> RangeOutput:
         from bkctl.export.output.row_files import RowFiles

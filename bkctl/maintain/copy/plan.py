@@ -139,7 +139,7 @@ def _named(catalog: Catalog, request: CopyRequest) -> Iterator[BackupSummary]:
 def _all(
     catalog: Catalog, request: CopyRequest
 ) -> tuple[tuple[BackupSummary, ...], tuple[tuple[str, str], ...]]:
-    """Return the finished backups that can be copied, and (name, reason) for the others."""
+    """Return (finished backups that can be copied, (name, reason) for each backup that cannot)."""
     if request.store_id is not None:
         catalog = catalog.of_store(request.store_id)
     finished = [

@@ -110,7 +110,7 @@ class MergeChain(Struct, frozen=True):
 
     @property
     def window(self) -> KeySet:
-        """The keys that the user asked to back up, by a key range, a filter or neither."""
+        """The keys that the user asked to back up: all keys, unless limited by range or filter."""
         window = self.last.facts.window
         return (ALL_KEYS if window is None else KeySet.of([window])) - self.excluded
 

@@ -118,7 +118,7 @@ class ProgressCounters:
         return self.elapsed * (1 - fraction) / fraction if fraction > 0 else None
 
     def shown(self, *, finished: bool = False) -> tuple[int, int]:
-        """Return the pairs and bytes to display, which do not fall while the run goes on.
+        """Return the (key-value pairs, bytes) to display, which never decrease until `finished`.
 
         The counts themselves dip while a scanned range is uploaded, or a failed one is read again.
         """
@@ -127,7 +127,7 @@ class ProgressCounters:
         return (self.kvs, self.plain_bytes) if finished else (self._shown_kvs, self._shown_bytes)
 
     def format_failed(self) -> str:
-        """Format the number of failed ranges, which are only unfinished until a retry ends."""
+        """Format the count of failed ranges: `3 failed`, or `3 unfinished` before a retry."""
         state = "unfinished" if self.failed and self.may_retry else "failed"
         return f"{format_count(self.failed)} {state}"
 

@@ -27,7 +27,10 @@ _HEADER = f"  {'committed':24}  {'transaction':18}  {'rows':>9}  changes"
 def print_transactions(
     page: Page, history: History, transactions: Transactions, ddl: Sequence[Ddl]
 ) -> None:
-    """Print a line for each transaction and DDL statement in commit order, and then the largest."""
+    """Print a line per transaction and DDL statement in commit order.
+
+    The transactions that changed the most rows, and the totals, follow at the end.
+    """
     largest = transactions.largest(_LARGEST)
     most = largest[0].rows if largest else 0
     large = max(transactions.median_rows() * _LARGE_FACTOR, most // _LARGE_FACTOR)

@@ -55,7 +55,10 @@ _UNKNOWN_PD = ("http://PD_ADDRESS:2379",)
 
 
 class Commands(Struct, frozen=True):
-    """The arguments, after `bkctl`, of the commands to recommend; None if there is none."""
+    """The `bkctl backup` and `bkctl export` commands that doctor recommends for saving the data.
+
+    Each field has the arguments after `bkctl`, or is None if that command is not recommended.
+    """
 
     backup: Sequence[str] | None = None
     export: Sequence[str] | None = None
@@ -108,7 +111,7 @@ def diagnosis_document(
 
 
 def diagnosis_failures(diagnosis: Diagnosis) -> Iterator[Failure]:
-    """Yield the findings, for hooks and metrics."""
+    """Yield each problem that `bkctl doctor` found, for hook commands and metrics."""
     trial = diagnosis.trial
     for store in diagnosis.stores:
         if store.error:
@@ -123,7 +126,7 @@ def diagnosis_failures(diagnosis: Diagnosis) -> Iterator[Failure]:
 
 
 def diagnosis_finding_counts(diagnosis: Diagnosis) -> Iterator[tuple[str, int]]:
-    """Yield the number of findings of each kind that was checked, for the metrics."""
+    """Yield (kind of check, number of problems) for each check that doctor ran, for metrics."""
     replicas = diagnosis.trial.replicas
     outvoted = set(() if replicas is None else replicas.damaged_stores.values())
     for store in diagnosis.stores:
@@ -298,7 +301,10 @@ def restart_document(restart: Restart) -> dict[str, object]:
 
 
 def print_restart(page: Page, restart: Restart) -> None:
-    """Print each remedy with its commands, after an empty line."""
+    """Print the commands that get the cluster running again without a restore, if there are any.
+
+    They remove a damaged store, or recover a PD that has lost its data.
+    """
     pd = restart.pd
     if (removal := restart.removal) is not None:
         page.line("")

@@ -44,7 +44,10 @@ _REMEDIES = {
 
 
 def comparison_document(found: LogComparison) -> dict[str, object]:
-    """Return the JSON object of a comparison; keys are raw user keys in hexadecimal."""
+    """Return as JSON how a replayed log backup differs from a later backup or from stores.
+
+    Keys are raw user keys in hexadecimal.
+    """
     naming.use(found.names)
     return {
         "base": found.base,
@@ -87,14 +90,20 @@ def _finding_document(found: ReplayFinding) -> dict[str, object]:
 
 
 def comparison_failures(name: str, comparisons: Sequence[LogComparison]) -> Iterator[Failure]:
-    """Yield a failure for each finding about the log `name`, for hooks and metrics."""
+    """Yield a failure for each table or index that the log backup `name` would restore wrongly.
+
+    The failures are reported to hook commands and metrics.
+    """
     for found in comparisons:
         for each in found.findings:
             yield Failure("corruption", f"{name}: compared with {_later(found)}: {_head(each)}")
 
 
 def comparison_lines(comparisons: Sequence[LogComparison]) -> Iterator[str]:
-    """Yield the report lines of log comparisons: their scope, findings and remedies."""
+    """Yield the report lines on comparing a replayed log backup with later backups or stores.
+
+    They say what was compared, which data differs, and what to do about it.
+    """
     for found in comparisons:
         naming.use(found.names)
         yield from _lines(found)

@@ -1,4 +1,4 @@
-"""Show which rows of TiDB's tables lost or uncertain key ranges hold, as text and as JSON."""
+"""Show which TiDB rows are in lost or uncertain key ranges, as text and as JSON."""
 
 from __future__ import annotations
 
@@ -18,12 +18,18 @@ _MAX_LINES = 20
 
 
 def known_tables() -> TablesByKey:
-    """Return a lookup by key range of the loaded tables; it is empty with `--redact`."""
+    """Return a lookup from key ranges to the TiDB tables whose schemas this command has read.
+
+    The lookup is empty with `--redact`.
+    """
     return TablesByKey.named(None if redaction.is_on() else naming.known())
 
 
 def row_lines(ranges: Iterable[KeyRange], tables: TablesByKey) -> Iterator[str]:
-    """Yield a line for the rows or index entries of each table in `ranges`, up to a limit."""
+    """Yield lines that say which rows or index entries of which tables are in the key `ranges`.
+
+    After `_MAX_LINES` lines, a last line says that there are more.
+    """
     count = 0
     for keys in KeySet.of(ranges).ranges:
         for each in tables.rows(keys):
@@ -39,7 +45,10 @@ def damage_lines(
     uncertain: Iterable[UncoveredKeys],
     tables: TablesByKey | None = None,
 ) -> Iterator[str]:
-    """Yield the lines for the lost and the uncertain rows of `tables`, or of the loaded tables."""
+    """Yield report lines that name the table rows in the `lost` and `uncertain` key ranges.
+
+    `tables` defaults to the tables whose schemas this command has read.
+    """
     tables = tables or known_tables()
     for kind, ranges in (("lost", lost), ("uncertain", uncertain)):
         yield from (f"{kind}: {line}" for line in row_lines((e.keys for e in ranges), tables))
@@ -48,7 +57,10 @@ def damage_lines(
 def range_documents(
     ranges: Iterable[UncoveredKeys], tables: TablesByKey | None = None
 ) -> list[dict[str, object]]:
-    """Return a JSON object for each range, with its rows in `tables`, or in the loaded tables."""
+    """Return a JSON object per key range, with its Region, its problem and the affected rows.
+
+    `tables` defaults to the tables whose schemas this command has read.
+    """
     tables = tables or known_tables()
     return [
         {**tables.document(each.keys), "region_id": each.region_id, "reason": each.reason}
@@ -57,7 +69,10 @@ def range_documents(
 
 
 def report_document(report: Report) -> dict[str, object]:
-    """Return a report as JSON, with the rows of its ranges if any table is loaded."""
+    """Return a backup's report as a JSON object.
+
+    If table schemas are known, each lost or uncertain key range also says which rows it holds.
+    """
     document = report.to_json_dict()
     if naming.is_known():
         for kind, ranges in (("lost", report.lost), ("uncertain", report.uncertain)):

@@ -43,7 +43,7 @@ _quoted = json.encoder.encode_basestring_ascii
 
 
 def json_lines(found: DecodedPairs, backups: Sequence[str]) -> str:
-    """Return a JSON object for each pair, as a chunk of `FormattedRows`.
+    """Format each key-value pair as a JSON object, and join the objects with `ROW_SEPARATOR`.
 
     `backups` holds the names of the backups in the chain, oldest first.
     """
@@ -83,7 +83,10 @@ def _json_values(column: ShownColumn) -> list[Piece]:
 
 
 def _are_plain(column: ShownColumn, data: U8) -> Mask:
-    """Return which values are text that needs no escapes; `data` has their concatenation."""
+    """Return a mask of a column's values that are printable ASCII text and need no escaping.
+
+    `data` has the bytes of all values, concatenated.
+    """
     if column.is_bits:
         return np.zeros(len(column.texts), np.bool_)
     is_special = are_unprintable(data) | (data == _QUOTE) | (data == _BACKSLASH)
@@ -91,7 +94,7 @@ def _are_plain(column: ShownColumn, data: U8) -> Mask:
 
 
 def print_lines(page: Page, found: DecodedPairs) -> None:
-    """Print one line for each pair, as `pair_line` formats it."""
+    """Print one line per key-value pair, with the key and its value or decoded table row."""
     keys, values = found.pairs.keys, found.pairs.values
     # Lines are also shortened and styled one at a time; a terminal is slower than that.
     if page.width < UNLIMITED_WIDTH or page.is_styled or len(keys) < _FEW or found.columns == {}:
@@ -127,7 +130,10 @@ def _text_values(column: ShownColumn) -> list[Piece]:
 
 
 def _stored_values(values: ByteStrings) -> list[Piece]:
-    """Return the values as `format_value` formats them."""
+    """Format a batch of values as text if they are printable UTF-8, and otherwise in hexadecimal.
+
+    Return fragments that `join_lines` concatenates into one string per value.
+    """
     data = values.side_by_side()
     is_plain, is_binary = (
         ~has_marked_byte(values, are_unprintable(data)),
@@ -139,7 +145,10 @@ def _stored_values(values: ByteStrings) -> list[Piece]:
 
 
 def _keys(keys: ByteStrings) -> list[Piece]:
-    """Return the sorted keys of a `DecodedPairs` as `describe_key` formats them."""
+    """Format a batch of sorted keys readably, such as `t100_r500`, as `describe_key` does.
+
+    Return fragments that `join_lines` concatenates into one string per key.
+    """
     first, last = keys[0], keys[len(keys) - 1]
     if not 0 < (table_of(first) or 0) < MAX_TABLE_ID:
         return [_escaped(keys)]
@@ -171,7 +180,7 @@ def _row_ids(handles: ByteStrings, is_number: Mask) -> Iterator[Piece]:
 
 
 def _escaped(keys: ByteStrings) -> ByteStrings:
-    """Return the keys as `escape_key` formats them."""
+    """Return a batch of keys as printable ASCII, escaping other bytes as `escape_key` does."""
     data = keys.side_by_side()
     escapes = ByteStrings.of([escape_key(bytes([byte])).encode() for byte in range(256)])
     texts = escapes.padded().take(data, axis=0).ravel()

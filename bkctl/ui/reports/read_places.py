@@ -14,7 +14,7 @@ _MAX_SHOWN = 6
 
 
 def read_place_fields(place: ReadPlace | None) -> dict[str, object]:
-    """Return the JSON fields that say where a backup was read, or none without a `place`."""
+    """Return the JSON fields that say which machines read a backup; {} if `place` is None."""
     if place is None:
         return {}
     return {
@@ -25,7 +25,7 @@ def read_place_fields(place: ReadPlace | None) -> dict[str, object]:
 
 
 def read_place_lines(place: ReadPlace | None) -> Iterator[str]:
-    """Yield report lines that name the hosts that read the backup, and why any was read here."""
+    """Yield report lines on which hosts read the backup, and why this machine did, if it did."""
     if place is not None and place.hosts:
         names = ", ".join(place.hosts[:_MAX_SHOWN])
         more = " and others" if place.hosts[_MAX_SHOWN:] else ""
@@ -35,7 +35,7 @@ def read_place_lines(place: ReadPlace | None) -> Iterator[str]:
 
 
 def route_line(place: ReadPlace) -> str:
-    """Return the report line that says whether restored data passes through the hosts or here."""
+    """Return a report line on whether the cluster's hosts or this machine load the backup."""
     way = format_count(len(place.hosts), "host") if place.hosts else "this machine"
     also = ", and this machine" if place.hosts and place.reason else ""
     return f"through {way}{also}" + (f", because {place.reason}" if place.reason else "")

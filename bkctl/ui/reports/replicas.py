@@ -39,7 +39,7 @@ _UNDECIDED = (
 
 
 def replicas_document(check: ReplicaCheck) -> dict[str, object]:
-    """Return the JSON object of a comparison, with the names of the loaded tables."""
+    """Return the result of comparing Region replicas as a JSON object, with known table names."""
     return {
         "regions": check.regions,
         "single_replica_regions": check.single,
@@ -79,7 +79,7 @@ def _difference_document(difference: Difference) -> dict[str, object]:
 
 
 def replica_failures(check: ReplicaCheck) -> Iterator[Failure]:
-    """Yield each difference, for hooks and metrics."""
+    """Yield a failure for each difference between replicas, for hook commands and metrics."""
     return (Failure("corruption", str(each)) for each in check.differences)
 
 

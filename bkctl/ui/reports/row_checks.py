@@ -53,7 +53,10 @@ _UNCONFIRMED = (
 
 
 def row_check_document(report: RowReport) -> dict[str, object]:
-    """Return the JSON object of the check; keys are raw user keys in hexadecimal."""
+    """Return the result of checking rows against indexes as a JSON object.
+
+    Keys are raw user keys in hexadecimal.
+    """
     return {
         "checked_tables": report.tables,
         "compared_indexes": report.indexes,
@@ -77,7 +80,7 @@ def row_check_document(report: RowReport) -> dict[str, object]:
 
 
 def row_finding_counts(report: RowReport | None) -> Iterator[tuple[str, int]]:
-    """Yield the number of findings of each kind for the metrics, if the check was made."""
+    """Yield (kind of problem, count) for metrics, if rows were checked against their indexes."""
     if report is not None and not report.obstacle:
         rows = sum(not each.place.index for each in report.undecodable)
         yield "rows", rows
@@ -86,7 +89,7 @@ def row_finding_counts(report: RowReport | None) -> Iterator[tuple[str, int]]:
 
 
 def row_failures(report: RowReport) -> Iterator[Failure]:
-    """Yield each finding, for hooks and metrics."""
+    """Yield a failure for each inconsistent index, table or ID counter, for hooks and metrics."""
     return (Failure("other", lines[0]) for lines, _ in _findings(report))
 
 
@@ -119,7 +122,7 @@ def row_check_lines(report: RowReport) -> Iterator[str]:
 
 
 def _findings(report: RowReport) -> Iterator[tuple[list[str], str]]:
-    """Yield the lines and the remedy of each finding."""
+    """Yield (report lines, advice for repair) for each inconsistent index, table or ID counter."""
     for each in report.mismatches:
         yield _index_lines(each), _index_remedy(each)
     for broken in report.undecodable:

@@ -21,7 +21,7 @@ _WORST_FIRST = (Condition.DAMAGED, Condition.INCONSISTENT, Condition.STALE)
 class RepositoryStatus(Struct, frozen=True):
     """The health of the repository at `url`, at the Unix time `now`.
 
-    `arguments` are for the advised commands that read backups, such as the key file.
+    `arguments` are options, such as the key file, to add to suggested commands that read backups.
     """
 
     url: str
@@ -32,7 +32,7 @@ class RepositoryStatus(Struct, frozen=True):
 
     @property
     def condition(self) -> Condition:
-        """The worst verdict. A repository without backups is stale."""
+        """The worst condition found in the repository, which is stale if it has no backups."""
         found = {each.condition for each in self.chains} or {Condition.STALE}
         if self.log is not None:
             found.add(self.log.condition(self.chains, self.now))
@@ -93,7 +93,10 @@ def _finding_document(finding: OpenFinding) -> dict[str, object]:
 
 
 def status_gauges(status: RepositoryStatus) -> dict[str, float]:
-    """Return the repository's metrics; times are those of the active chain furthest behind."""
+    """Return the Prometheus gauges of `bkctl status`, by name.
+
+    The restorable and verified times are the oldest among the backup chains that are not archived.
+    """
     active = [each for each in status.chains if each.condition is not Condition.ARCHIVED]
     ends = (0 if each.age is None else status.now - each.age for each in active)
     checks = (each.verified.at if each.verified else 0 for each in active)
@@ -128,7 +131,7 @@ def status_warnings(status: RepositoryStatus) -> Iterator[str]:
 
 
 def print_status(page: Page, status: RepositoryStatus) -> None:
-    """Print a few lines for each chain, and for the log."""
+    """Print the health of each backup chain in the repository, and of the log backup."""
     page.line(f"{status.url}: {status.condition.value if status.chains else 'no backups'}")
     for chain in status.chains:
         page.line("")
@@ -180,7 +183,7 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
 
 
 def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
-    """Return the advice for a chain, and its command or ""."""
+    """Return (what the operator should do next about a backup chain, shell command or "")."""
 
     def command(verb: str, name: str, *options: str) -> str:
         reading = () if verb == "pin" else status.arguments

@@ -29,7 +29,7 @@ _MAX_VALUE = 200
 
 
 def summary_lines(plan: UndoPlan, *, is_applied: bool) -> Iterator[str]:
-    """Yield one line with the row counts of each table."""
+    """Yield a line per table with the numbers of rows that an undo changes or would change."""
     for table, counts in plan.counts.items():
         listed = [
             f"{format_count(counts[outcome], 'row')} {label}"
@@ -42,9 +42,9 @@ def summary_lines(plan: UndoPlan, *, is_applied: bool) -> Iterator[str]:
 def print_script(
     plan: UndoPlan, title: str, *, is_atomic: bool, is_uncertain: bool = False
 ) -> None:
-    """Print the statements as a SQL script in UTF-8, with the conflicts in comments before them.
+    """Print an undo's statements as a UTF-8 SQL script, preceded by its conflicts as comments.
 
-    Uncertain statements are comments too, so that nobody runs them unawares.
+    With `is_uncertain`, the statements are commented out, so that they are not run by accident.
     """
     sys.stdout.flush()
 
@@ -77,7 +77,11 @@ def print_result(page: Page, plan: UndoPlan) -> None:
 def print_undo_json(
     plan: UndoPlan, gc_holds: Sequence[tuple[str, str]] = (), *, is_uncertain: bool = False
 ) -> None:
-    """Print the row counts, the conflicts, and the statements that have not run."""
+    """Print an undo's row counts, conflicts and pending SQL statements as a JSON document.
+
+    `gc_holds` has (service name, expiry) for each service GC safe point. With `is_uncertain`, the
+    statements are listed under `uncertain_statements` instead of `statements`.
+    """
     tables = [(name, *(counts[each] for each in _OUTCOMES)) for name, counts in plan.counts.items()]
     conflicts = (
         (each.table, each.row, each.reason, each.is_overwritten, msgspec.to_builtins(each.values))

@@ -28,7 +28,7 @@ _MAX_SHOWN = 50
 
 
 def verification_document(found: Verification) -> dict[str, object]:
-    """Return the JSON object of a verification, with the rows of the loaded tables."""
+    """Return a verification's result as JSON, naming the affected rows if schemas are known."""
     ranges: dict[str, object] = {
         "damaged_ranges": list(map(known_tables().document, found.damaged_keys.ranges)),
         "lost": range_documents(found.lost),
@@ -57,7 +57,7 @@ def failures(found: Verification) -> Iterator[Failure]:
 
 
 def finding_counts(found: Verification) -> Iterator[tuple[str, int]]:
-    """Yield the number of findings of each kind that was checked, for the metrics."""
+    """Yield (kind of check, number of problems) for each check that verify ran, for metrics."""
     if found.damages or not found.errors:
         yield "files", len(found.damages)
     if found.differences is not None:

@@ -81,7 +81,11 @@ def shorten_middle(text: str, width: int) -> str:
 def describe_ends(
     start_key: bytes, end_key: bytes, width: int, unbounded: tuple[str, str] = ("(start)", "(end)")
 ) -> tuple[str, str]:
-    """Format the ends of a key range in about `width` characters each, keeping their difference."""
+    """Format a key range's start and end keys in about `width` characters each.
+
+    Different keys still look different after shortening. `unbounded` has the texts to show for an
+    empty start key and an empty end key.
+    """
     start, end = describe_key(start_key, unbounded[0]), describe_key(end_key, unbounded[1])
     short = shorten_middle(start, width), shorten_middle(end, width)
     if short[0] != short[1]:

@@ -122,7 +122,7 @@ def warning(event: str, message: str, **fields: object) -> None:
 
 
 def caveat(event: str, message: str, **fields: object) -> None:
-    """Log, at the warning level, a limitation that each healthy run of the same command has too.
+    """Log a warning about an expected limitation, which occurs even when nothing is wrong.
 
     --warnings-only does not print it, and the metrics do not count it.
     """

@@ -30,7 +30,7 @@ def table_name(table_id: int) -> str | None:
 
 
 def known() -> TableNames | None:
-    """Return the loaded tables, or None."""
+    """Return the TiDB table and index names that this command has read, or None if it has not."""
     return _known
 
 

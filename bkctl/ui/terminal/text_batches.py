@@ -16,7 +16,10 @@ _DELETE = 0x7F
 
 
 def join_lines(pieces: Iterable[Piece], count: int) -> str:
-    """Return the text of `count` lines, each of which consists of the UTF-8 `pieces`."""
+    """Build `count` lines by concatenating the UTF-8 fragments `pieces`, and return all the text.
+
+    A fragment is either constant bytes for every line, or an array with one string per line.
+    """
     merged: list[Piece] = []
     for piece in pieces:
         if isinstance(piece, bytes) and merged and isinstance(merged[-1], bytes):
@@ -30,7 +33,7 @@ def join_lines(pieces: Iterable[Piece], count: int) -> str:
 
 
 def text_where(text: bytes, is_present: Mask) -> Piece:
-    """Return a piece that is `text` in the lines that `is_present` marks, and otherwise empty."""
+    """Return a fragment for `join_lines`: `text` in the lines that `is_present` marks, else ""."""
     if is_present.all():
         return text
     return strings_where(repeated(text, len(is_present)), is_present) if is_present.any() else b""
@@ -44,7 +47,7 @@ def strings_where(strings: ByteStrings, is_present: Mask) -> ByteStrings:
 
 
 def texts_at(texts: Iterable[str], rows: I64, count: int) -> Piece:
-    """Return a piece that has `texts` in the lines `rows`, and is empty in the others."""
+    """Return a `join_lines` fragment of `count` strings: `texts` at positions `rows`, else ""."""
     if not len(rows):
         return b""
     found = ByteStrings.of([text.encode() for text in texts])
@@ -54,7 +57,10 @@ def texts_at(texts: Iterable[str], rows: I64, count: int) -> Piece:
 
 
 def has_marked_byte(strings: ByteStrings, is_marked: Mask) -> Mask:
-    """Return which strings have a byte that `is_marked` marks in `strings.side_by_side()`."""
+    """Return a mask of the strings that contain at least one marked byte.
+
+    `is_marked` has one flag for each byte of the concatenated strings.
+    """
     found = np.zeros(len(strings), np.bool_)
     if is_marked.any():
         rows = np.flatnonzero(strings.lengths)
