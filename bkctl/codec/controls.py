@@ -15,18 +15,18 @@ _IN_JSON = re.compile(
 
 
 def escape_controls(text: str) -> str:
-    """Return the text with Python's escapes in place of its controls."""
+    """Return ``text`` with its control characters replaced by Python escape sequences."""
     return CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 def escape_in_json(data: bytes) -> bytes:
-    """Return equivalent JSON in which all controls are escaped."""
+    """Return equivalent JSON in which all terminal control characters are escaped."""
     if data.isascii() and b"\x7f" not in data:
         return data
     return _IN_JSON.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), data)
 
 
 def escape_in_lines(data: bytes | memoryview) -> bytes:
-    """Return lines of text for a terminal, with Python's escapes for controls and invalid bytes."""
+    """Make lines of text safe for a terminal by escaping control characters and invalid bytes."""
     lines = str(data, "utf-8", "backslashreplace").split("\n")
     return "\n".join(map(escape_controls, lines)).encode()

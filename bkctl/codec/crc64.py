@@ -71,9 +71,10 @@ def xored_crcs(heads: U64, head_lengths: I64, tails: ByteStrings) -> int:
 
 
 def xored_crcs_of_one_length(xored_heads: bytes, tails: ByteStrings) -> int:
-    """Return the result of `xored_crcs` if all first pieces, and all `tails`, are equally long.
+    """Return the XOR of the CRC-64 checksums of equally long strings, each a head plus a tail.
 
-    `xored_heads` is the XOR of the first pieces.
+    This is a fast path of `xored_crcs`. All heads must have one length, and so must all `tails`.
+    `xored_heads` is the bytewise XOR of all heads.
     """
     assert tails.width is not None
     total = _linear(xored_heads + bytes(tails.width)) ^ _linear_crc_of_tails(tails)
@@ -154,7 +155,9 @@ def _linear_crc_of_tails(tails: ByteStrings) -> int:
 
 
 def _windows(tails: ByteStrings) -> Iterable[tuple[I64 | slice, int, int | None]]:
-    """Group byte strings like `by_length`, but keep short or similar ones together.
+    """Group byte strings by length, as (indexes, minimum length, maximum length) per group.
+
+    Unlike `by_length`, this returns a single group if all strings are short or of similar length.
 
     One pass over the buffer in memory order is faster than one pass per group, even though it reads
     more bytes.

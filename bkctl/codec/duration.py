@@ -29,10 +29,11 @@ _CALENDAR = re.compile(
 
 
 def parse_retention(text: str) -> tuple[int, int | None]:
-    """Parse a duration that can start with years and months, each at its greatest length.
+    """Parse a retention period such as `30d` or `1y6mo`; years and months get their longest length.
 
-    Return the seconds. For a number with only the unit `m`, which restic reads as months, also
-    return the seconds of that many months. Raise UsageError if the text is invalid.
+    Return the period in seconds, and an alternative reading or None. Only a text such as `6m` has
+    an alternative: it means minutes here but months in restic, so the second value is that many
+    months in seconds. Raise UsageError if the text is invalid.
     """
     parts = _CALENDAR.fullmatch(text)
     assert parts is not None

@@ -51,7 +51,9 @@ def decode(encoded_key: bytes) -> bytes:
 
 
 def first_key_from(data: bytes) -> bytes:
-    """Return the least raw key whose encoding `data` starts with or sorts before.
+    """Convert the lower bound `data` on memcomparable keys to a lower bound on raw keys.
+
+    Return the least raw key whose encoding is a prefix of `data`, or sorts after `data`.
 
     `data` can be any bytes, such as a shortened key from an SST file's index.
     """

@@ -51,8 +51,7 @@ def common_with_previous(strings: ByteStrings, rows: U8) -> I64:
 
 
 def stable_order(rows: U8) -> I64:
-    """Sort the rows of a non-empty byte matrix as byte strings, and return the row indices in
-    order.
+    """Return the indices that sort the rows of a non-empty byte matrix as byte strings.
 
     Equal rows keep their original order.
     """
@@ -81,9 +80,11 @@ def search(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
 
 
 def _search_slots(slots: U8, lengths: I64, sought: ByteStrings) -> tuple[I64, Mask, I64]:
-    """Search strings in place, together with the arbitrary bytes that follow them in their `slots`.
+    """Binary-search sorted byte strings for each string in `sought`, without copying them.
 
-    Return the result of `search`, and the positions in it that may be wrong.
+    Row `i` of `slots` holds a string of `lengths[i]` bytes, followed by arbitrary bytes. Return
+    each sought string's insertion index, a mask of the strings found, and the positions in `sought`
+    whose results may be wrong and must be checked again.
     """
     padded = sought.padded()
     rows = np.zeros((len(sought), slots.shape[1]), np.uint8)
@@ -99,7 +100,11 @@ def _search_slots(slots: U8, lengths: I64, sought: ByteStrings) -> tuple[I64, Ma
 
 
 def _search_padded(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask, I64]:
-    """Search a padded copy of the strings; return the same as `_search_slots`."""
+    """Binary-search a zero-padded copy of the sorted `strings` for each string in `sought`.
+
+    Return each sought string's insertion index, a mask of the strings found, and the positions in
+    `sought` whose results may be wrong and must be checked again.
+    """
     ends = strings[0], strings[len(strings) - 1], sought[0], sought[len(sought) - 1]
     # Skip the shared prefix, but keep at least one byte of each string even if they are unsorted.
     shortest = min(each.width or int(each.lengths.min()) for each in (strings, sought))
@@ -118,7 +123,7 @@ def _search_padded(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask
 
 
 def unequal(ours: ByteStrings, theirs: ByteStrings) -> Mask:
-    """Return a mask of the positions at which two batches of as many strings differ."""
+    """Return a mask of `ours[i] != theirs[i]` for two equally large batches of byte strings."""
     differs: Mask = ours.lengths != theirs.lengths
     if differs.any():
         rest = np.flatnonzero(~differs)

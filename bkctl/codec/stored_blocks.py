@@ -102,7 +102,7 @@ class StoredBlocks(Struct, frozen=True):
         return None if spread is None else _in_order(spread.blocks, spread.firsts, spread.counts)
 
     def compressed(self) -> StoredBlocks | None:
-        """Return the blocks that do not refer to a decompression buffer, or None if all do."""
+        """Return only the SST blocks that are still in their on-disk form, or None if none is."""
         chosen = np.array([block.codec != DECOMPRESSED for block in self.blocks])
         return self._select(chosen, self.firsts)
 

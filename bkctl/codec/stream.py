@@ -15,9 +15,7 @@ ReadAt = Callable[[int, int], bytes]
 
 
 def read_bytes(data: bytes) -> ReadAt:
-    """Return a function `(offset, length)` that reads a byte range of `data` as
-    if it were a file.
-    """
+    """Return a function `(offset, length)` that reads from `data` as if it were a file."""
     return lambda offset, length: data[offset : offset + length]
 
 
@@ -83,9 +81,7 @@ class ByteStream:
         return number
 
     def read_to_end(self) -> None:
-        """Read the rest of the stream, so that the `on_chunk` callback sees
-        every remaining byte.
-        """
+        """Read the rest of the stream, so that the `on_chunk` callback sees every byte."""
         self.skip(self.end - self.position)
 
     def _fetch(self, count: int) -> None:

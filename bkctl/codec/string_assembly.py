@@ -35,7 +35,10 @@ def concatenated(*parts: ByteStrings) -> ByteStrings:
 
 
 def replaced(strings: ByteStrings, changes: Sequence[tuple[I64, ByteStrings]]) -> ByteStrings:
-    """Return a batch with some strings replaced; each change has positions and their strings."""
+    """Return a copy of a batch of byte strings in which some strings are replaced.
+
+    Each of `changes` is a pair of positions in the batch and the new strings for those positions.
+    """
     changes = [change for change in changes if len(change[0])]
     if not changes:
         return strings

@@ -319,9 +319,7 @@ class ByteStrings:
         return ByteStrings(self.side_by_side(), starts, self.lengths, width, self.common, width)
 
     def compact(self) -> ByteStrings:
-        """Return a copy of the batch whose buffer holds only the byte ranges
-        that its strings use.
-        """
+        """Return a copy of the batch whose buffer holds only the bytes that its strings use."""
         if not len(self):
             return ByteStrings.of([])
         stride, longest = self.stride, self.width or int(self.lengths.max())
@@ -463,7 +461,11 @@ def _uniform_width(lengths: I64) -> int | None:
 
 
 def _common_among(common: I64, index: I64) -> I64:
-    """Return the common prefix lengths of the sorted strings at the ascending positions `index`."""
+    """Return the length of the prefix that each selected string shares with the previous one.
+
+    `index` has the ascending positions of the selected strings in a sorted batch. `common` has
+    these prefix lengths for the entire batch.
+    """
     # Two strings' common prefix is the minimum over the strings between them.
     stops, common = index + 1, common[: index[-1] + 1]
     gaps = (index[1:] != stops[:-1]).nonzero()[0]
@@ -591,9 +593,10 @@ def put(data: U8, at: I64, strings: ByteStrings) -> None:
 
 
 def _copy_fixed_lengths(data: U8, source: U8, copies: Sequence[tuple[int, I64, I64]]) -> None:
-    """Copy from `source` to `data`; each of `copies` is a length, its targets and its sources.
+    """Copy many byte strings, grouped by length, from the buffer `source` to the buffer `data`.
 
-    All lists advance together, in steps that are small enough to stay in the CPU cache.
+    Each group in `copies` is (length, offsets in `data`, offsets in `source`). All groups advance
+    together, in steps that are small enough to stay in the CPU cache.
     """
     steps = sum(length * len(at) for length, at, _ in copies) // _CACHED + 1
     views = [(every(data, size), every(source, size), at, starts) for size, at, starts in copies]

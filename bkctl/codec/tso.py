@@ -88,7 +88,11 @@ def end_of_millisecond(ts: int) -> int:
 
 
 def fit_end(end_ts: int, source_end: int) -> int:
-    """Return the end of a time range, or the source's end if that is the millisecond written."""
+    """Return `end_ts`, or `source_end` if the user specified the millisecond of `source_end`.
+
+    `source_end` is the last TSO that the data source covers. A time in milliseconds stands for the
+    last TSO of that millisecond, which could otherwise be just past the available data.
+    """
     if isinstance(end_ts, EndOfMillisecond) and end_ts == end_of_millisecond(source_end):
         return source_end
     return int(end_ts)

@@ -47,7 +47,7 @@ class Deadline:
         return max(0.0, self._end - time.monotonic())
 
     def extend(self, seconds: float) -> None:
-        """Move the deadline by time that was not spent on the cluster."""
+        """Postpone the deadline by `seconds`, to exclude time not spent waiting for the cluster."""
         self._end += seconds
 
     def wait(self, cause: RetryCause, last_failure: str, at_least: float = 0.0) -> None:

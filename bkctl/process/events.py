@@ -154,8 +154,7 @@ class Listener:
     """
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
-        """Handle the start of an operation that processes `total_ranges` key ranges with `jobs`
-        workers.
+        """Handle the start of an operation on `total_ranges` key ranges with `jobs` workers.
 
         `approximate_keys` is the estimated number of keys in those ranges, from the Region
         statistics, or None if there is no estimate.
@@ -172,8 +171,9 @@ class Listener:
         """
 
     def range_done(self, worker: int, done: DoneRange) -> None:
-        """Handle the event that worker number `worker` has finished a key range and saved its
-        files. `done` holds the range's statistics.
+        """Handle the event that worker number `worker` finished a key range and saved its files.
+
+        `done` holds the range's statistics.
         """
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
@@ -187,9 +187,7 @@ class Listener:
         """Handle the end of all retries. `keys` has the bounds of the ranges that remain failed."""
 
     def finished(self) -> None:
-        """Handle the end of the operation, successful or not. A progress display stops drawing
-        here.
-        """
+        """Handle the end of the operation, successful or not; a progress display stops here."""
 
     def storage_used(self, counts: Sequence[OperationCounts]) -> None:
         """Handle new statistics about calls to the backup storage, such as reads and uploads.

@@ -215,8 +215,9 @@ def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int]
 
 
 def _clear_except(folder: int, kept: str) -> bool:
-    """Delete everything in the open directory `folder` except its lock file and the subdirectory
-    named `kept`, and return True.
+    """Empty the open directory `folder`, except for its lock file and the subdirectory `kept`.
+
+    Return True if it was emptied.
 
     If that subdirectory is empty or missing, delete nothing and return False.
     """
@@ -271,8 +272,9 @@ def _remove(parent: int, name: str, folder: int) -> None:
 
 
 def _lock_owner_file(folder: int) -> int:
-    """Create and lock the file `owner` in a temporary directory, so that other bkctl processes do
-    not remove the directory as abandoned.
+    """Create and lock the file `owner`, which marks a temporary directory as in use.
+
+    Other bkctl processes then do not remove the directory as abandoned.
 
     `folder` is the directory's file descriptor. The lock lasts until the returned descriptor is
     closed.

@@ -40,7 +40,7 @@ def keep_memory() -> None:
 
 @contextlib.contextmanager
 def reusing_large_blocks() -> Iterator[None]:
-    """Have glibc reuse freed blocks of many MiB during the block, and return them at its end.
+    """Make glibc keep freed allocations of many MiB for reuse until the `with` block ends.
 
     Unlike `keep_memory`, this suits a process that goes on to do other work.
     """
@@ -58,10 +58,10 @@ def reusing_large_blocks() -> Iterator[None]:
 
 
 def limit_growth() -> None:
-    """Let large blocks that do not fit into the heap's free space be mapped separately.
+    """Stop heap growth by making glibc use mmap for large allocations that do not fit the heap.
 
-    Work that fragments the heap calls this once it has reached its usual size. Such blocks are
-    slower to allocate, but return to the kernel when they are freed.
+    Call this from work that fragments the heap, once the heap has reached its usual size. Such
+    allocations are slower, but return to the kernel when they are freed.
     """
     library = ctypes.CDLL(None)
     if hasattr(library, "mallopt"):

@@ -104,8 +104,7 @@ class Watchdog:
         self.silence = 0.0
 
     def is_stuck(self, *, is_stopping: bool) -> bool:
-        """Return whether the worker process has sent no heartbeat for so long that it counts as
-        stuck.
+        """Return whether the worker has sent no heartbeat for so long that it counts as stuck.
 
         `is_stopping` says that the work was cancelled, which shortens the time limit.
         """

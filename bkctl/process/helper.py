@@ -45,7 +45,7 @@ class HelperDiedError(WorkerDiedError):
 
 
 class _Child:
-    """A started subprocess, which waits to be told what it is for."""
+    """A started subprocess that waits to receive the function that creates its request handler."""
 
     def __init__(self, name: str) -> None:
         self.heartbeats, self.cancel_flag = Heartbeats(), shared(ctypes.c_bool)
@@ -67,7 +67,7 @@ _spares: list[_Child] = []
 
 @contextmanager
 def spare_helpers(count: int) -> Iterator[None]:
-    """Fork subprocesses now for the next `count` helpers that start within the block.
+    """Fork `count` subprocesses in advance, for `Helper` objects started in the `with` block.
 
     Enter the block before a library such as gRPC starts threads. Afterwards, each subprocess would
     need a new interpreter, which takes longer to load its modules than a small store takes to open.
@@ -220,9 +220,7 @@ class Activity:
 
 
 def _failing_handler(error: BkctlError) -> Handler:
-    """Return a request handler for a subprocess that failed to initialize. It raises `error` for
-    every request.
-    """
+    """Return a request handler that always raises `error`, for a subprocess whose setup failed."""
 
     def refuse(request: Any) -> Iterator[Any]:
         raise error

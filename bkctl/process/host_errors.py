@@ -40,7 +40,9 @@ def read_failure(
 
 
 def rocksdb_host_failure(text: str, source: Path, snapshot: Path) -> BkctlError | None:
-    """Return the error for RocksDB's message `text` if this host is the cause, and else None.
+    """Convert RocksDB's error `text` to a bkctl error if the machine, not the data, is at fault.
+
+    Examples are a full disk and a missing permission. Return None for other causes.
 
     `snapshot` is the temporary directory in which RocksDB opened the store `source`.
     """

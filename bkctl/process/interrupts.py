@@ -28,8 +28,9 @@ _waiting: list[int] = []
 
 
 def settle() -> None:
-    """Ignore SIGINT, SIGTERM and SIGHUP from now on, so that a command that has finished its work
-    does not exit as interrupted.
+    """Ignore SIGINT, SIGTERM and SIGHUP from now on.
+
+    A command that has finished its work then does not exit as interrupted.
     """
     global _settled
     _settled = True
@@ -37,8 +38,7 @@ def settle() -> None:
 
 @contextlib.contextmanager
 def settling() -> Iterator[None]:
-    """Keep Ctrl-C and other termination signals from interrupting a command's last step, such as
-    publishing a backup.
+    """Keep termination signals from interrupting a command's last step, such as publishing.
 
     Run the step in the `with` block, and keep it short. If the step succeeds, the command is done,
     so signals are ignored from then on, including any that arrived meanwhile. If the step raises,
@@ -114,8 +114,7 @@ def handled_by(handler: Callable[[int, FrameType | None], None]) -> Iterator[Non
 
 @contextlib.contextmanager
 def unwinding(errors: dict[int, type[BaseException]]) -> Iterator[None]:
-    """Raise an exception when a termination signal arrives in the `with` block, so that cleanup
-    code runs.
+    """Turn a termination signal in the `with` block into an exception, so that cleanup runs.
 
     `errors` maps each signal number to the exception class to raise. Nothing is raised after the
     command has finished its work and called `settle`.

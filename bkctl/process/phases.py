@@ -47,7 +47,10 @@ _reporters: list[_Reporter] = []
 def reporting(
     say: Callable[[str], None], period: float, clock: Callable[[], float] = time.monotonic
 ) -> Iterator[None]:
-    """Pass the messages of this process to `say`, at most every `period` seconds."""
+    """Report what the command is waiting for, for the duration of the `with` block.
+
+    `say` is called with a status message at most once every `period` seconds.
+    """
     _reporters.append(_Reporter(say, period, clock))
     try:
         yield
@@ -57,7 +60,7 @@ def reporting(
 
 @contextmanager
 def phase(name: str) -> Iterator[None]:
-    """Name the work of a block or function, such as "opening the stores"."""
+    """Label a `with` block or function for status messages, such as "opening the stores"."""
     _phases.append(name)
     try:
         yield
@@ -70,6 +73,10 @@ def _starved_here() -> list[str]:
 
 
 def waiting(hosts: Sequence[str] = (), starved: Starved = _starved_here) -> None:
-    """Report the innermost phase if that is due. `hosts` are the other machines that work on it."""
+    """Tell the user which `phase` is still running, if the next status message is due.
+
+    Call this repeatedly while waiting. `hosts` are the other machines that work on the phase.
+    `starved` returns the machines whose low-priority workers hardly get any CPU time.
+    """
     for reporter in _reporters[-1:]:
         reporter.waiting(hosts, starved)

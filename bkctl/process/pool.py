@@ -59,9 +59,7 @@ class Emitted(Struct, frozen=True):
 
 
 class JobDone(Struct, frozen=True):
-    """The event that worker process number `worker` has finished `job`, a task that was submitted
-    to the pool.
-    """
+    """The event that worker process number `worker` has finished the submitted task `job`."""
 
     worker: int
     job: Any
@@ -103,8 +101,7 @@ PoolEvent = Emitted | JobDone | JobLost
 
 
 class WorkerPool:
-    """A resizable pool of worker processes that runs queued tasks (jobs) and replaces workers that
-    die.
+    """A resizable pool of worker processes that runs queued jobs and replaces workers that die.
 
     All methods must be called from the same thread.
     """
@@ -162,8 +159,7 @@ class WorkerPool:
             self._start()
 
     def start_ahead(self, jobs: int) -> None:
-        """Size the pool for `jobs` parallel jobs, up to one per CPU core, and start the workers
-        early.
+        """Size the pool for `jobs` workers, at most one per CPU core, and start them early.
 
         Call this before starting any thread. Only a single-threaded process can fork the workers
         now; otherwise they start when jobs are submitted.
@@ -280,9 +276,7 @@ class WorkerPool:
         self._workers.clear()
 
     def _resize_workers(self) -> None:
-        """Start workers for queued jobs, up to the pool's `size`, and stop
-        surplus ones once idle.
-        """
+        """Start workers for queued jobs, up to the pool's `size`; stop idle surplus workers."""
         active = [worker for worker in self._workers if not worker.retiring]
         idle_first = sorted(active, key=lambda worker: worker.job is not None)
         for worker in idle_first[: max(0, len(active) - self.size)]:
@@ -368,8 +362,7 @@ class WorkerPool:
 def started_pool(
     count: int, target: WorkerTarget, preload: str, clock: Callable[[], float] = time.monotonic
 ) -> Iterator[WorkerPool]:
-    """Start a pool of `count` worker processes and yield it. Stop all workers at the end of the
-    block.
+    """Yield a new pool of `count` worker processes, and stop them when the `with` block ends.
 
     `target` is the function that runs a task in a worker, and `preload` is the name of a module to
     import ahead of time. Idle workers exit during a long wait (`bkctl.process.idle`).

@@ -58,9 +58,7 @@ class Heartbeats:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the worker is inside `with waiting()`, where a pause in
-        heartbeats is expected.
-        """
+        """Whether the worker is inside `with waiting()`, where heartbeats are not expected."""
         return bool(self._shared.waits)
 
     @property
@@ -69,22 +67,20 @@ class Heartbeats:
         return bytes(self._shared.current_item).decode("utf-8", "ignore")
 
     def own(self) -> None:
-        """Accept heartbeats only from the calling thread, which should be the
-        worker's main thread.
+        """Accept heartbeats only from the calling thread.
+
+        That should be the worker's main thread.
         """
         self._owner = threading.get_ident()
 
     def beat(self) -> None:
-        """Send a heartbeat to the parent process. This has no effect outside the worker's main
-        thread.
-        """
+        """Send a heartbeat to the parent process, if called from the worker's main thread."""
         if threading.get_ident() == self._owner:
             self._shared.beats += 1
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """Mark the `with` block as a long wait, during which this worker process sends no
-        heartbeats.
+        """Mark the `with` block as a long wait, during which this worker sends no heartbeats.
 
         The parent process then allows more time before it kills the worker as stuck. This has no
         effect outside the worker's main thread.
@@ -100,8 +96,7 @@ class Heartbeats:
             self._shared.beats += 1
 
     def note(self, text: str) -> None:
-        """Record which store or file the worker is reading, so that the parent can name it if the
-        worker crashes.
+        """Record which store or file the worker is reading, for the parent to report after a crash.
 
         `text` is truncated to fit in the shared memory.
         """

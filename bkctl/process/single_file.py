@@ -46,7 +46,7 @@ _HEADER = re.compile(
 
 
 class SingleFile(msgspec.Struct, frozen=True):
-    """A single file and the fields of its header."""
+    """The path and header fields of a self-contained bkctl executable (the "single file")."""
 
     path: Path
     version: str
@@ -57,7 +57,7 @@ class SingleFile(msgspec.Struct, frozen=True):
 
 
 def read_single_file(path: Path) -> SingleFile:
-    """Return the header of the file at `path`. Raise UsageError if it is not a single file."""
+    """Read the header of a self-contained bkctl executable; raise UsageError for another file."""
     try:
         with path.open("rb") as file:
             match = _HEADER.match(file.read(512))
@@ -70,7 +70,7 @@ def read_single_file(path: Path) -> SingleFile:
 
 
 def running_single_file() -> SingleFile | None:
-    """Return the file that this process was started from, with symbolic links resolved.
+    """Return the self-contained bkctl executable that is running, with symbolic links resolved.
 
     Return None if bkctl was installed in another way, or the file was since removed or replaced.
     """

@@ -26,7 +26,10 @@ _objections: list[Objection] = []
 
 @contextlib.contextmanager
 def objecting(objection: Objection) -> Iterator[None]:
-    """Make `require_temp_space` consult `objection` during the block."""
+    """Add a check to `require_temp_space` for the duration of the `with` block.
+
+    `objection(directory, needed_bytes)` returns a reason to refuse the space, or "" to allow it.
+    """
     _objections.append(objection)
     try:
         yield
@@ -66,7 +69,8 @@ def require_temp_space(
 def ran_out_of_space(place: Path, error: OSError) -> TempSpaceError:
     """Return the error for a temporary file at or in `place` that did not fit.
 
-    How much the work would have needed is unknown, so the message gives what was not enough.
+    The space needed is unknown, so the message states the space or file size limit that was
+    available.
     """
     base = work_dir_of(place) or place
     start = f"cannot write temporary files in {base}: {os.strerror(error.errno or errno.ENOSPC)}"

@@ -30,8 +30,7 @@ _ENDING_SECONDS = 10.0
 
 
 class Rest(Protocol):
-    """The unfinished remainder of a job, such as its uploads, which a worker process completes in
-    the background.
+    """The remainder of a job, such as its uploads, which a worker completes in the background.
 
     Meanwhile, the worker can start its next job.
     """
@@ -40,8 +39,7 @@ class Rest(Protocol):
         """Return a file descriptor to wait on. When it becomes readable, call `tell`."""
 
     def tell(self) -> bool:
-        """Send any new results of the job's background work, such as uploads, to the parent
-        process.
+        """Send new results of the job's background work, such as uploads, to the parent process.
 
         Return True once all of that work is finished.
         """
@@ -107,9 +105,7 @@ class Worker:
 
     @property
     def jobs(self) -> list[Any]:
-        """The worker's unfinished jobs, oldest first: those still finishing in the background, then
-        the current one.
-        """
+        """The worker's unfinished jobs, oldest first: background jobs, then the current job."""
         return [*self.ending, *([] if self.job is None else [self.job])]
 
     def stop(self) -> None:
@@ -151,9 +147,7 @@ class Worker:
 
     @property
     def death(self) -> str:
-        """A message that says how the worker process exited and which store or
-        file it was reading.
-        """
+        """A message that says how the worker exited and which store or file it was reading."""
         how = self.killed_for or processes.describe_exit(self.process.exitcode).how
         current_item = self.heartbeat.current_item
         return f"{how} (while reading {current_item})" if current_item else how

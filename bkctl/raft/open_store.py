@@ -62,8 +62,7 @@ class OpenStore(Protocol):
         """Return the SST files of the store snapshot."""
 
     def without(self, files: Iterable[LiveFile]) -> Path:
-        """Return the path of a RocksDB directory that has all of the snapshot's files except
-        `files`.
+        """Return a RocksDB directory that has all of the snapshot's files except `files`.
 
         The caller can open that directory to read the store as if those SST files did not exist.
         """
@@ -72,9 +71,7 @@ class OpenStore(Protocol):
         """Return whether the store has any Region record."""
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the store's RegionLocalState records as key-value pairs of its `raft` column
-        family.
-        """
+        """Yield the key and value of each RegionLocalState record in the store's `raft` CF."""
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Iterable[tuple[bytes, bytes]]:
         """Return the key-value pairs of a column family in a small range `[lower, upper)`.
@@ -83,9 +80,7 @@ class OpenStore(Protocol):
         """
 
     def require(self, *families: str) -> None:
-        """Raise SourceError, naming the column family, if the store is missing
-        one of `families`.
-        """
+        """Raise SourceError, naming the column family, if the store lacks one of `families`."""
 
     def held_back_bytes(self) -> int:
         """Return the peak size of the files that TiKV had deleted but the snapshot kept on disk."""

@@ -36,8 +36,7 @@ class RegionRecordSource(Protocol):
 
 
 class Refusal(Struct, frozen=True):
-    """The reason why a Region must not be backed up, in the form in which it is reported as an
-    error.
+    """The error to report for a Region that must not be backed up.
 
     `kind` is the error category, one of `bkctl.errors.KINDS`, and `cause` says what is wrong.
     `hint` is a sentence that follows the advice for a missing quorum.

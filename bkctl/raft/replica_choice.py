@@ -41,9 +41,7 @@ class ReplicaCandidate(Struct, frozen=True):
 
     @property
     def log(self) -> tuple[int, int]:
-        """The term and index of the replica's last Raft entry; the newest log
-        has the highest pair.
-        """
+        """The (term, index) of the replica's last Raft entry; a newer log has a higher pair."""
         return self.replica_status.last_term, self.replica_status.last_index
 
 
@@ -72,8 +70,9 @@ class Choice(Struct, frozen=True):
 
     @property
     def has_majority(self) -> bool:
-        """Whether a Raft quorum is available, so that the selected replica has every acknowledged
-        write.
+        """Whether a Raft quorum is available for the Region.
+
+        If so, the selected replica has every acknowledged write.
         """
         return not self.lacking
 

@@ -34,9 +34,7 @@ class CandidateStore(Protocol):
         """
 
     def finish(self) -> None:
-        """Persist the applied Raft log entries in the store snapshot; no more can be applied
-        afterwards.
-        """
+        """Persist the applied Raft entries in the store snapshot; no more can then be applied."""
 
 
 Each = Callable[[Callable[[int], Any], Sequence[int]], list[Any]]

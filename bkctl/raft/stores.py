@@ -86,9 +86,7 @@ class Stores:
 
     @property
     def replica_statuses(self) -> tuple[ReplicaStatus, ...]:
-        """The status of each replica on the store, or an empty tuple if there
-        are several stores.
-        """
+        """The status of each replica on the store, or an empty tuple for several stores."""
         return self.first.replica_statuses if len(self.sources) == 1 else ()
 
     @property
@@ -122,9 +120,7 @@ class Stores:
 
     @cached_property
     def regions(self) -> ClusterRegions | None:
-        """The stores' Regions, with the store to read each from; None if no
-        replicas were selected.
-        """
+        """The Regions, with the store to read each from; None if no replicas were selected."""
         if self.choices is None:
             return None
         return cluster_regions(self.choices, self.sources, allow_minority=self.allow_minority)

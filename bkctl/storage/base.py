@@ -68,7 +68,7 @@ class UnavailableError(StorageError):
 
 
 class DeniedError(UnavailableError):
-    """The file permissions keep this user from an object.
+    """Raised if file permissions deny this user access to an object in local storage.
 
     `modified` is the Unix time of the last change to its top-level directory, or 0 if unknown.
     """
@@ -77,7 +77,10 @@ class DeniedError(UnavailableError):
 
 
 class NoSpaceError(UnavailableError):
-    """The file system is full, or the quota is used up. An object of only zeros may still fit."""
+    """Raised if the file system is full or the quota is used up.
+
+    An object that contains only zeros may still fit, because it is written as a sparse file.
+    """
 
 
 class TransientError(StorageError):
@@ -412,8 +415,7 @@ class Storage(ABC):
             self.save_file(f"{folder}/{name}", path)
 
     def staging_dir(self, backup_name: str) -> Path | None:
-        """Create and return an empty, private directory in which a backup's files are written
-        first.
+        """Create and return an empty, private directory for a backup's unfinished files.
 
         The directory is inside the storage, so `save_file` only has to rename the finished files.
         Only the run that writes the backup `backup_name` may use it.
@@ -442,9 +444,7 @@ class Storage(ABC):
 
     @property
     def deletes_at_once(self) -> int:
-        """The maximum number of objects that one request can delete, or 0
-        without batch deletion.
-        """
+        """The most objects that one request can delete, or 0 if there is no batch deletion."""
         return 0
 
     def delete_together(self, names: Sequence[str]) -> Sequence[str]:

@@ -148,7 +148,7 @@ def write_temporary(folder: int, data: bytes, *, is_shared: bool = False) -> str
 
 @contextmanager
 def locked_content(folder: int, name: str, limit: int) -> Iterator[bytes]:
-    """Yield the first `limit` bytes of a file, and keep other callers waiting during the block.
+    """Lock a file exclusively for a `with` block, and yield its first `limit` bytes.
 
     Raises FileNotFoundError if the file does not exist.
     """
@@ -167,9 +167,10 @@ def locked_content(folder: int, name: str, limit: int) -> Iterator[bytes]:
 
 @contextmanager
 def _marker(folder: int, name: str) -> Iterator[None]:
-    """Hold the empty file `name` as a lock, on a file system that has no `flock`.
+    """Hold a lock by creating the empty file `name`, on a file system that has no `flock`.
 
-    It exists for one small write. One that does not change for a minute is that of a killed run.
+    The lock is meant for one small write. An existing lock file that stays unchanged for a minute
+    is therefore assumed to be from a killed process, and is removed.
     """
     seen, since = 0, time.monotonic()
     while True:
@@ -268,9 +269,7 @@ def removed_on_failure(folder: int, temporary: str) -> Iterator[None]:
 
 
 def fsync_directory(fd: int) -> None:
-    """Sync the open directory `fd` to disk, so that changes to its list of
-    files survive a crash.
-    """
+    """Sync the open directory `fd` to disk, so that changes to its entries survive a crash."""
     try:
         os.fsync(fd)
     except OSError as e:

@@ -214,8 +214,7 @@ class LocalStorage(Storage):
         rename(fd, temporary, leaf)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
-        """Replace an object's content with `new`, or delete it if `new` is None, provided it is
-        `old`.
+        """Replace an object's content `old` with `new`, or delete the object if `new` is None.
 
         The existing file is locked during the update, so that only one of several concurrent
         callers succeeds.

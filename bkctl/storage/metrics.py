@@ -35,9 +35,7 @@ class Metrics:
                 self._counts[more.operation] = known.plus(more)
 
     def snapshot(self) -> tuple[OperationCounts, ...]:
-        """Return the storage usage statistics so far, with one entry per
-        operation, sorted by name.
-        """
+        """Return the storage usage statistics so far, one entry per operation, sorted by name."""
         with self._lock:
             return tuple(self._counts[operation] for operation in sorted(self._counts))
 

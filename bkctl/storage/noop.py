@@ -69,9 +69,7 @@ class NoopStorage(Storage):
         raise changed(self.url, name)
 
     def save_file(self, name: str, path: Path) -> None:
-        """Delete the local file at `path` without storing it, as this storage
-        discards all writes.
-        """
+        """Delete the local file at `path` without storing it: this storage discards all writes."""
         check_name(name)
         try:
             path.unlink()

@@ -9,10 +9,10 @@ from bkctl.storage.wrapping import WrappedStorage
 
 
 class OverlayStorage(WrappedStorage):
-    """A storage for reading that takes the directory `name` from `holder`, the rest from `inner`.
+    """A storage for reading that adds the directory `name` of `holder` to the storage `inner`.
 
-    A listing of the root omits the objects in it. The root can be a backup itself, and they
-    are not part of that backup.
+    A listing of the root omits the objects in the added directory, because the root can itself be a
+    backup, to which those objects do not belong.
     """
 
     def __init__(self, inner: Storage, holder: Storage, name: str) -> None:

@@ -38,14 +38,14 @@ _WRITES = frozenset({"write", "create", "exchange", "delete"})
 
 
 class _Offer(Struct, frozen=True):
-    """A directory that workers may use, and the directory in which their uploads are assembled."""
+    """A local storage that remote workers may use, and the directory for their uploads."""
 
     storage: LocalStorage
     staging: Path | None
 
 
 class RelayServer:
-    """A context manager that serves the offered directories on a loopback port."""
+    """A context manager that serves local storages to remote workers through a loopback port."""
 
     def __init__(self) -> None:
         self._secret = secrets.token_hex(32)

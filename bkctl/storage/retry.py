@@ -217,9 +217,7 @@ class _Tries:
         self._since = self._began = storage.clock()
 
     def progressed(self) -> None:
-        """Record that the storage call made progress, which resets its failure
-        count and deadline.
-        """
+        """Reset the storage call's failure count and deadline, because it has made progress."""
         self._storage.has_answered = True
         self._failures = 0
         self._since = self._began = self._storage.clock()

@@ -56,9 +56,7 @@ class StoredObject:
         return self._read_once(offset, length)
 
     def sha256(self) -> bytes:
-        """Return the SHA-256 of the entire object, first reading any bytes that
-        are still unhashed.
-        """
+        """Return the SHA-256 of the entire object, first reading any bytes not yet hashed."""
         self._stream.read_to_end()
         return self._hash.digest()
 

@@ -328,9 +328,7 @@ class Source:
 
     @contextlib.contextmanager
     def _locating_crash(self) -> Iterator[None]:
-        """If RocksDB crashes inside the `with` statement, look for the corrupt SST file and report
-        it.
-        """
+        """If RocksDB crashes in the `with` block, look for the corrupt SST file and report it."""
         try:
             yield
         except StoreCrashError as crash:

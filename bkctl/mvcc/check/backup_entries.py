@@ -148,8 +148,7 @@ class _Checker(ABC):
     def _check_batch(
         self, keys: ByteStrings, values: ByteStrings, counted: Accounting
     ) -> ByteStrings:
-        """Validate a batch of backup file records, and return the default CF keys that they refer
-        to.
+        """Validate a batch of backup records, and return the default CF keys that they refer to.
 
         For a default CF file, these are the records' own keys. The records' count, size and
         checksum are added to `counted`. Raise CorruptionError if any record is invalid.

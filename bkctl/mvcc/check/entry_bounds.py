@@ -21,15 +21,11 @@ class EntryBounds(Struct, frozen=True):
     is_raw: bool = False
 
     def lower(self) -> bytes:
-        """Return the inclusive start of the key range as TiKV stores it: encoded, with the `z`
-        prefix.
-        """
+        """Return the range's inclusive start as TiKV stores it: encoded, with the `z` prefix."""
         return DATA_PREFIX + self._encoded(self.raw_start_key)
 
     def upper(self) -> bytes:
-        """Return the exclusive end of the key range as TiKV stores it: encoded, with the `z`
-        prefix.
-        """
+        """Return the range's exclusive end as TiKV stores it: encoded, with the `z` prefix."""
         return DATA_PREFIX + self._encoded(self.raw_end_key) if self.raw_end_key else DATA_END
 
     def _encoded(self, raw_key: bytes) -> bytes:

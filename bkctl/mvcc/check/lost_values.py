@@ -189,9 +189,7 @@ class ValueCheck:
         self._keys, self._stored = ByteStrings.of(()), StoredValues(ByteStrings.of(()))
 
     def lost(self, keys: Sequence[bytes]) -> set[int]:
-        """Return the positions in `keys` of the default CF keys whose values are missing or
-        unreadable.
-        """
+        """Return the positions of the default CF `keys` whose values are missing or unreadable."""
         left = [
             row
             for row, key in enumerate(keys)

@@ -12,11 +12,11 @@ from bkctl.store.db.database import Database
 
 
 class ValueSieve:
-    """Removes the entries with unreadable values from a scan, and records their keys.
+    """Removes the key versions with unreadable values from a scan, and records their keys.
 
-    - `lost`: at most `most` ranges of raw user keys in which every entry was removed.
-    - `rest`: the range of the entries that were removed after those, among which others were kept.
-    - `rest_count`: the number of those entries.
+    `lost` has up to `most` ranges of raw user keys in which every version was removed. Once that
+    list is full, further removed versions are only counted in `rest_count`. `rest` is one key range
+    that spans them, and can also contain keys that were kept.
     """
 
     def __init__(self, database: Database, upper: bytes, most: int) -> None:

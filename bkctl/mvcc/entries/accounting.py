@@ -82,9 +82,10 @@ class Accounting:
             self._add(_raw_words(rows), raw_key_lengths(keys), own)
 
     def _add_alike(self, keys: ByteStrings, values: ByteStrings) -> bool:
-        """Add records whose encoded keys are equally long, if their raw keys are too.
+        """Add records to the totals, by a fast path for keys that all have the same length.
 
-        Return False, and add nothing, if the raw lengths differ or a key is malformed.
+        The encoded `keys` must be equally long. Return False, and add nothing, if their decoded
+        lengths differ or a key is malformed.
         """
         keys = keys.packed()
         in_any, in_all = keys.folded(np.bitwise_or), keys.folded(np.bitwise_and)

@@ -19,8 +19,7 @@ BATCH_LIMIT = 1024
 
 
 class EntrySegment(Struct):
-    """The key versions selected for a backup from one read of the write CF, stored as parallel
-    arrays.
+    """The key versions selected for a backup from one read of the write CF, as parallel arrays.
 
     - `keys`, `values`: the keys and write records as stored.
     - `short_values`: the values inlined in the write records; empty for deletes.

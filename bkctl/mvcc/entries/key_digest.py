@@ -36,8 +36,9 @@ _SHORT, _CACHED, _WORD = 256, 128 << 10, 4
 class KeySum:
     """An order-independent digest of a set of keys, which is built incrementally.
 
-    If a secret is passed, the digest is keyed with that secret. `has_imports` says whether a hashed
-    version refers to the default CF and starts at its commit timestamp, as only imported ones do.
+    If a secret is passed, the digest is keyed with that secret. `has_imports` says whether any
+    hashed MVCC version was imported and has its value in the default CF. An imported version is
+    recognized by a start_ts that equals its commit_ts.
     """
 
     def __init__(self, secret: bytes = b"") -> None:
@@ -57,7 +58,10 @@ class KeySum:
         self.add_selected(keys, self.numbers(keys))
 
     def add_selected(self, keys: ByteStrings, numbers: U64, selected: Mask | None = None) -> None:
-        """Add the keys that `selected` marks, or all if it is None; `numbers` are their hashes."""
+        """Add to the digest the `keys` that the mask `selected` marks, or all keys by default.
+
+        `numbers` has the 64-bit hash of each key.
+        """
         self.add_numbers(numbers if selected is None else numbers[selected])
 
     def numbers(self, keys: ByteStrings) -> U64:
@@ -91,10 +95,11 @@ class KeySum:
         start_ts: U64,
         is_put: Mask | None = None,
     ) -> U64:
-        """Return a 64-bit hash of each version.
+        """Return a 64-bit hash of each MVCC version, covering its key and its inlined value.
 
-        The versions at `long_rows` have an empty short value, and the timestamps `start_ts`.
-        `is_put` is needed unless all versions are puts.
+        The versions at the positions `long_rows` have their values in the default CF. Their
+        `short_values` are empty, and their `start_ts` is hashed instead. The mask `is_put` is
+        needed unless all versions are puts.
         """
         numbers = self.pair_numbers(keys, short_values)
         if len(long_rows):
@@ -143,9 +148,10 @@ class KeySum:
             self._sums[number] = (self._sums[number] + int(np.add.reduce(mixed))) & _MASK
 
     def add_versions(self, numbers: U64, is_put: Mask, is_delete: Mask) -> None:
-        """Add the puts and deletes among versions, given the hashes of all of them.
+        """Add to the digest the MVCC versions that the masks `is_put` and `is_delete` mark.
 
-        A put counts as its hash, and a delete differs from a put with the same hash.
+        `numbers` has the hash of every version. A delete's hash is inverted, so that the delete
+        does not count as a put.
         """
         self.add_numbers(numbers[is_put])
         self.add_numbers(~numbers[is_delete])
@@ -172,27 +178,31 @@ class _SegmentSum(Struct):
 
 
 class SegmentBudget(Struct, frozen=True):
-    """The number of segments into which a key range may be cut.
+    """Limits how many subranges (segments), each with its own digest, a key range may have.
 
-    It exceeds `share` only to keep segments from growing very large, and never exceeds `limit`.
+    `share` is the normal limit, which is exceeded only to keep segments from growing very large.
+    `limit` is never exceeded.
     """
 
     share: int
     limit: int
 
     def without(self, used: int) -> SegmentBudget:
-        """Return the budget that remains after `used` segments, which is at least one segment."""
+        """Return the limits on the number of subranges, each reduced by `used` but at least 1."""
         return SegmentBudget(max(1, self.share - used), max(1, self.limit - used))
 
 
 class SegmentSums(KeySum):
-    """Digests of consecutive segments of a key range, which are cut as the keys arrive.
+    """Splits a key range into subranges (segments) as keys arrive, and computes a digest of each.
 
     Keys must be added in order, with at most one version of each.
     """
 
     def __init__(self, secret: bytes, lower: bytes, budget: SegmentBudget) -> None:
-        """Start a range at the data key `lower`, to be cut within `budget`."""
+        """Start the digests of a key range that begins at the data key `lower`.
+
+        `secret` is the key for keyed hashing, and `budget` limits the number of subranges.
+        """
         super().__init__(secret)
         self._most, self._limit = min(budget.share, budget.limit), budget.limit
         self._step = SEGMENT_KEYS
@@ -212,7 +222,7 @@ class SegmentSums(KeySum):
         self.add_numbers(numbers)
 
     def segments(self) -> list[tuple[bytes, bytes]]:
-        """Return the first data key, without a timestamp, and the digest of each segment."""
+        """Return (first data key without its timestamp, digest) for each subrange, in order."""
         parts = [*self._parts, _SegmentSum(self._start, self._count, self.digest())]
         if len(parts) > self._most or (self._parts and 2 * self._count < self._step):
             parts[-2:] = [parts[-2].extended(parts[-1])]
@@ -230,8 +240,7 @@ class SegmentSums(KeySum):
 
 
 def _columns(keys: ByteStrings) -> Iterable[U64]:
-    """Split the keys into 8-byte words, and yield an array of all first words, all second words,
-    etc.
+    """Split the keys into 8-byte words, and yield one array for each word position.
 
     Shorter keys are padded with zeros. For a word in a prefix that all keys share, the array has a
     single element.

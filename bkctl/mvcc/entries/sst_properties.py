@@ -45,9 +45,7 @@ class RangePropertiesCollector:
         self._last_key = keys[len(keys) - 1]
 
     def properties(self) -> dict[str, bytes]:
-        """Return the SST table property `tikv.range_index`; call this after all
-        records were added.
-        """
+        """Return the SST table property `tikv.range_index`, once all records have been added."""
         if self._records > self._noted_records:
             self._note(self._last_key, self._size, self._records)
         return {"tikv.range_index": bytes(self._index)}
@@ -77,9 +75,7 @@ class MvccPropertiesCollector:
         self._spans = dict.fromkeys(("", "stale_version_", "delete_"), (MAX_TS, 0))
 
     def add(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Add the SST file's next write records to the MVCC statistics; pass at
-        least one record.
-        """
+        """Add the SST file's next write records (at least one) to the MVCC statistics."""
         timestamps = ~keys.last(TS_SIZE).view(">u8").astype(np.uint64).ravel()
         kinds = values.data[values.starts]
         is_delete = kinds == DELETE
@@ -94,9 +90,7 @@ class MvccPropertiesCollector:
         self._last_key = keys[len(keys) - 1][:-TS_SIZE]
 
     def properties(self) -> dict[str, bytes]:
-        """Return the MVCC statistics as SST table properties; call this after all records were
-        added.
-        """
+        """Return the MVCC statistics as SST table properties, once all records have been added."""
         noted = {
             **{f"tikv.num_{name}": count for name, count in self._counts.items()},
             "tikv.max_row_versions": self._max_row_versions,

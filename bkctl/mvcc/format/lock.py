@@ -72,7 +72,7 @@ class BlockingLock(Struct, frozen=True):
 
 
 class BlockedError(KeyIsLockedError):
-    """A scan of a store snapshot has found `lock`."""
+    """Raised when a scan of a store snapshot is blocked by the transaction lock `lock`."""
 
     lock: BlockingLock
 
@@ -140,9 +140,7 @@ def parse_lock(value: bytes) -> Lock:
 
 
 class _LockFields:
-    """A parser for the optional fields of a transaction lock record, which
-    keeps those bkctl uses.
-    """
+    """Parses the optional fields of a transaction lock, and keeps the fields that bkctl uses."""
 
     def __init__(self) -> None:
         self.short_value: bytes | None = None

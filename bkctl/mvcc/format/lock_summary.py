@@ -20,7 +20,7 @@ LockCounts = Counter[_Outcome]
 def summarize_locks(
     locks: Iterable[DecidedLock], counts: LockCounts | None = None
 ) -> list[DecidedLock]:
-    """Return `locks`, with one entry in place of all those of each large transaction.
+    """Return the resolved `locks` in key order, with one summary entry per large transaction.
 
     `counts` carries each transaction's number of locks from one call to the next, so that a
     transaction whose locks are spread thinly over many key ranges also counts as large.

@@ -204,9 +204,7 @@ class WriteRecords(Struct):
         return None
 
     def start_ts(self, index: I64) -> U64:
-        """Decode the start_ts of several write records; `index` lists their
-        positions in the batch.
-        """
+        """Decode the start_ts of the write records at the positions `index` in this batch."""
         raw = gather(self.data, self.varints[index], _MAX_VARINT)
         if _have_nine_byte_varints(raw):
             # Pack the 7-bit groups pairwise into 14, 28 and then 56 bits.

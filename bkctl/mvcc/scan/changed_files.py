@@ -88,13 +88,14 @@ def held_size(keys: ByteStrings, values: ByteStrings) -> int:
 
 
 class FileState(Struct, frozen=True, array_like=True):
-    """The state of a key range's write CF files, as a backup records it.
+    """A fingerprint of a key range's write CF files, from which the next backup detects changes.
 
-    - `level`, `number`: the bulk is the files at this level or deeper, up to this file number.
-    - `bulk`: a hash of the identities of those files.
-    - `overlay`: the same for all other files; empty if they have a record after the backup's end.
-    - `records`: a digest of the overlay's records.
-    - `sequence`: the highest sequence number of those records.
+    The large, rarely rewritten SST files are called the bulk. They are the files at `level` or
+    deeper with file numbers up to `number`, and `bulk` is a hash of their identities.
+
+    The remaining files are called the overlay. `overlay` is a hash of their identities, or empty if
+    they have a record after the backup's end timestamp. `records` is a digest of their records, and
+    `sequence` is the highest sequence number of those records.
     """
 
     level: int
@@ -128,7 +129,7 @@ class Additions(Struct, frozen=True):
 
 
 class RangeFileReader:
-    """Records and checks the write CF files of the data key range `[lower, upper)`."""
+    """Finds the changes in a data key range by comparing its write CF files between two backups."""
 
     def __init__(
         self, database: Database, lower: bytes, upper: bytes, end_ts: int, secret: bytes
@@ -138,7 +139,9 @@ class RangeFileReader:
         self._end_ts, self._secret = end_ts, secret
 
     def record(self, newest_ts: int) -> FileState | None:
-        """Return the state of the files, or None if a later backup could not use it.
+        """Return a fingerprint of the key range's SST files, for the next incremental backup.
+
+        Return None if that backup could not use it.
 
         `newest_ts` is at least the highest commit timestamp that a scan of the range has found.
         """
@@ -159,9 +162,11 @@ class RangeFileReader:
             return None
 
     def find_additions(self, earlier: FileState, since: int) -> Additions | None:
-        """Return the changes since the backup that ended at `since` and recorded `earlier`.
+        """Return the key range's changes since the last backup, reading only its small SST files.
 
-        Return None unless the conditions in the module docstring hold.
+        That backup ended at the timestamp `since`, and recorded the file fingerprint `earlier`.
+        Return None unless the large files are unchanged and records were only added; the module
+        docstring has the exact conditions.
         """
         try:
             sizes = self._stored_sizes()
@@ -224,7 +229,7 @@ class RangeFileReader:
         return blake2b(b"".join(identities), digest_size=_ID_SIZE).digest()
 
     def _has_no_later_version(self, file: LiveFile) -> bool:
-        """Return whether TiKV's table properties show that a file has no version after the end."""
+        """Return whether an SST file's properties show no commit after the backup's end_ts."""
         with self._database.tables(_FAMILY).view().open(file.name) as reader:
             properties = SstReader(reader, file.name, ingested=True).properties
         max_ts = properties.user_u64("tikv.max_ts")
@@ -239,7 +244,7 @@ class RangeFileReader:
 def file_records(
     tables: Tables, files: Iterable[LiveFile], lower: bytes, upper: bytes
 ) -> Iterator[Columns]:
-    """Yield all records of the files in `[lower, upper)`, including hidden ones and deletes."""
+    """Yield all records of the SST `files` in `[lower, upper)`, even if overwritten or deletes."""
     for file in files:
         first, stop = tables.open(file).blocks(lower, upper)
         while first < stop:
@@ -254,7 +259,10 @@ def file_records(
 
 
 def _choose_bulk(sizes: dict[LiveFile, int]) -> list[LiveFile]:
-    """Return the files that hold most of the data and are least likely to be rewritten soon."""
+    """Return the SST files that hold most of a key range's data and are unlikely to change soon.
+
+    `sizes` has each file's bytes within the range.
+    """
     files = sorted(sizes, key=lambda file: (-file.level, file.number))
     room = sum(sizes.values()) * _OVERLAY_SHARE
     while len(files) > 1 and not 0 < files[-1].level == files[0].level:
@@ -275,10 +283,10 @@ def _divide(files: Iterable[LiveFile], state: FileState) -> Sequence[list[LiveFi
 
 
 class _Overlay:
-    """Collects digests and changes from a range's small SST files, in any record order.
+    """Collects digests and changes from a key range's small SST files, in any record order.
 
-    `earlier` is the digest of the records up to the last backup's sequence number, and `later` that
-    of the others.
+    `earlier` is the digest of the records up to the last backup's sequence number, and `later` is
+    the digest of the records with higher sequence numbers.
     """
 
     def __init__(self, secret: bytes, sequence: int, since: int, end_ts: int) -> None:
@@ -302,9 +310,10 @@ class _Overlay:
         self.newest_ts = max(self.newest_ts, int(decode_timestamps(columns.keys).max()))
 
     def keep_changes(self, columns: Columns, bulk_sequence: int) -> bool:
-        """Keep the versions in the backup's time range; return False if some may be missing.
+        """Buffer the records in `columns` that were committed in the backup's time range.
 
-        `bulk_sequence` is the highest sequence number in the bulk.
+        Return False if these records may not be all of the changes, or take too much memory.
+        `bulk_sequence` is the highest sequence number in the large SST files, which are not read.
         """
         sequences = columns.trailers >> np.uint64(KIND_BITS)
         timestamps = decode_timestamps(columns.keys)
@@ -320,7 +329,10 @@ class _Overlay:
         return self._held_bytes <= MAX_HELD_BYTES
 
     def changes(self) -> Batch | None:
-        """Return the kept versions in key order, each with its most recently written record."""
+        """Return the keys and write records that `keep_changes` buffered, in key order, or None.
+
+        If a key was written several times, the record with the highest sequence number is returned.
+        """
         self._held.sort()
         newest = {key: value for key, _, value in self._held}
         if not newest:

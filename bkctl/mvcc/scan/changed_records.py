@@ -74,8 +74,7 @@ class ChangedRecords:
         visible_keys: KeySum,
         long_values: ValueComparison | None = None,
     ) -> None:
-        """Prepare to compare a store with the earlier backups (the backup chain) of the same key
-        range.
+        """Prepare to compare a key range of a store with the earlier backups (the backup chain).
 
         - `visible`: batches of the keys and records that are visible in the store.
         - `chain`: a scan of the records in the backup chain.
@@ -110,8 +109,7 @@ class ChangedRecords:
     def _compare(
         self, ours: _Keys, values: ByteStrings, theirs: _Keys, deleted: dict[bytes, bytes]
     ) -> list[tuple[bytes, bytes]]:
-        """Return the (key, record) pairs that an incremental backup needs for one key range,
-        sorted.
+        """Return the sorted (key, record) pairs that an incremental backup needs for a key range.
 
         These are the store's versions that the earlier backups lack, plus a delete for each key
         that is in the earlier backups but no longer in the store.
@@ -233,9 +231,7 @@ class _StoreSide:
         return len(self._values) > 0
 
     def take(self, bound: bytes) -> tuple[_Keys, ByteStrings]:
-        """Remove and return the buffered keys and records of the store, up to and including key
-        `bound`.
-        """
+        """Remove and return the store's buffered keys and records, up to and including `bound`."""
         taken, self._keys = self._keys.split(bound)
         stop, values = len(taken.strings), self._values
         self._values = values.slice(stop, len(values))
@@ -282,8 +278,7 @@ class _ChainSide:
         self.reached = keys[len(keys) - 1][:-TS_SIZE]
 
     def take(self, bound: bytes) -> tuple[_Keys, dict[bytes, bytes]]:
-        """Remove and return the earlier backups' buffered keys, up to and including the key
-        `bound`.
+        """Remove and return the earlier backups' buffered keys, up to and including `bound`.
 
         Return a pair. Its first element has the keys that a restore would bring back. Its second is
         a dict of the deleted keys, from the key without a timestamp to the key with the delete's

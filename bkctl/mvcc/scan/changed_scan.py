@@ -86,22 +86,26 @@ class Recorder(Struct):
 
     @property
     def mark(self) -> StoreMark | None:
-        """The store's position, from which the next backup looks for ingested files."""
+        """The store's MANIFEST position, from which the next backup looks for ingested files."""
         history = self.database.ingest_history if self.records_files else None
         return None if history is None else history.mark
 
     def write_cf_is_complete(self, lower: bytes, upper: bytes) -> bool:
-        """Return whether the write CF has every commit that the backup includes in a key range."""
+        """Return whether the write CF has every commit that the backup includes in a key range.
+
+        It may not if a committed transaction still has locks in place of its write records.
+        """
         return not (self.has_decided and self.database.scan("lock", lower, upper).take(1))
 
     def files(self, lower: bytes, upper: bytes) -> RangeFileReader:
-        """Return a reader for the state of a key range's files."""
+        """Return a reader that detects changes to the write CF files in `[lower, upper)`."""
         return RangeFileReader(self.database, lower, upper, self.end_ts, self.secret)
 
     def describe(self, sums: SegmentSums, upper: bytes, picker: Picker) -> Iterator[Segment]:
-        """Yield the segments up to `upper`, after a scan has added all visible keys to `sums`.
+        """Yield the digest and SST file fingerprint of each subrange, for the next backup.
 
-        `picker` is the one that selected those keys.
+        `sums` has the digests of all visible keys in the scanned range, which ends at `upper`.
+        `picker` is the MVCC filter that selected those keys.
         """
         records_files = self.records_files and not picker.has_later_fence
         for each, end in with_ends([Segment(*each) for each in sums.segments()], upper):
@@ -112,11 +116,11 @@ class Recorder(Struct):
 
 
 class _Credit(Struct):
-    """A score that decides whether to compare a segment's digest before reading the chain.
+    """A score that decides whether checking a key range's digest is likely to save work.
 
-    That saves reading the chain if it matches, but costs a second scan of the store if it does not.
-    The score rises with each match and falls with each mismatch. Digests are skipped while it is
-    negative.
+    If the digest matches the last backup's, the earlier backups need not be read. If it does not,
+    the store must be scanned a second time. The score rises with each match and falls with each
+    mismatch. Digests are skipped while it is negative.
     """
 
     score: float = _MOST_CREDIT
@@ -128,9 +132,10 @@ class _Credit(Struct):
 class EarlierBackups(Struct):
     """The earlier backups with which a store is compared, which end at `end_ts`.
 
-    `scan` starts a scan of their write records in a data key range, and `scan_values` one of their
-    default CF. Digests of a history have their own credit, because GC invalidates them sooner than
-    the others.
+    `scan` starts a scan of their write CF in a data key range, and `scan_values` starts a scan of
+    their default CF. `credit` tracks how often their digests still match the store. Digests that
+    also cover replaced versions are tracked in `history_credit`, because GC invalidates them
+    sooner.
     """
 
     end_ts: int
@@ -155,10 +160,12 @@ class ChangedScanner(EntryScanner):
         progress: Callable[[], None],
         mark: StoreMark | None,
     ) -> None:
-        """Prepare to scan the segments that the last backup recorded, up to the data key `upper`.
+        """Prepare to scan a key range that ends at `upper` for changes since the backups `chain`.
 
-        `progress` is called for each batch that is read, and raises to cancel the scan. `mark`
-        is this store's position when the last backup read the segments from it, if it did.
+        `earlier` has the subranges and digests that the last backup recorded, and `recorder`
+        computes the new ones. `progress` is called for each batch that is read, and raises to
+        cancel the scan. `mark` is this store's MANIFEST position at the last backup, or None if
+        that backup did not read the range from this store.
         """
         super().__init__(recorder.database, earlier[0].start, upper, _ANY_TIME, recorder.end_ts)
         self._changes = _SegmentChanges(recorder, chain, progress, mark)
@@ -181,7 +188,10 @@ class _Batches(Struct):
 
 
 class _SegmentChanges:
-    """Finds the changed records of each segment, and collects the segments for the next backup."""
+    """Finds a key range's changed records, one subrange (segment) at a time.
+
+    It also collects each subrange's new digest in `segments`, for the next backup.
+    """
 
     def __init__(
         self,
@@ -219,7 +229,10 @@ class _SegmentChanges:
             self.newest_ts = max(self.newest_ts, newest_ts)
 
     def _doubt(self, segment: Segment, end: bytes) -> Doubt:
-        """Return which of a segment's default CF values must be compared with the chain."""
+        """Return which default CF values in `[segment.start, end)` an import may have replaced.
+
+        Those values must be compared with the earlier backups.
+        """
         place = self._recorder.database, segment.start, end, self._mark
         doubt = find_doubt(*place)
         since = self._chain.end_ts
@@ -230,9 +243,10 @@ class _SegmentChanges:
     def _read(
         self, segment: Segment, end: bytes, budget: SegmentBudget, doubt: Doubt
     ) -> Generator[Batch, None, tuple[SegmentSums, Picker]]:
-        """Yield a segment's changes from all of its records in the store.
+        """Scan the store in `[segment.start, end)`, and yield the changes since the last backup.
 
-        Return the digests of the new segments, and the picker that saw the records.
+        `doubt` says which default CF values to compare with the earlier backups. Return the new
+        digests of the range, split into subranges within `budget`, and the scan's MVCC filter.
         """
         chain, secret = self._chain, self._recorder.secret
         credit = chain.history_credit if segment.history_ts else chain.credit
@@ -276,12 +290,18 @@ class _SegmentChanges:
 
 
 def _is_affected(segment: Segment, doubt: Doubt) -> bool:
-    """Return whether an import may have replaced a segment's values unnoticed by its digest."""
+    """Return whether an import may have replaced default CF values in the key range `segment`.
+
+    The range's digest covers only the write CF, and would not show such a change.
+    """
     return doubt is Doubt.ALL or (doubt is Doubt.IMPORTED and segment.has_imports)
 
 
 def _extended(segment: Segment, found: Additions, since: int) -> Segment:
-    """Return `segment` with its digest and file state updated for the additions `found`."""
+    """Return the key range `segment` with a digest and file state that include new changes.
+
+    `found` has the changes committed after `since`, the last backup's timestamp.
+    """
     segment = replace(segment, has_imports=segment.has_imports or found.has_imports)
     if found.changes is None or not segment.digest:
         return replace(segment, files=found.state)

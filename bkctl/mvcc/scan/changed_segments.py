@@ -49,9 +49,10 @@ class Segment(Struct, frozen=True, array_like=True):
 
 
 class Segments(Struct, frozen=True, array_like=True):
-    """The segments of a key range, and the ID of the store that they were read from, or 0.
+    """The subranges (segments) of a key range, with the digests that a backup recorded for them.
 
-    `mark` is that store's position at the time.
+    `store_id` is the store that they were read from, or 0. `mark` is that store's MANIFEST position
+    at the time.
     """
 
     store_id: int
@@ -60,7 +61,7 @@ class Segments(Struct, frozen=True, array_like=True):
 
 
 def encode_segments(found: Segments, upper: bytes) -> bytes:
-    """Return the stored form of the segments of a range that ends at the data key `upper`."""
+    """Serialize a key range's subranges and their digests; the range ends at the key `upper`."""
     segments = found.segments
     digests = [b"" if each.history_ts or each.has_imports else each.digest for each in segments]
     total = add_digests(digests) if all(digests) else _UNKNOWN
@@ -73,7 +74,10 @@ def encode_segments(found: Segments, upper: bytes) -> bytes:
 
 
 def decode_segments(content: bytes, lower: bytes, upper: bytes) -> Segments:
-    """Return the segments of the data key range `[lower, upper)`; `content` may be empty."""
+    """Parse the subranges and digests that a backup recorded for the data keys `[lower, upper)`.
+
+    `content` is the result of `encode_segments`, or is empty if nothing was recorded.
+    """
     total, encoded = content[:SIZE], content[SIZE + _CHECKSUM_SIZE :]
     if content[SIZE : SIZE + _CHECKSUM_SIZE] == _checksum(lower, upper, encoded):
         with suppress(msgspec.DecodeError):  # Without segments, the range is only slower to read.
@@ -96,7 +100,7 @@ def _is_valid(segments: Sequence[Segment], lower: bytes, upper: bytes) -> bool:
 
 
 def with_ends(segments: Sequence[Segment], upper: bytes) -> Iterator[tuple[Segment, bytes]]:
-    """Yield each segment of a range that ends at `upper`, with the key at which it ends."""
+    """Yield each of the consecutive key ranges `segments` with its end key; the last is `upper`."""
     return zip(segments, [*(each.start for each in segments[1:]), upper], strict=True)
 
 

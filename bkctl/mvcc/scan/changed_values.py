@@ -59,7 +59,8 @@ class Doubt(Enum):
 def find_doubt(database: Database, lower: bytes, upper: bytes, mark: StoreMark | None) -> Doubt:
     """Return which default CF values in `[lower, upper)` an ingestion may have replaced.
 
-    `mark` is this store's position when the last backup read the range from it, if it did.
+    `mark` is this store's MANIFEST position at the last backup, or None if that backup did not read
+    the range from this store.
     """
     ingested = None if mark is None else database.ingested_since(mark)
     if ingested is not None and ingested.meets(lower, upper):
@@ -70,7 +71,11 @@ def find_doubt(database: Database, lower: bytes, upper: bytes, mark: StoreMark |
 def may_have_backdated_values(
     database: Database, lower: bytes, upper: bytes, mark: StoreMark | None, since: int
 ) -> bool:
-    """Return whether a value with a timestamp up to `since` can have been written after `mark`."""
+    """Return whether default CF values with old timestamps may have arrived since a backup.
+
+    `since` is that backup's timestamp, and `mark` is the store's MANIFEST position at the time.
+    Only the data keys `[lower, upper)` are checked.
+    """
     history = database.ingest_history
     if mark is None or history is None or database.last_sequence < mark.sequence:
         return True
@@ -102,13 +107,17 @@ class ValueComparison:
     def __init__(
         self, store: LongValues, open_chain: Callable[[bytes], ChainRecordSource], doubt: Doubt
     ) -> None:
-        """Compare the values that `doubt` selects; `open_chain` scans from a data key on."""
+        """Prepare to compare the default CF values in `store` with those in the earlier backups.
+
+        `doubt` says which values to compare. `open_chain(key)` starts a scan of the backups' values
+        at a data key.
+        """
         self._store, self._open_chain, self._doubt = store, open_chain, doubt
         self._chain: ChainRecordSource | None = None
         self._keys = self._values = ByteStrings.of(())
 
     def differing(self, keys: ByteStrings, writes: ByteStrings) -> I64:
-        """Return the indexes of the versions whose default CF value is not the chain's.
+        """Return the indexes of the versions whose default CF value differs in the backup chain.
 
         Raise NoBaseError if the chain cannot be read, and CorruptionError if the store cannot.
         """
@@ -122,7 +131,10 @@ class ValueComparison:
         return rows[np.concatenate([each for chunk in chunks for each in self._compare(*chunk)])]
 
     def _compare(self, keys: ByteStrings, values: ByteStrings) -> Iterator[Mask]:
-        """Yield, for consecutive groups of values, which of them the chain does not have."""
+        """Yield masks that mark the default CF `values` that the backup chain lacks or differs in.
+
+        Concatenated, the masks have one element for each of `keys`.
+        """
         start = 0
         while start < len(keys):
             if not self._reach(keys[start]):
@@ -134,7 +146,7 @@ class ValueComparison:
             start = stop
 
     def _reach(self, key: bytes) -> bool:
-        """Read the chain's values up to `key`, and return False if they end before it."""
+        """Advance the scan of the backup chain's values to `key`; return False if it ends first."""
         try:
             if self._chain is None:
                 self._chain = self._open_chain(key[:-TS_SIZE])

@@ -36,7 +36,8 @@ def is_pushed_past(lock: Lock, end_ts: int, stores: Iterable[RecordReader]) -> b
 class Bypass:
     """The transactions whose locks a read at `end_ts` ignores, because they can only commit later.
 
-    `known` has their start timestamps. `open_stores` returns the stores in which to find more.
+    `known` has the start timestamps of such transactions found so far. `open_stores` returns the
+    stores in which to look up the primary locks of further transactions.
     """
 
     def __init__(

@@ -58,14 +58,17 @@ class StoreLockWatch(Protocol):
         """Report which locks of `query` were released since the last call or the snapshot."""
 
     def close(self) -> None:
-        """End the watch."""
+        """Stop watching the store for released locks."""
 
 
 class LockWatch:
     """Watches a local store's WAL for released transaction locks, without an open snapshot."""
 
     def __init__(self, options: SourceOptions, mark: FileSetMark) -> None:
-        """Watch from `mark`, which was taken before the snapshot that has the locks."""
+        """Prepare to watch the WAL writes that follow `mark`, an earlier state of the store.
+
+        `mark` must have been recorded before the snapshot in which the locks were found.
+        """
         self._options, self._mark, self._seen = options, mark, mark
         self._looked_at: float | None = None
         self._layout: StoreLayout | None = None
@@ -91,13 +94,13 @@ class LockWatch:
         return LockNews(True, frozenset(ended), is_complete, now.is_running)
 
     def close(self) -> None:
-        """Close the encryption dictionaries, if a look has opened them."""
+        """Close the store's encryption dictionaries, if `look` has opened them."""
         layout, self._layout = self._layout, None
         if layout is not None and layout.at_rest is not None:
             layout.at_rest.close()
 
     def _budget(self) -> float:
-        """Return how many bytes this look may read without exceeding `--read-limit`."""
+        """Return how many WAL bytes this `look` call may read without exceeding `--read-limit`."""
         limit, earlier = self._options.read_limit, self._looked_at
         self._looked_at = time.monotonic()
         seconds = 1.0 if earlier is None else max(1.0, self._looked_at - earlier)
@@ -107,7 +110,8 @@ class LockWatch:
 class _Endings:
     """Recognizes the WAL writes after which a transaction lock no longer blocks a read.
 
-    A lock's key has no timestamp, so the key alone tells the lock CF from the other two.
+    Column family IDs are not needed: unlike write and default CF keys, a lock's key has no
+    timestamp.
     """
 
     def __init__(self, query: LockQuery) -> None:
@@ -122,7 +126,7 @@ class _Endings:
         self._search = re.compile(b"|".join(map(re.escape, searched))).search
 
     def find(self, batch: bytes, ended: set[BlockingLock]) -> None:
-        """Add the locks that a write batch ends to `ended`."""
+        """Add to `ended` the transaction locks that no longer block a read after this WAL batch."""
         if not self._search(batch):
             return
         for key, value in key_writes(batch):

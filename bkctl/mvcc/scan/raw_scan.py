@@ -31,8 +31,7 @@ _HAS_EXPIRY, _IS_DELETED = 1, 2
 
 
 class RawLayout(Struct, frozen=True):
-    """The API version and the time range (TSOs) of a RawKV scan; `start_ts` is
-    0 for a full backup.
+    """The API version and time range (TSOs) of a RawKV scan; `start_ts` is 0 for a full backup.
 
     `end_ts` is 0 for a backup that br took, which records none. All of its versions are visible.
     """

@@ -47,8 +47,8 @@ class Writes(Protocol):
 class EntryScanner:
     """A scanner of the versions visible at `end_ts` and committed after `start_ts`.
 
-    It reads the data key range `[lower, upper)` of a transactional store. If `sieve` is set,
-    `scan_entries` returns only the entries that it lets through.
+    It reads the data key range `[lower, upper)` of a transactional store. The attribute `sieve` is
+    an optional function that filters the versions that `scan_entries` returns.
     """
 
     sieve: Callable[[EntrySegment], EntrySegment | None] | None = None
@@ -84,9 +84,7 @@ class EntryScanner:
 
     @property
     def newest_ts(self) -> int:
-        """The highest commit timestamp read so far, including versions that are too new for the
-        backup.
-        """
+        """The highest commit timestamp read so far, even if it is too new for the backup."""
         return self.picker.newest_ts
 
     def check_locks(
@@ -185,9 +183,7 @@ class EntryScanner:
         return self._next_batch(size) if size else None
 
     def _count_before(self, data_key: bytes | None) -> int:
-        """Count the buffered key versions that sort before `data_key`, or all of them if it is
-        None.
-        """
+        """Count the buffered key versions before `data_key`, or all of them if it is None."""
         count = self._pending_size
         if count and data_key is not None and self._pending[0].keys[0] >= data_key:
             return 0

@@ -38,8 +38,7 @@ class DecidedKeys:
         self._decided = False
 
     def undecided(self, is_new: Mask, decides: Mask) -> Mask:
-        """Return one boolean per MVCC version, true unless a newer version of its key supersedes
-        it.
+        """Return a mask of the MVCC versions that no newer version of the same key supersedes.
 
         The arguments also have one boolean per version. `is_new` is true for the newest version of
         each key. `decides` is true for a version that supersedes older ones, such as a put or a
@@ -57,8 +56,7 @@ class DecidedKeys:
         return undecided
 
     def carry_over(self, is_new: Mask, decides: Mask) -> None:
-        """Remember whether this batch had a put or delete that supersedes its last key's older
-        versions.
+        """Remember whether a put or delete in this batch hides its last key's older versions.
 
         Call this after each batch, because those older versions may be in the next batch. The
         arguments are the same as for `undecided`.
@@ -88,9 +86,7 @@ class Picked(Struct):
     rows: I64
 
     def segment(self) -> EntrySegment:
-        """Return the visible versions, each with its inlined value or the default CF key of its
-        value.
-        """
+        """Return the visible versions, each with its inlined value or its default CF key."""
         keys, values = self.keys.strings, self.values
         candidates, records, rows = self.candidates, self.records, self.rows
         among = slice(None) if len(rows) == len(candidates) else rows
@@ -122,8 +118,7 @@ class Picker:
     """
 
     def __init__(self, start_ts: int, end_ts: int, deletes_after: int | None = None) -> None:
-        """Prepare to select the versions that are visible at `end_ts` and committed after
-        `start_ts`.
+        """Prepare to select the versions visible at `end_ts` and committed after `start_ts`.
 
         If `deletes_after` is set, the deletes committed after that timestamp are selected, even in
         a full scan.

@@ -77,13 +77,16 @@ def can_read_direct(path: Path) -> bool:
 
 
 def drop_written_files() -> None:
-    """Make `drop_synced` take effect in this process, which shares the cache with TiKV."""
+    """Make `drop_synced` evict this process's files from the page cache, which TiKV needs."""
     global _drops_written
     _drops_written = True
 
 
 def drop_synced(descriptor: int) -> None:
-    """Drop a file that bkctl has written and synced from the cache, after `drop_written_files`."""
+    """Evict a file that bkctl has written and synced from the page cache.
+
+    This has no effect unless the process has called `drop_written_files`.
+    """
     if _drops_written:
         with contextlib.suppress(OSError):  # This is only advice, and the file is already safe.
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)

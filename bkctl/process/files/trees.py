@@ -40,8 +40,7 @@ def remove_folder(path: Path) -> None:
 
 
 def remove_tree(parent: int, name: str) -> None:
-    """Recursively remove the file or directory `name` from the directory whose file descriptor is
-    `parent`.
+    """Recursively remove the file or directory `name` from the open directory `parent`.
 
     A missing entry is not an error. After a failure, continue with the other entries and raise the
     first OSError at the end.
@@ -102,8 +101,7 @@ def _empty(levels: list[_OpenDirectory]) -> OSError | None:
 
 
 def _remove_next(levels: list[_OpenDirectory]) -> None:
-    """Perform one step of a recursive deletion: delete the next file in the current directory, or
-    enter its next subdirectory.
+    """Perform one step of a recursive deletion: delete a file, or enter a subdirectory.
 
     `levels` is the stack of open directories, with the current directory last.
     """

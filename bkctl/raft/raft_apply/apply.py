@@ -65,9 +65,7 @@ class ApplyProgress(Struct):
     needs_compacted: bool = False
 
     def took(self, entry: eraftpb_pb2.Entry) -> None:
-        """Advance the replica's applied index to this Raft entry, and count the entry and its
-        bytes.
-        """
+        """Advance the replica's applied index to `entry`, and count the entry and its bytes."""
         self.replica.applied = entry.index
         self.entries += 1
         self.size += len(entry.data)
@@ -162,9 +160,7 @@ class Applier:
             progress.unapplied_id = highest_new_id(self._log, region_id, first, last)
 
     def _apply_split_regions(self) -> None:
-        """Apply the logs of Regions created by splits, and retry merges that
-        were waiting for them.
-        """
+        """Apply the Raft logs of newly split Regions, and retry merges that waited for them."""
         done = -1
         while True:
             while made := self._replicas.made():

@@ -67,9 +67,7 @@ class RaftReplayer(Replayer):
         is_led: bool = False,
         is_cancelled: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Prepare a replay; `options` say how to read the Raft log and may
-        override its location.
-        """
+        """Prepare a replay; `options` say how to read the Raft log, and optionally where."""
         self._options = options
         self._is_cancelled = is_cancelled
         self._helper = Helper(_make, "raft", is_cancelled)

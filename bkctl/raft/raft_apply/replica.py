@@ -101,8 +101,9 @@ class Replica(Struct):
         return self.state in (APPLYING, UNAVAILABLE) or (peer is not None and peer.is_witness)
 
     def check_own_peer(self) -> None:
-        """Raise CorruptionError if an active Region has no peer on this store; TiKV would not
-        start.
+        """Raise CorruptionError if an active Region has no peer on this store.
+
+        TiKV would not start in that state.
         """
         if self.state in (NORMAL, MERGING) and self.peer is None:
             raise CorruptionError(

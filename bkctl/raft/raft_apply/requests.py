@@ -161,6 +161,4 @@ class ApplyLog(Struct, frozen=True):
 
 
 class Finish(Struct, frozen=True):
-    """A request to the Raft log subprocess to flush the applied entries and close the store
-    snapshot.
-    """
+    """A request to the Raft log subprocess to flush applied entries and close the snapshot."""

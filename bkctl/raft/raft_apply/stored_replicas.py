@@ -68,9 +68,7 @@ class Replicas:
         self._fresh: list[Replica] = []
 
     def at_first(self) -> Iterator[Replica]:
-        """Yield the replicas recorded in the KV store, in Region ID order,
-        loading one at a time.
-        """
+        """Yield the replicas recorded in the KV store by Region ID, loading one at a time."""
         applied = self._records(APPLY_START, APPLY_END, _APPLY_SUFFIX)
         region_id, apply_state = next(applied, (0, b""))
         for own_id, state in self._records(_STATE_START, _STATE_END, _STATE_SUFFIX):

@@ -282,9 +282,7 @@ def _last_number(numbers: bytes) -> int:
 
 
 def plain_entries(stored: memoryview, header: BatchHeader) -> bytes:
-    """Return the uncompressed entry data of a batch; raise CorruptionError if
-    decompression fails.
-    """
+    """Decompress the Raft entry data of a log batch; raise CorruptionError on failure."""
     entries = stored[HEADER.size : max(HEADER.size, header.items_at - CHECKSUM_SIZE)]
     if header.compression == NONE or not entries:
         return bytes(entries)

@@ -33,9 +33,7 @@ _ATTEMPTS = 200
 
 
 class LogFiles:
-    """The open files of a Raft Engine log in replay order: the rewrite queue, then the append
-    queue.
-    """
+    """The open files of a Raft Engine log in replay order: rewrite queue, then append queue."""
 
     def __init__(self, folders: Sequence[Path], open_file: OpenFile) -> None:
         """Open the files in `folders`: the log's directory and its spill directory, if any.
@@ -71,9 +69,7 @@ class LogFiles:
         return list({file.id.queue: file for file in self.files}.values())
 
     def is_newest(self, file: LogFile) -> bool:
-        """Return whether a Raft Engine file is the newest of its sequence (append or rewrite
-        queue).
-        """
+        """Return whether a Raft Engine file is the newest of its queue (append or rewrite)."""
         return any(other is file for other in self.newest)
 
     def is_recycled(self, file: LogFile) -> bool:

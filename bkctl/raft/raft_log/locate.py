@@ -119,8 +119,7 @@ class _Settings:
         return self._candidates(self.path("raftstore", "raftdb-path"), [self._data_dir / "raft"])
 
     def migration_source(self) -> Path | None:
-        """Return the path of the Raft log to use if TiKV was migrating it to another storage
-        engine.
+        """Return the path of the Raft log to use if TiKV was migrating it to another engine.
 
         Return None if no migration was in progress.
         """

@@ -56,9 +56,7 @@ class RaftLog(ABC):
 
     @abstractmethod
     def store_value(self, key: StoreKey) -> bytes | None:
-        """Return a Raft log record about the store as a whole, such as its identity, or None if
-        absent.
-        """
+        """Return a store-wide record of the Raft log, such as StoreIdent, or None if absent."""
 
     @abstractmethod
     def _stored(self, region_id: int) -> tuple[int, int] | None:
@@ -159,9 +157,7 @@ class PinnedRaftLog(Protocol):
 
 
 def parse_state(value: bytes, region_id: int, path: Path) -> raft_serverpb_pb2.RaftLocalState:
-    """Parse a RaftLocalState; raise CorruptionError, naming the Region and `path`, if it is
-    invalid.
-    """
+    """Parse a RaftLocalState, or raise a CorruptionError that names the Region and `path`."""
     try:
         return parse(raft_serverpb_pb2.RaftLocalState, value)
     except CorruptionError as e:

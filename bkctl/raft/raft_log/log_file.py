@@ -132,9 +132,7 @@ class LogFile(Struct, frozen=True):
     size: int
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """Read `size` bytes at `offset`, or fewer at the end; raise SourceError
-        if the read fails.
-        """
+        """Read `size` bytes at `offset`, or fewer at the end; raise SourceError on failure."""
         try:
             return self.reader.read_at(offset, max(0, min(size, self.size - offset)))
         except OSError as e:
@@ -180,8 +178,7 @@ def read_format(data: bytes) -> FileFormat:
 
 
 def is_unfinished_header(data: bytes) -> bool:
-    """Return whether a Raft Engine file starts with a header whose write was interrupted by a
-    crash.
+    """Return whether a crash interrupted the write of a Raft Engine file's header.
 
     `data` are the file's first bytes. Such a header is a valid prefix followed by zeros.
     """

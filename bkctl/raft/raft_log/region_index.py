@@ -1,5 +1,4 @@
-"""Indexes one Region's data in a Raft Engine log: its values, and the batches that hold its
-entries.
+"""Indexes one Region's data in Raft Engine: its values, and the batches with its entries.
 
 Entries are indexed as runs of consecutive entries in one batch. A run is two numbers, its first
 index and its place (`pack_place`: the file and the batch's offset), and extends to the next run.
@@ -133,9 +132,7 @@ class RegionTable:
         self.trim()
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Set one of the key-value records that Raft Engine stores for the Region, such as its Raft
-        state.
-        """
+        """Set one of the Region's key-value records in Raft Engine, such as its Raft state."""
         if key == RAFT_STATE_KEY:
             self.raft_state = value
         elif self._values is None:
@@ -151,9 +148,7 @@ class RegionTable:
             self._values.pop(key, None)
 
     def get(self, key: bytes) -> bytes | None:
-        """Return one of the key-value records that Raft Engine stores for the Region, or None if
-        absent.
-        """
+        """Return one of the Region's key-value records in Raft Engine, or None if absent."""
         if key == RAFT_STATE_KEY:
             return self.raft_state
         return None if self._values is None else self._values.get(key)
@@ -188,8 +183,7 @@ class RegionTable:
             low, run = run_end, run + 1
 
     def _make_room(self, first: int, hole_ok: bool) -> None:
-        """Forget the Raft entries that conflict with new entries starting at the Raft index
-        `first`.
+        """Forget the Raft entries that conflict with new entries starting at the index `first`.
 
         Normally, those are the entries from `first` on. If the new entries would leave a gap after
         the existing ones, forget all existing entries. Such a gap raises HoleError unless `hole_ok`

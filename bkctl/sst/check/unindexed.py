@@ -64,7 +64,10 @@ def leading_records(reader: SstSource) -> Iterator[tuple[bytes, bytes]]:
 def leading_blocks(
     reader: SstSource, checksums: Checksums, offset: int = 0
 ) -> Iterator[BlockHandle]:
-    """Yield the blocks of any kind from `offset` on, up to the first that has no valid checksum."""
+    """Yield an SST file's blocks from `offset` on, finding them by checksum without the index.
+
+    Blocks of all kinds are included. Stop at the first block without a valid checksum.
+    """
     while (handle := _block_at(reader, offset, checksums)) is not None:
         yield handle
         offset = handle.end

@@ -25,9 +25,10 @@ def validated_records(
 
 
 def _overlapping(entries: Iterator[IndexEntry], lower: bytes, upper: bytes) -> Iterator[IndexEntry]:
-    """Yield the index entries of the range's blocks, and one more on each side.
+    """Yield the SST index entries for `[lower, upper)`, plus the entry before and the entry after.
 
-    Only the keys of those neighbours can show that a separator is too low or too high.
+    A corrupt index key could hide records of the range in those adjacent blocks, so the caller must
+    check them too.
     """
     before: list[IndexEntry] = []
     for entry in entries:

@@ -194,9 +194,10 @@ class Decompressor:
         return bodies, sizes
 
     def put_all(self, bodies: Sequence[Body], places: Sequence[memoryview]) -> bool:
-        """Decompress several blocks into the buffers `places`, with a fast path for lz4.
+        """Decompress the SST block payloads `bodies` into the buffers `places`; lz4 is fastest.
 
-        Return False, with any content in `places`, unless `put` would return True for each.
+        Return True if every block filled its buffer exactly. After a False result, the content of
+        all buffers is undefined.
         """
         codecs, streams = zip(*bodies, strict=True)
         if not _LZ4S.issuperset(codecs):

@@ -83,9 +83,7 @@ class DamageList:
         return bool(self._found)
 
     def all(self) -> list[Damage]:
-        """Return the corruption found in the file, with an extra last item if
-        the list was cut off.
-        """
+        """Return the corruption found in the file; an extra last item marks a truncated list."""
         found = list(self._found)
         if self._more:
             found.append(

@@ -106,7 +106,10 @@ def is_magic(tail: bytes) -> bool:
 
 
 def checksum_fields(raw: bytes) -> tuple[int, int]:
-    """Return the checksum type and context base that a possibly corrupt or partial footer has."""
+    """Read the checksum settings from the bytes of a possibly corrupt or partial SST footer.
+
+    Return the checksum type, and the per-file number that format 6 mixes into checksums (or 0).
+    """
     is_extended = raw[1:5] == _EXTENDED_MAGIC
     return raw[0] if raw else 0, int.from_bytes(raw[9:13], "little") if is_extended else 0
 

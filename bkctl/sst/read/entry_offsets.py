@@ -52,8 +52,7 @@ class EntryOffsets(Struct):
     value_lengths: Numbers
 
     def cells(self) -> I64:
-        """Return the position of each record in the flattened matrices of this object, in key
-        order.
+        """Return each record's position in this object's flattened matrices, in key order.
 
         For example, `self.key_lengths.ravel()[self.cells()]` lists the key length of every record.
         """
@@ -190,8 +189,9 @@ def _need_more(shared: U8, unshared: U8, low: U8, high: U8) -> bool:
 
 
 def _any_entries(data: U8, starts: I64, stops: I64) -> EntryOffsets:
-    """Find the key and value lengths of SST block entries of any size; slower than
-    `_short_entries`.
+    """Find the key and value lengths of SST block entries of any size.
+
+    This is slower than `_short_entries`.
     """
     position, runs = starts, np.arange(len(starts))
     steps: list[tuple[I64, ...]] = []
@@ -233,8 +233,7 @@ _PAST_ITS_BLOCK = (
 
 
 def _most_cells(data: U8) -> int:
-    """Return the largest matrix size (rows times columns) allowed when decoding the blocks in
-    `data`.
+    """Return the largest matrix size (rows times columns) allowed for decoding the blocks `data`.
 
     The decoder uses one column per restart interval and one row per entry of the longest interval.
     The limit prevents a single very long interval from wasting memory.

@@ -117,9 +117,7 @@ class SstReader:
         return self._partitions(shape, self.index_handle)
 
     def partition_entries(self, handle: BlockHandle, shape: IndexShape) -> Iterator[IndexEntry]:
-        """Yield the entries of one SST index block; `handle` locates it and `shape` is its
-        encoding.
-        """
+        """Yield the entries of the SST index block at `handle`, whose encoding is `shape`."""
         with located(self.name, handle.offset):
             for entry in index_entries(self._plain_meta(handle), shape):
                 self.footer.check_handle(entry.handle)
@@ -197,8 +195,7 @@ class SstReader:
         return PackedBlocks(self.name, handles, stored, self._data_codec, bodies, sizes)
 
     def _checked(self, handles: Sequence[BlockHandle], most: int, codec: str) -> list[StoredBlock]:
-        """Read SST blocks in the order of `handles`, up to about `most` bytes, and verify
-        checksums.
+        """Read the SST blocks `handles` in order, up to about `most` bytes, and verify checksums.
 
         Return the blocks still compressed, with their `codec` field set to the argument `codec`. If
         that is not empty, they are ready to be copied into another SST file: their checksums are
@@ -289,9 +286,7 @@ class SstReader:
                 )
 
     def _data_index(self, start: bytes | None = None) -> Iterator[IndexEntry]:
-        """Yield the index entry of each data block, skipping blocks that end before the key
-        `start`.
-        """
+        """Yield the index entry of each data block that does not end before the key `start`."""
         shape = self.properties.index
         lowest = 0
         for partition in self._partitions(shape, self.index_handle):

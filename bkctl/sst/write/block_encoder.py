@@ -197,7 +197,12 @@ def _put_varints(data: U8, at: I64, numbers: I64) -> I64:
 def _put_restarts(
     data: U8, starts: I64, restarts: I64, firsts: I64, bounds: I64, footers: I64
 ) -> None:
-    """Write each block's restart points and their count after its entries."""
+    """Write each block's restart points and their count after its entries.
+
+    `starts` has each record's offset in `data`. `restarts` and `firsts` are the indexes of the
+    records that are restart points and that start a block. Block `i` ends at `bounds[i + 1]`, and
+    its last `footers[i]` bytes are written here.
+    """
     block_of = np.searchsorted(firsts, restarts, side="right") - 1
     first_restarts = np.searchsorted(restarts, firsts)
     number = np.arange(len(restarts)) - first_restarts[block_of]

@@ -158,7 +158,7 @@ class TableBuilder:
         self._written += written if len(written) <= _FEW_PIECES else [b"".join(written)]
 
     def _compressed(self, blocks: list[_Placed]) -> list[_Placed]:
-        """Compress those of the reused `blocks` that are decompressed, and return all of them."""
+        """Return the SST `blocks` reused from source files, compressing any decompressed ones."""
         plain = [block.view for _, _, block in blocks if block.codec == DECOMPRESSED]
         if not plain:
             return blocks

@@ -516,9 +516,7 @@ def check_container(url: str, client: ContainerClient, retention: Retention | No
 
 
 def immutability_policy(retention: Retention, until: datetime) -> ImmutabilityPolicy:
-    """Build the Azure immutability policy that protects a blob from deletion until the time
-    `until`.
-    """
+    """Build the Azure immutability policy that protects a blob from deletion until `until`."""
     mode = "locked" if retention.mode == COMPLIANCE else "unlocked"
     return ImmutabilityPolicy(expiry_time=until, policy_mode=mode)
 

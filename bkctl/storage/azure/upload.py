@@ -97,6 +97,4 @@ class BlockUpload:
                 raise UploadLostError(str(line)) from e
 
     def abort(self) -> None:
-        """Cancel the upload, which needs no request: Azure discards uncommitted
-        blocks by itself.
-        """
+        """Cancel the upload without a request: Azure discards uncommitted blocks by itself."""

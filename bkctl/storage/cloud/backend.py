@@ -342,8 +342,7 @@ class CloudStorage(Storage):
 
     @abstractmethod
     def _get(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
-        """Download exactly `length` bytes at `offset` from the object version that `stored`
-        describes.
+        """Download exactly `length` bytes at `offset` from the object version `stored`.
 
         `length` must be positive. If the entire object is read, its checksum is verified.
         """
@@ -362,8 +361,7 @@ class CloudStorage(Storage):
 
     @abstractmethod
     def _check_place(self) -> None:
-        """Check that the bucket's settings allow bkctl to use it; raise StorageError if they do
-        not.
+        """Raise StorageError unless the bucket's settings allow bkctl to use it.
 
         The bucket must support the storage URL's options. It must also allow the repository's lock
         file to be replaced and deleted, which some buckets forbid for all objects.
@@ -411,9 +409,7 @@ class CloudStorage(Storage):
 
     @abstractmethod
     def _delete_version(self, name: str, version: str) -> None:
-        """Delete an object if it still has the given version. Raises
-        ChangedError if it does not.
-        """
+        """Delete an object if it still has the given version; otherwise raise ChangedError."""
 
     @abstractmethod
     def _disconnect(self) -> None:

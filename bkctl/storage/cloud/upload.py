@@ -21,9 +21,7 @@ class Identity(Struct, frozen=True):
 
     @classmethod
     def of(cls, file: BinaryIO) -> Identity:
-        """Record an open file's device, inode, size and modification time, to
-        detect later changes.
-        """
+        """Record an open file's device, inode, size and modification time, to detect changes."""
         status = os.fstat(file.fileno())
         return cls(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
 

@@ -87,7 +87,7 @@ def open_session(spec: StorageSpec, endpoint: str) -> requests.Session:
 
 
 def credentials_for_hosts(specs: Sequence[StorageSpec]) -> dict[str, str]:
-    """Return the environment variables that give another host the key files for `specs`."""
+    """Return environment variables that pass the GCS credentials of `specs` to a remote host."""
     documents = {}
     for spec in specs:
         named = spec.option("credentials-file") or ""

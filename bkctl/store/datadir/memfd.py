@@ -66,9 +66,7 @@ class MemoryFile:
 
     @property
     def path(self) -> Path:
-        """A path under /proc through which other processes can open this in-memory file until
-        `close`.
-        """
+        """A /proc path at which other processes can open this in-memory file until `close`."""
         return Path(f"/proc/{os.getpid()}/fd/{self._fd}")
 
     @property

@@ -213,8 +213,9 @@ class PathFinder:
         return [real, *alike]
 
     def _inside(self, real: str) -> str | None:
-        """Return the symlink-free path `real` relative to TiKV's data directory, like
-        `db/000012.sst`.
+        """Return the symlink-free path `real` relative to TiKV's data directory.
+
+        An example result is `db/000012.sst`.
 
         Return None if the path is in neither the data directory nor the RocksDB directory.
         """

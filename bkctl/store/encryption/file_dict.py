@@ -185,8 +185,7 @@ class FileDictionary:
             rest = rest[used:]
 
     def _take_records(self, data: bytes) -> int:
-        """Update the file entries from `data`, the change records that TiKV appended to
-        `file.dict`.
+        """Update the file entries from `data`, the records that TiKV appended to `file.dict`.
 
         Return the number of bytes parsed. A partly written last record is left unparsed.
         """

@@ -155,8 +155,7 @@ class MergedScan:
         return self._inside(merged)
 
     def _cut(self, pieces: list[Columns], bound: Position) -> None:
-        """Remove the records that sort after `bound` from the batches `pieces`, and save them for
-        later.
+        """Remove the records after `bound` from the batches `pieces`, and save them for later.
 
         The scan cannot return those records yet, because unread SST blocks may hold smaller keys.
         """
@@ -196,9 +195,7 @@ class MergedScan:
             cursor.read()
 
     def _inside(self, merged: Columns) -> Columns | None:
-        """Return the records of `merged` that are within the scan's key range,
-        or None if none are.
-        """
+        """Return the records of `merged` within the scan's key range, or None if it has none."""
         keys, count = merged.keys, range(len(merged))
         if self._lower <= keys[0] and keys[len(merged) - 1] < self._upper:
             return merged

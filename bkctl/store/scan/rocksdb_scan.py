@@ -48,9 +48,7 @@ class RecordScan(Protocol):
 
 
 class PairScan(Protocol):
-    """A scan whose `take(count)` returns the next (key, value) pairs in key order, or [] at the
-    end.
-    """
+    """A scan in key order, whose `take(count)` returns (key, value) pairs, or [] at the end."""
 
     def take(self, count: int) -> list[tuple[bytes, bytes]]: ...
 

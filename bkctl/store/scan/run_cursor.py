@@ -70,8 +70,7 @@ class Cursor:
         return self._file < len(self._files)
 
     def plan(self, beyond: bytes | None, least: int, most: int) -> int:
-        """Choose the next data blocks for `read` to fetch; return their estimated uncompressed
-        size.
+        """Choose the next data blocks for `read`; return their estimated uncompressed size.
 
         Blocks of the current SST file are chosen until they pass the key `beyond` and total about
         `least` uncompressed bytes. The total is limited to about `most` bytes, but at least one

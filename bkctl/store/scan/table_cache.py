@@ -130,9 +130,7 @@ class SstTable:
         return keys[0] if keys else self._separators[block]
 
     def block_of(self, key: bytes) -> int | None:
-        """Return the number of the data block in which to look for `key`; None if past the last
-        block.
-        """
+        """Return the number of the data block that may hold `key`; None if past the last block."""
         block = bisect_left(self._separators, key)
         return block if block < len(self._separators) else None
 
@@ -306,9 +304,7 @@ class Tables:
         return table
 
     def view(self) -> SnapshotFiles:
-        """Return the SnapshotFiles through which the store snapshot's files are opened and
-        decrypted.
-        """
+        """Return the object that opens and decrypts the store snapshot's files."""
         if self._snapshot_files is None:
             self._snapshot_files = SnapshotFiles(self.db_dir)
         return self._snapshot_files

@@ -170,8 +170,7 @@ class EncryptedSnapshot(StoreSnapshot):
             self._find_log_key(log)
 
     def _find_key(self, path: Path, name: str, what: str, *, is_plain: bool) -> str:
-        """Look up the encryption key of the store file `path` and save it for the snapshot file
-        `name`.
+        """Save the encryption key of the store file `path` for the snapshot file `name`.
 
         Raise CorruptionError if TiKV's `file.dict` has no key for the file, unless `is_plain` says
         that the file is valid unencrypted. `what` describes the file in that error, for example
@@ -239,9 +238,7 @@ class EncryptedSnapshot(StoreSnapshot):
         self._put(folder / KEYS, [encode_keys({**keys, OWN: own})])
 
     def _put(self, link: Path, chunks: Iterable[bytes]) -> None:
-        """Write `chunks` to a new in-memory file, and create or replace the symlink `link` to that
-        file.
-        """
+        """Write `chunks` to a new in-memory file, and make `link` a symlink to that file."""
         file = MemoryFile(chunks)
         link.unlink(missing_ok=True)
         if (before := self._in_memory.pop(link, None)) is not None:

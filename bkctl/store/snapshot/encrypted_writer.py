@@ -45,8 +45,7 @@ class LogPiece(Struct, frozen=True):
     size: int
 
     def write(self, folder: Path, state: ManifestState) -> None:
-        """Write these WAL records into the empty directory `folder`, as a database RocksDB can
-        replay.
+        """Write these WAL records to the empty `folder`, as a database that RocksDB can replay.
 
         The database has no SST files, and has the column families of the parsed MANIFEST `state`.
         Raise OSError on failure.

@@ -269,9 +269,7 @@ class StoreSnapshot:
 
     @contextlib.contextmanager
     def _own_manifest(self) -> Iterator[tuple[Path, Iterator[bytes]]]:
-        """Open the snapshot's copy of the MANIFEST; yield its path and an iterator over its
-        contents.
-        """
+        """Open the snapshot's MANIFEST; yield its path and an iterator over its contents."""
         path = own_manifest(self.db_dir)
         with self.open_copy(path) as reader:
             yield path, read_blocks(reader.read_at, reader.size)
@@ -375,8 +373,7 @@ class StoreSnapshot:
             self.unknown_files = tuple(self.source / f"{number:06}.sst" for number in unknown)
 
     def _lineage(self) -> Lineage:
-        """Summarize the MANIFEST and SST files, so that the next incremental backup can detect
-        changes.
+        """Summarize the MANIFEST and SST files, so that the next backup can detect changes.
 
         The summary describes the store as TiKV left it, before bkctl replays the WAL.
         """

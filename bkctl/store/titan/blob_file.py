@@ -81,8 +81,7 @@ class BlobFile:
         self._codec = Decompressor(_COMPRESSION_FORMAT, dictionary)
 
     def read(self, offsets: Sequence[int], sizes: Sequence[int]) -> list[bytes]:
-        """Return the blob records with the given ascending file `offsets` and `sizes`, still
-        compressed.
+        """Return the blob records of `sizes` bytes at the ascending `offsets`, still compressed.
 
         Raise CorruptionError if a record has the wrong size or checksum.
         """

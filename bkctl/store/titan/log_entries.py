@@ -45,8 +45,7 @@ _BLOB_INDEXES = 16, 17
 
 
 def with_marked_indexes(batch: bytes) -> bytes | None:
-    """Return a copy of a WAL write batch from Titan, changed so that standard RocksDB can replay
-    it.
+    """Return a copy of a Titan WAL write batch, changed so that standard RocksDB can replay it.
 
     Titan writes blob indexes (references to values in blob files), which standard RocksDB accepts
     only if their first byte is 0. The copy has that byte set to 0 in every blob index.
