@@ -49,9 +49,7 @@ class Decider(Protocol):
         """Return the status of a lock's transaction, or None if it is unknown."""
 
     def why_undecided(self, lock: Lock) -> str:
-        """Return, for an error message, the reason why the status of a lock's transaction is
-        unknown.
-        """
+        """Return a message that says why the status of a lock's transaction is unknown."""
 
 
 class DecidedLocks:
@@ -116,9 +114,7 @@ class LockDecider:
         return next((end for end in ends if end is not None), None)
 
     def why_undecided(self, lock: Lock) -> str:
-        """Return, for an error message, the reason why the status of a lock's transaction is
-        unknown.
-        """
+        """Return a message that says why the status of a lock's transaction is unknown."""
         key = versioned_key(lock.primary, 0)[:-TS_SIZE]
         for database in self._open_stores():
             value = database.get("lock", key)
