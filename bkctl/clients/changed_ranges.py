@@ -48,7 +48,7 @@ class ChangedRange(Struct, frozen=True, gc=False):
 
 
 class _RegionRange(Struct, frozen=True, gc=False):
-    """The part of a key range in one Region. `store_id` is its leader's, or 0 if PD knows none."""
+    """The part of a key range in one Region. `store_id` is the leader's store, or 0 if unknown."""
 
     start: bytes
     end: bytes
@@ -56,7 +56,10 @@ class _RegionRange(Struct, frozen=True, gc=False):
 
 
 class _Answers(Struct):
-    """The responses to one round of requests, the keys found locked, and the last failure."""
+    """TiKV's answers to one round of requests for changed key ranges.
+
+    `spans` are the ranges answered, `locked` the keys found locked, and `problem` the last failure.
+    """
 
     spans: list[ChangedRange] = []
     locked: list[bytes] = []
@@ -66,8 +69,9 @@ class _Answers(Struct):
 class ChangeFinder:
     """Finds the key ranges that have a Put or a Delete in (`start_ts`, `end_ts`].
 
-    `end_ts` must be settled. `clear_locks` resolves the locks of a key range. `on_progress` is
-    called after each response. `problem` says why TiKV is no longer asked, once that is so.
+    No new transaction may be able to commit at or before `end_ts`. `clear_locks` resolves the locks
+    of a key range. `on_progress` is called after each response. If the finder gives up asking TiKV,
+    `problem` says why.
     """
 
     def __init__(
@@ -87,8 +91,8 @@ class ChangeFinder:
     def find(self, ranges: Sequence[KeyRange]) -> Iterator[ChangedRange]:
         """Yield the parts of ascending, disjoint ranges that may have changed, in key order.
 
-        No end key may be empty. No blocking lock is left in the other parts, or in a part whose
-        `keys` is known.
+        No end key may be empty. Locks that block a read can remain only in a yielded range whose
+        number of changed keys (`keys`) is None.
         """
         pieces = self._pieces(ranges)
         while batch := list(islice(pieces, _BATCH)):
@@ -123,9 +127,10 @@ class ChangeFinder:
         yield from (ChangedRange(piece.start, piece.end, None) for piece in pieces)
 
     def _pieces(self, ranges: Sequence[KeyRange]) -> Iterator[_RegionRange]:
-        """Cut ranges at Region boundaries.
+        """Split key ranges at Region boundaries.
 
-        TiKV crashes at an empty range, and at a boundary that it cannot decode. Neither is sent.
+        Empty ranges and undecodable boundaries are avoided, because a request with either crashes
+        TiKV.
         """
         regions: Iterator[Region] = iter(())
         region: Region | None = None
@@ -146,7 +151,10 @@ class ChangeFinder:
                 start = stop
 
     def _ask(self, pieces: Sequence[_RegionRange]) -> _Answers:
-        """Send one request to each leader's store, all at the same time."""
+        """Ask the Region leaders how many keys changed in each of the key ranges `pieces`.
+
+        Each store gets one request, and the requests run concurrently.
+        """
         import grpc
 
         by_store, answers = defaultdict[int, list[_RegionRange]](list), _Answers()
@@ -204,7 +212,10 @@ class ChangeFinder:
 def _cover(
     pieces: Sequence[_RegionRange], spans: list[ChangedRange]
 ) -> tuple[list[ChangedRange], list[KeyRange]]:
-    """Divide pieces into the parts that `spans` cover, and the gaps between those."""
+    """Match TiKV's responses `spans` to the requested key ranges `pieces`.
+
+    Return the answered ranges with their counts of changed keys, and the unanswered ranges.
+    """
     covered, gaps = [], []
     spans = sorted(spans, key=attrgetter("start"), reverse=True)
     for piece in pieces:

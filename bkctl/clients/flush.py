@@ -1,8 +1,9 @@
 """Ask a store to flush its memtables, so that its WAL need not be read.
 
-TiKV has no request for that. But RocksDB flushes a column family before it compacts a range with
-only one bound, and then finds no file with keys up to the byte 0. Sources: `compact` in TiKV's
-src/server/debug.rs, and `CompactRangeInternal` in its RocksDB 6.29 and 8.10.
+TiKV has no flush request, so this requests a compaction of the keys up to the byte 0. RocksDB
+flushes a column family before it compacts a range with only one bound, and then finds no file to
+compact. Sources: `compact` in TiKV's src/server/debug.rs, and `CompactRangeInternal` in its RocksDB
+6.29 and 8.10.
 """
 
 from __future__ import annotations
@@ -74,10 +75,11 @@ def _check_load(metrics: str, level0_limit: int) -> None:
 
 @contextmanager
 def turn_to_flush(host: str, is_cancelled: Callable[[], bool]) -> Iterator[None]:
-    """Wait until no other thread or process of this machine flushes a store on `host`.
+    """Hold a lock during the block, so that this machine flushes one store of `host` at a time.
 
-    The lock is the name of an abstract socket, which needs no shared directory and ends with its
-    process. Raise ClusterError if the wait is too long.
+    The lock is a bound abstract Unix socket, which works across threads and processes, needs no
+    shared directory, and is released when its process exits. Raise ClusterError if the wait is too
+    long.
     """
     name = f"\0bkctl-flush-{hashlib.sha256(host.encode()).hexdigest()[:32]}"
     until = time.monotonic() + _TURN_SECONDS

@@ -52,7 +52,7 @@ Guard = Callable[[], float]
 
 
 def unguarded() -> float:
-    """Return an infinite ingestion deadline, for an `Importer` that needs no fencing."""
+    """Return an infinite deadline, as the `guard` of an `Importer` that may ingest at any time."""
     return math.inf
 
 
@@ -89,7 +89,8 @@ class Importer:
     before the chunk is sent. Each file counts once, even if it is uploaded again to another replica
     or in a retry. The time in `take` counts against no time limit.
 
-    `guard` is called before each ingest request, which then times out at the time that it returns.
+    The callback `guard` is called before each ingest request, and returns the `time.monotonic()`
+    value at which that request must time out.
     """
 
     def __init__(
@@ -129,9 +130,10 @@ class Importer:
                 region = now
 
     def _ingest_call(self, store: Services) -> Any:
-        """Return a function that calls MultiIngest, with a timeout capped by the guard's deadline.
+        """Return a function that calls MultiIngest, and times out by the ingestion deadline.
 
-        The guard is asked just before the call, because looking up the store can take long.
+        The `guard` callback supplies the deadline just before the RPC, because looking up the store
+        can take long.
         """
 
         def call(request: import_service_pb2.MultiIngestRequest, timeout: float) -> Any:
@@ -228,9 +230,10 @@ class Importer:
 def _ends_in_time(
     call: Any, seconds: float, throttled: threading.Event, deadline: Deadline
 ) -> bool:
-    """Wait for a gRPC call and raise its error, or cancel it after `seconds`.
+    """Wait up to `seconds` for a gRPC call; return True if it ended, or else cancel it.
 
-    The time in which `throttled` is set does not count, and is added to `deadline`.
+    A failed call raises its error. The time in which `throttled` is set does not count, and is
+    added to `deadline`.
     """
     import grpc
 

@@ -1,7 +1,7 @@
 """Grant, renew and examine leases of the etcd in PD, which tell whether their holder is alive.
 
-A lease has no keys, and renewing it writes nothing. A new etcd leader gives every lease its full
-time again, so a lease can last longer than it has reported, but never less long.
+These leases have no keys, and renewing them writes nothing. A new etcd leader resets every lease's
+TTL, so a lease can expire later than reported, but never earlier.
 """
 
 from __future__ import annotations

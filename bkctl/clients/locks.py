@@ -59,9 +59,9 @@ class LockResolver:
 
     `ended` counts the abandoned transactions that were resolved.
 
-    If `bypassed` is passed, `resolve` pushes live transactions as a reader does. It adds the
-    start_ts of each transaction that cannot commit by the read's timestamp, and leaves its locks in
-    place. Use one such set for one timestamp only.
+    If the set `bypassed` is passed, `resolve` pushes the min_commit_ts of live transactions past
+    the read's timestamp. It adds the start_ts of each transaction that can only commit later to the
+    set, and leaves its locks in place. Use a separate set for each read timestamp.
     """
 
     def __init__(self, stores: StoreClient, bypassed: set[int] | None = None) -> None:
@@ -73,14 +73,15 @@ class LockResolver:
         self.ended = 0
 
     def resolve(self, start: bytes, end: bytes, ts: int) -> OpenLock | None:
-        """Resolve the locks that block a read of `[start, end)` at `ts`. An empty end means
-        infinity.
+        """Resolve the locks that block a read of `[start, end)` at `ts`; an empty end is open.
 
         Return the first lock that remains. If there is none, return None: the leaders of all
-        Regions in the range have then applied the outcomes. Also return None as soon as a page
-        holds only newly bypassed locks, because there may be millions more, and the caller finds
-        any other lock faster by reading again. Raise ClusterError if the cluster does not respond
-        in time or returns inconsistent results.
+        Regions in the range have then applied the outcomes.
+
+        Also return None early if a ScanLock response has only locks of transactions that were just
+        found to commit after `ts`. There may be millions more, and the caller finds any other lock
+        faster by reading again. Raise ClusterError if the cluster does not respond in time or
+        returns inconsistent results.
         """
         remaining: OpenLock | None = None
         key, tries, previous = start, 0, None
@@ -143,7 +144,8 @@ class LockResolver:
 
         A pessimistic transaction can choose another primary after a failed statement. TiKV before
         6.5.3 ignores `verify_is_primary`, and would roll the secondary back even if the transaction
-        is committed. This request changes no such lock, because nothing has expired at time 0.
+        is committed. This check is safe, because it passes 0 as the current time, so no lock counts
+        as expired.
         """
         if lock.lock_type != Op.PessimisticLock:
             return False

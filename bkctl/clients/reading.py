@@ -27,7 +27,7 @@ _KEY, _VALUE, _HAS_ERROR = attrgetter("key"), attrgetter("value"), methodcaller(
 
 
 def pairs_of(pages: Pages) -> Pairs:
-    """Yield the key-value pairs of responses one by one."""
+    """Flatten batches of scan results into single key-value pairs."""
     for keys, values in pages:
         yield from zip(keys.tolist(), values.tolist(), strict=True)
 

@@ -36,7 +36,7 @@ class ReplicaReads:
         self._timeouts, self._reason = 0, ""
 
     def prove(self, regions: Iterable[Region]) -> tuple[ProvedReplica, ...]:
-        """Confirm by replica reads that the store's replicas of `regions` are current; return them.
+        """Return the store's replicas of `regions`, once replica reads show them to be current.
 
         `regions` may be outdated. Raise ClusterError if some replica does not answer.
         """

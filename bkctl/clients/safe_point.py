@@ -29,7 +29,7 @@ def fetch_gc_safe_point(urls: str, tls: Tls | None = None) -> int:
 
 
 def fetch_gc_services(urls: str, tls: Tls | None) -> list[str]:
-    """Fetch the IDs of the services that hold GC back; raise UsageError if PD does not answer."""
+    """Fetch the IDs of the service GC safe points; raise UsageError if PD does not answer."""
 
     def read(document: object) -> list[str]:
         found = document.get("service_gc_safe_points") if isinstance(document, dict) else None

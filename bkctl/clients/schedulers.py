@@ -27,9 +27,10 @@ _MOST_RANGES = 4096
 def paused_scheduling(
     urls: str, tls: Tls | None, ranges: Sequence[tuple[bytes, bytes]], warn: Callable[[str], None]
 ) -> Iterator[None]:
-    """Pause the scheduling of `ranges`, which are Region boundaries, during the `with` block.
+    """Keep PD from moving or merging the Regions in `ranges` during the `with` block.
 
-    A load is only slower without the pause, so a failure is reported to `warn`.
+    The keys are encoded like Region boundaries. The pause only speeds up loading, so a failure is
+    reported to `warn` instead of raised.
     """
     name, ended = f"bkctl-restore-{uuid.uuid4().hex}", threading.Event()
     rule = {

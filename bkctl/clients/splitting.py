@@ -27,11 +27,12 @@ def split_and_scatter(
     warn: Callable[[str], None],
     tables: Sequence[bytes] = (),
 ) -> None:
-    """Split Regions at the sorted user keys, and spread those that start there over the stores.
+    """Split Regions at the sorted user keys, and scatter the new Regions over the stores.
 
     Moving a Region takes much longer than splitting it. With many keys, a few Regions per store are
-    therefore scattered first, and each is then split further where it is. The keys in `tables` are
-    always among the first, because TiDB may have split a Region off for each already.
+    therefore split off and scattered first, and each is then split further in place. `tables` has
+    the start keys of tables. Their Regions are always scattered, because TiDB may already have
+    split them off.
     """
     if not keys:
         return
@@ -51,7 +52,10 @@ def split_and_scatter(
 
 
 def keys_per_scattered_region(keys: int, stores: int) -> int:
-    """Return how many of the split keys fall into each Region that is scattered."""
+    """Return n such that splitting at every n-th key gives a few Regions per store to scatter.
+
+    `keys` is the number of split keys, and `stores` the number of stores.
+    """
     return -(-keys // (_SCATTERED_PER_STORE * max(1, stores)))
 
 
@@ -81,9 +85,10 @@ def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> None:
 def _scatter_regions(
     pd: PdClient, region_ids: Sequence[int], stores: int, warn: Callable[[str], None]
 ) -> None:
-    """Have PD spread Regions evenly over the `stores`, and ask again for those that it refuses.
+    """Have PD spread Regions evenly over the stores, and retry the Regions that it refuses.
 
-    A failure is only reported to `warn`, because data can be ingested without this step.
+    `stores` is the number of stores. A failure is only reported to `warn`, because data can be
+    ingested without this step.
     """
     left = region_ids
     try:

@@ -16,7 +16,7 @@ _LAST_OF_LATIN_1 = "\xff"
 
 
 class _TlsConnection(pymysql.Connection):
-    """A connection that requires TLS. PyMySQL 1.1 would go on without it if the server has none."""
+    """A connection that requires TLS. PyMySQL 1.1 would otherwise fall back to plaintext."""
 
     server_capabilities: int
 

@@ -128,7 +128,7 @@ class StoreClient:
         """Send a range request to the Region that contains its `start_key`.
 
         The response covers only that Region, so the caller continues at the Region's end key. A
-        reverse request has its bounds swapped, and goes to the Region of its lower one too.
+        reverse scan is routed by its `end_key`, which is its lower bound.
         """
         is_reverse = getattr(request, "reverse", False)
         lower, upper = ("end_key", "start_key") if is_reverse else ("start_key", "end_key")

@@ -58,7 +58,11 @@ class Transaction:
         self._initial_age_ms, self._started_at = 0, 0.0
 
     def run(self, check: Callable[[int], object] = lambda commit_ts: None) -> int:
-        """Prewrite and `commit`, or roll back. Signals can interrupt only the prewrite."""
+        """Prewrite and commit the transaction, and return the commit timestamp.
+
+        `check` is called with that timestamp, and may raise to prevent the commit. Any error causes
+        a rollback. Signals can interrupt only the prewrite.
+        """
         try:
             self.prewrite()
             with interrupts.deferred():

@@ -39,7 +39,7 @@ class _Rule(Struct, frozen=True):
     """One table filter rule, with a pattern for the database name and one for the table name.
 
     A table that matches both is included if `takes` is True, and excluded otherwise. `text` is the
-    rule as the user wrote it, and `normal` has the same spelling for equivalent names.
+    rule as the user wrote it, and `normal` is its canonical spelling, for comparing rules.
     """
 
     database: re.Pattern[str]
@@ -55,7 +55,8 @@ class _Rule(Struct, frozen=True):
 class TableFilter(Struct, frozen=True):
     """A parsed `--filter` that selects tables; `texts` are the rules as the user wrote them.
 
-    `on_unused` receives the message of `check_used`. It is not passed on to worker processes.
+    `on_unused` is called with a warning if `check_used` finds rules that match no table. The
+    callback is not passed on to worker processes.
     """
 
     rules: tuple[_Rule, ...]
@@ -93,10 +94,11 @@ class TableFilter(Struct, frozen=True):
 
     @property
     def recorded(self) -> tuple[str, ...]:
-        """The rules as a backup records them, which identify the filter.
+        """The rules in the canonical form that a backup records, so that filters can be compared.
 
-        They do not depend on case, quotes, comments, repetitions, the use of a file, or the order
-        of adjacent rules of one kind. A long list is recorded as it was specified, with its hash.
+        This form does not depend on case, quotes, comments, repetitions, the use of a file, or the
+        order within a run of include rules or of exclude rules. A long list is recorded as it was
+        specified, with its hash.
         """
         effective = dropwhile(lambda rule: not rule.takes, self.rules)
         runs = groupby(effective, lambda rule: rule.takes)
@@ -136,7 +138,10 @@ class TableFilter(Struct, frozen=True):
         return is_equal or all(includes_rule(rule) for rule in other.rules if rule.takes)
 
     def check_used(self, selected: Iterable[tuple[str, str]]) -> None:
-        """Report the including rules that match none of the selected databases and tables."""
+        """Warn through `on_unused` about include rules that match no table in `selected`.
+
+        `selected` has (database name, table name) pairs.
+        """
         unused = [rule for rule in self.rules if rule.takes]
         for database, table in selected:
             unused = [rule for rule in unused if not rule.fits(database, table)]

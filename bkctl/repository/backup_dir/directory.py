@@ -268,7 +268,7 @@ class BackupDir:
                 )
 
     def remove_unnamed(self, named: Collection[str]) -> None:
-        """Delete the SST files of ranges that failed or were interrupted, and then read again.
+        """Delete the leftover SST files of failed or interrupted attempts to back up a key range.
 
         `named` are the names of the files that belong to the backup and are kept.
         """

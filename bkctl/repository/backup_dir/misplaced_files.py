@@ -28,7 +28,7 @@ _SHOWN_FOLDERS = 10
 
 
 class MisplacedFile(Struct, frozen=True):
-    """A file of a backup, the object name that it should have, and the one that it has."""
+    """A backup file in the wrong directory, with its `expected` and its `found` object name."""
 
     file: BackupFile
     expected: str
@@ -66,7 +66,7 @@ def _next_to(backup_dir: BackupDir) -> Iterator[ObjectInfo]:
 
 
 def describe_misplaced(storage: Storage, files: Iterable[MisplacedFile]) -> str:
-    """Return a message that says where `files` are, and how to put them in place."""
+    """Return a message that says where the misplaced `files` are, and how to move them back."""
     moves = Counter(map(_folders, files))
     root = storage.url.partition("?")[0].removeprefix(_LOCAL)
     paths = [(join(root, source, ""), join(root, target, "")) for source, target in sorted(moves)]
@@ -86,7 +86,10 @@ def describe_misplaced(storage: Storage, files: Iterable[MisplacedFile]) -> str:
 
 
 def _folders(file: MisplacedFile) -> tuple[str, str]:
-    """Return the outermost directories from and to which a file has to be moved."""
+    """Return the source and target directory for moving a misplaced file to its expected path.
+
+    Trailing subdirectories that both paths share are removed.
+    """
     source, target = dirname(file.found), dirname(file.expected)
     while source and basename(source) == basename(target):
         source, target = dirname(source), dirname(target)
@@ -94,6 +97,9 @@ def _folders(file: MisplacedFile) -> tuple[str, str]:
 
 
 def _is_whole_folder(move: tuple[str, str]) -> bool:
-    """Return whether a move can take a directory's entire content: its target is not inside it."""
+    """Return whether all contents of a directory can be moved at once.
+
+    `move` is (source, target). The result is False if the target is inside the source.
+    """
     source, target = move
     return not join(target, "").startswith(join(source, ""))

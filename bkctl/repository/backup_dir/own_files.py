@@ -1,7 +1,7 @@
 """Distinguish the files that bkctl, br or TiKV write into a backup's directory from all others.
 
-Deletion removes only the former. It goes by names, because the metadata of a backup that is
-incomplete, corrupt or encrypted cannot list its files.
+Deleting a backup removes only the files of these tools. They are recognized by name, because the
+metadata of a backup that is incomplete, corrupt or encrypted cannot list its files.
 """
 
 from __future__ import annotations

@@ -129,9 +129,10 @@ def _reports_unread_raft_log(note: str) -> bool:
 
 
 def _disjoint(parts: list[tuple[int, KeySet]]) -> list[tuple[int, KeySet]]:
-    """Return the non-empty parts, each without the keys of the parts before it.
+    """Make (timestamp, keys) pairs disjoint: each key stays only in the first pair that has it.
 
-    The list is halved, because each of many thousand Regions may have its own timestamp.
+    Pairs without keys are dropped. The list is split recursively for speed, because each of many
+    thousand Regions may have its own timestamp.
     """
     if len(parts) <= 1:
         return [part for part in parts if part[1]]

@@ -219,7 +219,7 @@ class Report(Struct, frozen=True):
 
     @property
     def is_damaged(self) -> bool:
-        """Whether any keys are lost or uncertain, which makes the backup partial."""
+        """Whether corruption left keys missing or possibly wrong, so that the backup is partial."""
         return bool(self.lost or self.uncertain)
 
     @property

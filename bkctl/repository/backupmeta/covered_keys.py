@@ -54,16 +54,17 @@ class UncoveredKeys(Struct, frozen=True):
 
 
 class KeyReasons:
-    """Sorted, disjoint key ranges with the reason why each is lost or uncertain.
+    """Looks up why keys are missing or possibly wrong, among sorted, disjoint key ranges.
 
-    It uses binary search, because a rescue looks up tens of thousands of Regions.
+    It uses binary search, because the backup of a corrupt store looks up tens of thousands of
+    Regions.
     """
 
     def __init__(self, ranges: Sequence[UncoveredKeys]) -> None:
         self._all, self._ranges = ranges, [each.keys for each in ranges]
 
     def of(self, keys: Iterable[KeyRange]) -> list[UncoveredKeys]:
-        """Return the ranges that overlap any of the sorted `keys`, in key order."""
+        """Return the lost or uncertain ranges that overlap the sorted `keys`, in key order."""
         places = (place for each in keys for place in overlapping(self._ranges, each))
         return [self._all[place] for place in dict.fromkeys(places)]
 

@@ -250,11 +250,11 @@ class Chains:
         store_id: int | None = None,
         tables: TableFilter | None = None,
     ) -> BackupSummary:
-        """Return the backup that the name `latest` selects, or `--at` with the TSO `ts`.
+        """Return the backup that the name `latest` means or, with the TSO `ts`, that `--at` means.
 
         All commands choose with this function. It prefers backups that have all keys, or at least
-        the `tables`. A finding does not make it choose older data. `store_id` limits the choice to
-        one store.
+        the `tables`. Corruption recorded by a verification does not make it choose older data.
+        `store_id` limits the choice to one store.
 
         Raise UsageError if there is no such backup or the choice is ambiguous, and
         DamagedBackupError if all backups have corrupt metadata.
@@ -402,8 +402,9 @@ def _age_order(backup: BackupSummary) -> tuple[bool, int, int, float, str]:
 def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
     """Return whether the incremental backup `backup` could have been taken on top of `base`.
 
-    `base` must be finished, older, and of the same cluster, store and keys. Only `--fill-from` has
-    a partial base. The caller has already checked that it ends where `backup` starts.
+    `base` must be finished, older, and of the same cluster, store and keys. It may have lost keys
+    only if `backup` is the temporary backup that `--fill-from` creates to supply them. The caller
+    has already checked that `base` ends where `backup` starts.
     """
     one, other = base.facts, backup.facts
     return (

@@ -1,4 +1,4 @@
-"""Record what checks have found, so that later commands can act on it.
+"""Store the results of verifications in the repository, so that later commands can act on them.
 
     .bkctl-checks/SUBJECT.findings    the open findings; exists only while there are some
     .bkctl-checks/SUBJECT.verified    when each level of verification last passed
@@ -36,7 +36,7 @@ _UnixTime = Annotated[float, Meta(ge=0, le=1 << 36)]
 
 
 class FindingKind(str, Enum):
-    """The kind of problem that a check found. Only `FILES` prevents a restore."""
+    """The kind of problem that a verification found. Only corrupt `FILES` prevent a restore."""
 
     FILES = "files"
     ROWS = "rows"
@@ -46,11 +46,11 @@ class FindingKind(str, Enum):
 
 
 class OpenFinding(Struct, frozen=True, omit_defaults=True):
-    """A problem that a verification recorded in the repository, and no later one has cleared.
+    """A problem that a verification recorded in the repository, and that is still unresolved.
 
     - `file`: the corrupt file, or "" if only a check of all files can clear the finding.
-    - `level`: the lowest level of verification that detects the corruption.
-    - `keys`, `stores`: the raw user keys in which a majority has outvoted these stores' replicas.
+    - `level`: the least thorough verification level, such as `sha256`, that detects the problem.
+    - `keys`, `stores`: the raw user keys in which these stores' replicas differ from the majority.
     """
 
     kind: FindingKind
@@ -66,12 +66,15 @@ _NO_DETAILS = OpenFinding(FindingKind.FILES, "a check has failed, and its detail
 
 
 def backup_subject(name: str, meta_sha256: bytes) -> str:
-    """Return the ID under which a backup's checks are recorded; a reused name gets a new ID."""
+    """Return the ID under which a backup's verification results are stored.
+
+    The ID depends on the hash of backupmeta, so a new backup with a reused name gets a new ID.
+    """
     return f"backup-{name}-{meta_sha256[:8].hex()}"
 
 
 def log_subject(cluster_id: int, task_start_ts: int) -> str:
-    """Return the ID under which the checks of a log backup are recorded."""
+    """Return the ID under which a log backup's verification results are stored."""
     return f"log-{cluster_id}-{task_start_ts}"
 
 
@@ -81,7 +84,7 @@ def replicas_subject(cluster_id: int) -> str:
 
 
 class CheckRecords:
-    """The recorded checks of one repository. All methods can raise StorageError."""
+    """Reads and updates a repository's verification results. Methods can raise StorageError."""
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
@@ -92,7 +95,10 @@ class CheckRecords:
         return dict(zip(subjects, read_many(self.findings, subjects), strict=True))
 
     def findings(self, subject: str) -> tuple[OpenFinding, ...]:
-        """Return the open findings of `subject`. An invalid record counts as a finding."""
+        """Return the unresolved problems of the backup, log or cluster with the ID `subject`.
+
+        If the file that stores them is invalid, that is itself returned as a problem.
+        """
         try:
             return decode(self._read(subject + _FINDINGS), tuple[OpenFinding, ...])
         except NotFoundError:
@@ -101,11 +107,14 @@ class CheckRecords:
             return (_NO_DETAILS,)
 
     def verified_subjects(self) -> set[str]:
-        """Return the subjects that have ever passed a verification."""
+        """Return the IDs of the backups and logs that have ever passed a verification."""
         return {name.removesuffix(_VERIFIED) for name in self._names() if name.endswith(_VERIFIED)}
 
     def verified(self, subject: str) -> dict[str, float]:
-        """Return the Unix time at which `subject` last passed each level of verification."""
+        """Map each verification level, such as `sha256`, to the Unix time it was last passed.
+
+        `subject` is the ID of the backup or log that was verified.
+        """
         try:
             return decode(self._read(subject + _VERIFIED), dict[str, _UnixTime])
         except (NotFoundError, ValueError, CorruptionError):
@@ -114,7 +123,10 @@ class CheckRecords:
     def update(
         self, subject: str, found: Collection[OpenFinding], cleared: Collection[OpenFinding] = ()
     ) -> None:
-        """Add the findings `found`, and remove those that a check has `cleared`."""
+        """Store the newly `found` problems, and remove the problems that are `cleared`.
+
+        `subject` is the ID of the backup, log or cluster that was verified.
+        """
         if not (found or cleared) or self._is_single_backup():
             return
         kept = [each for each in self.findings(subject) if each not in cleared]
@@ -131,13 +143,16 @@ class CheckRecords:
             self._storage.write(name, b"")
 
     def add_pass(self, subject: str, level: str, now: float) -> None:
-        """Record that `subject` has passed a verification of all its files."""
+        """Record that all files of the backup or log with the ID `subject` passed verification.
+
+        `level` says how thorough it was, such as `sha256` or `deep`. `now` is in Unix seconds.
+        """
         if not self._is_single_backup():
             times = self.verified(subject) | {level: round(now, 3)}
             self._storage.write(f"{CHECKS_FOLDER}/{subject}{_VERIFIED}", json.dumps(times).encode())
 
     def remove_obsolete(self, backup_names: Collection[str]) -> None:
-        """Delete the records of backups other than `backup_names`."""
+        """Delete the stored verification results of all backups except `backup_names`."""
         self._storage.delete_all(
             f"{CHECKS_FOLDER}/{name}"
             for name in self._names()
@@ -159,7 +174,10 @@ class CheckRecords:
 
 
 def _bounded(findings: Iterable[OpenFinding]) -> list[OpenFinding]:
-    """Remove duplicate findings, and replace too many of one kind with a single general one."""
+    """Deduplicate verification problems, and limit their number and message length for storage.
+
+    More than `_MAX_OF_A_KIND` problems of one kind are replaced by a single summary.
+    """
     distinct = {(each.kind, each.file, each.keys, each.stores): each for each in findings}
     result = []
     for kind in FindingKind:

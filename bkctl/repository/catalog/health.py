@@ -1,4 +1,4 @@
-"""Determine to which times a repository can restore, from its metadata, listings and records."""
+"""Determine to which times a repository can restore, from metadata and verification results."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ class Condition(str, Enum):
 
 
 class Verified(Struct, frozen=True):
-    """Records that the chain of backup `name` passed verification `level` since Unix time `at`."""
+    """A successful verification of the backup `name` and of the backups that it depends on.
+
+    `level` says how thorough it was, such as `sha256`. `at` is the Unix time of the oldest result.
+    """
 
     name: str
     level: str
@@ -42,9 +45,9 @@ class Verified(Struct, frozen=True):
 
 
 class Problem(Struct, frozen=True):
-    """A problem that a check found in the backup `backup`, or in the cluster if none is named.
+    """A problem that a verification found in `backup`, or in the cluster if no backup is named.
 
-    It `is_current` unless only the restore of an earlier time is affected.
+    `is_current` is False if the problem affects only restores to an earlier time.
     """
 
     backup: str
@@ -57,7 +60,7 @@ class ChainHealth(Struct, frozen=True):
 
     - `newest`: the backup that a restore is expected to take.
     - `restorable`: the complete backups without known damage, oldest first.
-    - `chain`: the backups that a restore of the best of these reads, in order.
+    - `chain`: the latest restorable backup and its base backups, in restore order.
     - `age`: the seconds since that chain's end, or None if nothing is restorable.
     """
 
@@ -75,7 +78,10 @@ class ChainHealth(Struct, frozen=True):
         return sum(each.facts.size for each in self.chain)
 
     def times_with(self, log: LogHealth) -> LogRange | None:
-        """Return the times that these backups restore with `log`, after its last known gap."""
+        """Return the point-in-time recovery range of these backups plus `log`, or None.
+
+        The range starts at the first usable backup after the log's last known gap.
+        """
         facts = self.newest.facts
         if log.findings or facts.mode != "txn" or log.cluster_id not in (0, facts.cluster_id):
             return None
@@ -106,7 +112,11 @@ class LogHealth(Struct, frozen=True):
 def assess_chains(
     storage: Storage, catalog: Catalog, now: float, max_age: int | None, store_id: int | None
 ) -> list[ChainHealth]:
-    """Return the health of each backup chain, unfiltered ones first, or raise StorageError."""
+    """Return the health of each series of backups of the same data, unfiltered backups first.
+
+    `now` is in Unix seconds, and `max_age` is the age in seconds above which a series is stale.
+    Raise StorageError if the storage fails.
+    """
     chains = with_file_check(storage, catalog, catalog.backups).chains
     records = None if catalog.checks_error else CheckRecords(storage)
     replaced = replaced_clusters(each for each in catalog.backups if each.is_whole)
@@ -141,7 +151,10 @@ def assess_chains(
 
 
 def last_pass(records: CheckRecords, subject: str, name: str) -> Verified | None:
-    """Return the most thorough verification that `subject` has passed, or None."""
+    """Return the most thorough verification that a backup or log has passed, or None.
+
+    `subject` is its ID in `records`, and `name` is its name in the result.
+    """
     times = records.verified(subject)
     return next((Verified(name, e, times[e]) for e in reversed(_LEVELS) if e in times), None)
 
@@ -180,7 +193,7 @@ def _problems(
 def _last_verified(
     records: CheckRecords, chains: Chains, backups: Sequence[BackupSummary]
 ) -> Verified | None:
-    """Return the newest of `backups` whose entire chain has been verified, or None."""
+    """Return the verification result of the newest backup whose entire chain passed, or None."""
     subjects = records.verified_subjects()
     for backup in reversed(backups):
         if all(each.subject in subjects for each in chains.ancestry(backup)):

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def series_key(backup: BackupSummary) -> tuple[object, ...]:
-    """Return a key that is equal for backups of the same data, as those of one cron job are."""
+    """Return a grouping key that is equal for backups of the same data, as from one cron job."""
     facts, selected = backup.facts, None
     if (tables := facts.br_tables) is not None and not tables.is_cluster:
         selected = tables.database_keys, tables.tables[0].name if len(tables.tables) == 1 else ""
@@ -35,7 +35,10 @@ def replaced_clusters(backups: Iterable[BackupSummary]) -> set[int]:
 
 
 def has_tables(backup: BackupSummary, wanted: TableFilter | None) -> bool:
-    """Return whether bkctl's key limits and filter left all `wanted` tables in a backup."""
+    """Return whether a backup's key range and `--filter` are known to include the `wanted` tables.
+
+    None means all tables. Limits that br applied are not considered.
+    """
     scope = backup.facts.scope
     if wanted is None or scope.has_key_limits or not scope.filters:
         return not scope.has_own_limits

@@ -63,8 +63,8 @@ class RootBackupDir(BackupDir):
 class Catalog(Struct, frozen=True):
     """The list of a repository's backups, sorted by name, with the dependencies between them.
 
-    `url` is the repository URL, in a form that is safe to display. `checks_error` says why the
-    recorded findings cannot be read, if so.
+    `url` is the repository URL, in a form that is safe to display. `checks_error`, unless empty,
+    says why the stored verification results cannot be read.
     """
 
     url: str
@@ -105,7 +105,7 @@ class Catalog(Struct, frozen=True):
         return tuple(found)
 
     def updated(self, backups: Iterable[BackupSummary]) -> Catalog:
-        """Return the catalog with `backups` in place of those of the same names."""
+        """Return a copy of the catalog in which `backups` replace the entries of the same name."""
         by_name = {each.name: each for each in (*self.backups, *backups)}
         return replace(Catalog.of(self.url, by_name.values()), checks_error=self.checks_error)
 
@@ -222,8 +222,9 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
     skipped. Raise StorageError if the storage fails or does not exist, and UsageError if the
     repository has more than `MAX_FOLDERS` directories.
 
-    A directory that this user may not read is listed with the reason. With `to_show`, so is one
-    that fails otherwise, unless none can be read. Such a catalog is only suitable for display.
+    A directory that this user may not read is listed with the reason. With `to_show`, other storage
+    errors are listed in the same way instead of raised, unless no directory can be read. Such a
+    catalog is only suitable for display.
     """
     names = storage.list_folders()
     folders = [BackupDir(storage, name) for name in names if _is_usable(name)]
@@ -289,7 +290,7 @@ class _Summaries:
         )
 
     def summarize_or_report(self, folder: BackupDir) -> BackupSummary:
-        """Read the summary of a backup directory; if the storage fails, report that in it."""
+        """Summarize a backup directory; a storage error is put in the summary, not raised."""
         try:
             return self.summarize_or_raise(folder)
         except StorageError as e:

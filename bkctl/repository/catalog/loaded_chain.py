@@ -109,8 +109,8 @@ def load_chain(
     caller that collects all problems passes its own `load` function instead. A backup for which
     `load` returns None is left out.
 
-    The reports' `contents` are dropped, because they are large and only a new incremental backup
-    needs them. `with_contents` keeps those of the last backup.
+    The data digests in the reports (`contents`) are dropped, because they are large and only a new
+    incremental backup needs them. `with_contents` keeps the digests of the last backup.
     """
     names = [each if isinstance(each, str) else each.name for each in backups]
 

@@ -41,7 +41,7 @@ class LogRange(Struct, frozen=True):
     is_truncated: bool = False
 
     def stall_warning(self, now: float) -> str:
-        """Return a warning if the checkpoint is too old for a running task, or else ""."""
+        """Return a warning if the log's checkpoint is so old that the task seems stalled, or ""."""
         if now - physical_ms(self.end_ts) / 1000 <= _STALLED_SECONDS:
             return ""
         return (
@@ -95,7 +95,10 @@ def read_log_range(
 
 
 def read_base_truncation(backup_dir: BackupDir) -> int:
-    """Return the point of `br log truncate --clean-up-compactions`, which only BASE has, or 0."""
+    """Return the timestamp up to which `br log truncate --clean-up-compactions` removed the log.
+
+    br records it only in `v1/migrations/BASE`. Return 0 if it is not recorded.
+    """
     try:
         with backup_dir.open_file(BASE) as reader:
             data = reader.read_at(0, reader.size)

@@ -22,7 +22,7 @@ _SUFFIX = ".sst"
 def with_file_check(
     storage: Storage, catalog: Catalog, backups: Iterable[BackupSummary]
 ) -> Catalog:
-    """Return the catalog in which those of `backups` that have lost files are marked as corrupt."""
+    """Check `backups` for missing files; return a catalog that marks affected backups corrupt."""
     found = find_backups_with_missing_files(storage, (e for e in backups if e.is_complete))
     return catalog.updated(found.values()) if found else catalog
 

@@ -230,7 +230,7 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def subject(self) -> str:
-        """The name under which checks of this backup are recorded."""
+        """The ID under which this backup's verification results are stored in the repository."""
         return backup_subject(self.name, self.facts.sha256)
 
     @property
@@ -501,11 +501,12 @@ def parse_claim(data: bytes | None) -> Claim | None:
 
 
 def _with_requested_range(settings: dict[str, object], version: str) -> dict[str, object]:
-    """Return the settings that bkctl `version` recorded, with the key range that was requested.
+    """Return a backup's recorded `settings`, with the key range corrected for old releases.
 
-    With `--filter`, releases before 0.11.0 recorded the range from TiDB's meta keys to the last
-    selected table instead, which changes with each new table. They recorded only the name of a file
-    of rules. Its contents may have changed, so the range is kept to tell such backups apart.
+    `version` is the bkctl version that recorded them. With `--filter`, releases before 0.11.0
+    recorded not the requested range, but the range from TiDB's meta keys to the last selected
+    table, which changes with each new table. That range is kept if the filter came from a file:
+    only the file's name was recorded, so the range is all that tells different rules apart.
     """
     rules = _rules(settings.get("filter"))
     is_narrowed = (
@@ -524,7 +525,7 @@ def _rules(texts: object) -> tuple[str, ...]:
 
 @lru_cache(maxsize=16)
 def _normalized(rules: tuple[str, ...]) -> tuple[str, ...]:
-    """Return a filter's rules as they are recorded now; earlier releases recorded them as typed."""
+    """Return table filter rules in canonical form; earlier releases recorded them as typed."""
     if not rules or sum(map(len, rules)) > _MAX_TEXT:
         return rules
     from bkctl.tidb.table_filter import TableFilter

@@ -121,7 +121,11 @@ class RepositoryLock:
         raise self._locked(parse_holder(self._read() or b""))
 
     def _store(self, write: Callable[[bytes], None], content: bytes) -> None:
-        """Write the lock's `content`, or zeros if the disk is full."""
+        """Write `content` to the lock file by calling `write`.
+
+        If the disk is full, write a random number of zero bytes instead. They need no space, and
+        their number identifies this version of the lock.
+        """
         try:
             write(content)
         except NoSpaceError:

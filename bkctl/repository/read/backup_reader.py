@@ -57,9 +57,10 @@ class VersionReader(Protocol):
         """
 
     def batches(self, start: bytes, end: bytes, plain_bytes: int) -> Iterator[PairBatch]:
-        """Yield the same versions, and raise the same errors, as `versions`, but in batches.
+        """Yield the puts and deletes of the raw user keys in [start, end), in sorted batches.
 
-        Each batch is decoded from about `plain_bytes` bytes of each column family, or fewer.
+        Each batch is decoded from about `plain_bytes` uncompressed bytes of each column family, or
+        fewer. The errors are the same as for `versions`.
         """
 
     def files_in(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
@@ -67,7 +68,7 @@ class VersionReader(Protocol):
 
 
 class Encoding(Struct, frozen=True):
-    """How a backup's files are decoded. RawKV pairs count as expired as of the TSO `end_ts`."""
+    """The settings for decoding a backup's files. RawKV TTLs are evaluated at the TSO `end_ts`."""
 
     is_raw_kv: bool
     api_version: int

@@ -41,13 +41,16 @@ class ChainDamage(Struct, frozen=True):
         return keys_of((*self.uncertain, *self.older))
 
     def within(self, keys: KeySet) -> ChainDamage:
-        """Return the damage among `keys`."""
+        """Return a copy in which all damaged key ranges are clipped to `keys`."""
         kinds = self.lost, self.absent, self.uncertain, self.older
         return ChainDamage(*(_clipped(losses, keys) for losses in kinds))
 
 
 def chain_damage(chain: LoadedChain, unreadable: Iterable[Loss] = ()) -> ChainDamage:
-    """Return the damage that a chain records, with the keys that its files have lost since."""
+    """Return the key ranges that a backup chain cannot restore exactly, according to its metadata.
+
+    `unreadable` are further ranges to count as lost, because their backup files are corrupt.
+    """
     coverage = chain.coverage
     reports = [each.report for each in chain.backups if each.report is not None]
     older = losses_within((each for own in reports for each in own.older), ALL_KEYS)
@@ -67,7 +70,8 @@ def chain_damage(chain: LoadedChain, unreadable: Iterable[Loss] = ()) -> ChainDa
 def keys_to_take(chain: LoadedChain) -> tuple[KeySet, ...]:
     """Return the keys to take from the files of each backup of a chain, oldest first.
 
-    The files of a partial backup contain none of its lost keys, so they need not be cut there.
+    For a backup of a corrupt store, the result also includes the lost keys. Its files have no
+    records there, so excluding these keys would only split the files needlessly.
     """
     usable = chain.coverage.usable
     if not chain.backups or not chain.backups[0].meta.is_partial:

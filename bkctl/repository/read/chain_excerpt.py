@@ -32,9 +32,10 @@ if TYPE_CHECKING:
 
 
 class ExcerptLayer(Struct, frozen=True):
-    """The `files` of one backup from which the keys `usable` are read, and any repaired copies.
+    """The SST `files` of one backup that are needed to read a key range of a backup chain.
 
-    `number` is the backup's position in the whole chain.
+    `usable` are the keys to read from this backup, and `number` is its position in the chain.
+    Corrupt files may have repaired copies, which are read instead.
     """
 
     number: int
@@ -46,12 +47,12 @@ class ExcerptLayer(Struct, frozen=True):
     replacements: Mapping[str, Replacement | None]
 
     def directory(self, storage: Storage) -> BackupDir:
-        """Return the directory from which the files are read."""
+        """Return the backup's directory, in which any repaired copies replace corrupt files."""
         stored = (RootBackupDir if self.is_at_root else BackupDir)(storage, self.name)
         return RepairedDir(stored, self.replacements)
 
     def open(self, storage: Storage, cipher: Cipher | None) -> VersionReader:
-        """Return a reader of the files."""
+        """Return a reader of the puts and deletes in these SST files of the backup."""
         return open_versions(self.directory(storage), self.files, self.encoding, cipher)
 
 
@@ -64,11 +65,14 @@ class ChainExcerpt(Struct, frozen=True):
 
     @property
     def file_sizes(self) -> dict[tuple[str, str], int]:
-        """The stored size of each file, by backup and name. A file may have other keys too."""
+        """The size of each entire SST file, by backup name and file name."""
         return {(own.name, file.name): file.size for own in self.layers for file in own.files}
 
     def batches(self, storage: Storage) -> Iterator[PairBatch]:
-        """Yield the pairs as of the end of the chain; raise DamagedBackupError if it is corrupt."""
+        """Yield this key range's key-value pairs as of the end of the backup chain, in batches.
+
+        Raise DamagedBackupError if a file is corrupt.
+        """
         layers = [(layer.open(storage, self.cipher), layer.usable) for layer in self.layers]
         try:
             yield from batches_of_chain(layers, self.keys.start_key, self.keys.end_key)
@@ -94,7 +98,7 @@ class Excerpts:
         ]
 
     def of(self, keys: KeyRange) -> ChainExcerpt:
-        """Return the files of each backup that have a range of raw user keys."""
+        """Return the SST files of each backup that overlap the raw user key range `keys`."""
         layers = []
         for number, (encoding, contents) in enumerate(self._contents):
             files = tuple(contents.files_in(keys.start_key, keys.end_key))

@@ -132,13 +132,19 @@ class ChainReader:
         return ChainReader(chain, self.cipher, self.passed_over, self.warnings)
 
     def keys_after(self, number: int, keys: KeyRange) -> Iterator[bytes]:
-        """Yield in order the keys that backups after the one at index `number` put or delete."""
+        """Yield in order the keys in `keys` that the chain's newer backups put or delete.
+
+        These are the backups after position `number`, where 0 is the oldest backup.
+        """
         layers = self._usable_layers()[number + 1 :]
         for batch in merge_chain(layers, keys.start_key, keys.end_key):
             yield from batch.keys.tolist()
 
     def versions_after(self, number: int, keys: KeyRange) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield the keys of `keys_after` with their final values; None stands for a delete."""
+        """Yield each key that the backups after position `number` changed, with its final value.
+
+        Only keys in the range `keys` are read. A value of None stands for a delete.
+        """
         with self._reporting_corruption():
             layers = self._usable_layers()[number + 1 :]
             for batch in merge_chain(layers, keys.start_key, keys.end_key):
@@ -193,9 +199,10 @@ class ChainReader:
             yield from pairs_of_chain(self._usable_layers(), start, end)
 
     def batches(self, start: bytes, end: bytes) -> Iterator[PairBatch]:
-        """Yield the pairs of `scan` in non-empty batches, which is much faster for many keys.
+        """Yield the key-value pairs of `[start, end)` as of the chain's end, in non-empty batches.
 
-        The first batches are small, so that a short scan reads few blocks.
+        This is much faster than `scan` for many keys. The first batches are small, so that a short
+        scan reads few blocks.
         """
         with self._reporting_corruption():
             yield from batches_of_chain(self._usable_layers(), start, end)
@@ -277,14 +284,14 @@ class ChainReader:
     def uncertain(self, keys: KeySet) -> list[Loss]:
         """Return the parts of `keys` that may have wrong or missing rows.
 
-        These are in a partial backup, or in the changes that were read from a damaged log.
+        These ranges were backed up from a corrupt store, or replayed from a damaged log backup.
         """
         reports = [self._layers[0].report if self.is_partial else None]
         reports += (layer.report for layer in self._layers[1:])
         return losses_within((each for own in reports if own for each in own.uncertain), keys)
 
     def damaged(self, keys: KeySet) -> list[Loss]:
-        """Return the parts of `keys` that a partial backup records as lost or uncertain."""
+        """Return the ranges of `keys` that the backup records as lost or possibly wrong."""
         report = self._layers[0].report if self.is_partial else None
         return [] if report is None else losses_within((*report.lost, *report.uncertain), keys)
 
@@ -367,9 +374,9 @@ def open_chain(
 
     The chain ends with the newest backup at or before the TSO `at`, if that is passed. Otherwise it
     ends with the backup `name`, or by default with the newest backup. `store_id` limits the choice
-    of the newest backup to one store, and `tables` admits the filtered backups that have them.
-    Raise UsageError if the backup or its base is missing, DamagedBackupError if it is corrupt, or
-    StorageError.
+    of the newest backup to one store. A backup with a table filter qualifies if it has all of
+    `tables`. Raise UsageError if the backup or its base is missing, DamagedBackupError if it is
+    corrupt, or StorageError.
     """
     try:
         is_clear = at is None and store_id is None

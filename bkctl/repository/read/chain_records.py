@@ -4,8 +4,9 @@
                incr 1     |--|      |--|        (`bkctl.repository.catalog.chain_coverage`)
     pieces     |------|---|--|------|--|        key ranges with a constant set of layers
 
-A reader opens the files of one column family. Those of `write` identify every version. It knows
-only the excerpts of the chain that it was last given, so its memory does not grow with the chain.
+A reader opens the files of one column family; the write CF alone identifies every version. The
+reader knows only the files of the key ranges that were last passed to `select`, so its memory does
+not grow with the chain.
 
 Incremental backups and `merge` need undecoded records and their compressed blocks, which
 `backup_reader.merge_chain` does not keep. On a chain of four backups with 300,000 keys, a scan of
@@ -84,9 +85,10 @@ class ChainRecords:
         self._levels: list[list[_BackupLevel]] = []
 
     def select(self, excerpts: Sequence[ChainExcerpt]) -> None:
-        """Read these excerpts from now on, which are in key order and of the same chain as before.
+        """Set the key ranges, each with its SST files, that the following scans may read.
 
-        Files that the earlier excerpts had too are neither opened nor hashed again.
+        `excerpts` must be in key order, and of the same backup chain in every call. Files that the
+        previous call selected too are neither opened nor hashed again.
         """
         if excerpts is self._excerpts:
             return
@@ -111,8 +113,9 @@ class ChainRecords:
     def scan(self, lower: bytes, upper: bytes, reused_codec: str = "") -> ChainScan:
         """Start a batched scan of the backup chain over `[lower, upper)`, in key order.
 
-        The bounds are data keys: encoded as in TiKV's RocksDB, with the `z` prefix. With
-        `reused_codec`, the records come with their blocks, for an SST writer with that codec.
+        The bounds are data keys: encoded as in TiKV's RocksDB, with the `z` prefix. If
+        `reused_codec` names a compression codec, the scan also provides the compressed SST blocks,
+        so that a writer with that codec can copy them.
         """
         return ChainScan(self._tables, list(self._pieces(lower, upper)), reused_codec)
 
@@ -145,7 +148,10 @@ class ChainRecords:
                 yield (*to_data_bounds(first, end, self._is_plain), levels)
 
     def _levels_of(self, keys: KeyRange) -> list[_BackupLevel]:
-        """Return the backups of the excerpt that has `keys`. Other keys would seem to be absent."""
+        """Return each backup's SST files for the key range `keys`.
+
+        Raise ValueError if `select` has not covered the range, as its keys would seem to be absent.
+        """
         number = bisect_right(self._excerpts, keys.start_key, key=attrgetter("keys.start_key")) - 1
         if number < 0 or not KeySet((self._excerpts[number].keys,)).has(keys):
             raise ValueError(f"internal error: no excerpt of the chain has {KeySet((keys,))}")
@@ -198,7 +204,11 @@ class _File(LiveFile, frozen=True):
 
     @classmethod
     def of(cls, layer: ExcerptLayer, file: BackupFile, *, is_plain: bool) -> _File:
-        """Describe a file. Each backup is a level, and the newest has the greatest sequence."""
+        """Describe a backup's SST file as a RocksDB file, with one LSM level per backup.
+
+        Newer backups get higher sequence numbers, so that their records win. `is_plain` means that
+        the keys have no encoding or timestamp.
+        """
         lower, upper = to_data_bounds(file.keys.start_key, file.keys.end_key, is_plain)
         return cls(
             number=0,
@@ -242,7 +252,7 @@ class _StoredFiles(SnapshotFiles):
         self._is_valid: dict[str, bool] = {}
 
     def select(self, entries: dict[str, _FileLocation]) -> None:
-        """Open these files from now on, and forget the others."""
+        """Replace the set of files that can be opened with `entries`, which is keyed by name."""
         self._entries = entries
         self._is_valid = {name: each for name, each in self._is_valid.items() if name in entries}
 

@@ -67,7 +67,7 @@ class ChainSalvage:
                 yield FileRepair(backup, file, default, self._reader.cipher, folder)
 
     def examine(self, wanted: KeySet) -> list[Loss]:
-        """Check and repair the files that have `wanted` keys; return the lost ones in key order.
+        """Check and repair the files with `wanted` keys; return the lost key ranges in order.
 
         Raise StorageError if the storage fails, and CancelledError if the run is interrupted.
         """
@@ -95,9 +95,10 @@ class ChainSalvage:
             raise CancelledError(0)
 
     def batches(self, start: bytes, end: bytes, lost: list[Loss]) -> Iterator[PairBatch]:
-        """Yield the surviving pairs of `[start, end)` in order, and append the others to `lost`.
+        """Yield the readable key-value pairs of `[start, end)`; append lost key ranges to `lost`.
 
-        Files are examined in steps that double in size, so a short scan reads only a few.
+        The pairs come in key order. Files are examined in steps that double in size, so a short
+        scan reads only a few files.
         """
         starts = {file.start_key for file in self._reader.files}
         inner = sorted(key for key in starts if start < key and (not end or key < end))
@@ -124,7 +125,7 @@ class ChainSalvage:
         return self._reader.with_chain(RepairedChain(self._chain, self.repairs))
 
     def schema_reader(self) -> tuple[ChainReader, list[Loss]]:
-        """Return a reader for TiDB's schemas, and the lost keys that may have had more schemas.
+        """Return a reader for TiDB's schemas, and the lost key ranges that may have held schemas.
 
         If TiDB's meta keys are damaged, the reader uses the schemas in backupmeta, if it has any.
         """
@@ -178,7 +179,11 @@ def salvaging(
 
 
 def _not_replaced(reader: ChainReader, number: int, loss: Loss) -> Iterator[Loss]:
-    """Yield the parts of a range that backup `number` has lost, without newer backups' keys."""
+    """Yield what remains of a lost key range without the keys that newer backups put or delete.
+
+    `number` is the chain position of the backup with the loss. If newer backups have more than
+    `_MAX_CUTS` such keys, the entire range is yielded, with a remark in its reason.
+    """
     newer = list(islice(reader.keys_after(number, loss.keys), _MAX_CUTS + 1))
     if len(newer) > _MAX_CUTS:
         yield Loss(loss.keys, f"{loss.reason} (keys that newer backups have are not lost)")
@@ -190,9 +195,11 @@ def _not_replaced(reader: ChainReader, number: int, loss: Loss) -> Iterator[Loss
 def _lost_values(
     reader: ChainReader, number: int, repair: FileRepair, wanted: KeySet, in_older: KeySet
 ) -> Iterator[KeyRange]:
-    """Yield the `wanted` keys whose values backup `number` has lost, and no newer one replaces.
+    """Yield the ranges of `wanted` keys whose default CF values `repair` found to be lost.
 
-    Consecutive keys form one range, unless another backup may have a key between them.
+    `number` is the damaged backup's position in the chain. Keys that a newer backup replaces are
+    omitted. Consecutive keys form one range, unless another backup may have a key between them;
+    `in_older` has the keys that older backups may have.
     """
     newer = (key for keys in wanted.ranges for key in reader.keys_after(number, keys))
     newer_key: bytes | None = b""

@@ -24,10 +24,11 @@ _Fetch = Callable[[ByteStrings], Iterator[ByteStrings]]
 def decode_pairs(
     writes: Records, end: bytes, open_default: Callable[[bytes], Records]
 ) -> Iterator[PairBatch]:
-    """Yield the pairs of a write CF file's records, up to the raw user key `end` if there is one.
+    """Decode a write CF file's records into batches of key-value pairs.
 
-    `open_default` returns the records of the matching default CF file from a data key on. Raise
-    CorruptionError for a malformed record or a missing value.
+    Stop before the raw user key `end`, unless it is empty. `open_default` returns the records of
+    the matching default CF file from a data key on. Raise CorruptionError for a malformed record or
+    a missing value.
     """
     return _decode(writes, end, _LongValues(open_default).fetch)
 
@@ -35,7 +36,10 @@ def decode_pairs(
 def pairs_of_records(
     writes: Records, fetch: Callable[[ByteStrings], Records]
 ) -> Iterator[PairBatch]:
-    """Yield the pairs of a store's visible write records; `fetch` reads its default CF by key."""
+    """Decode a store's visible write CF records into batches of key-value pairs.
+
+    `fetch` reads the store's default CF records by key.
+    """
     return _decode(writes, b"", lambda keys: (values for _, values in fetch(keys)))
 
 
@@ -53,7 +57,11 @@ def _decode(writes: Records, end: bytes, fetch: _Fetch) -> Iterator[PairBatch]:
 def _with_values(
     keys: ByteStrings, data_keys: ByteStrings, stored: ByteStrings, *, fetch: _Fetch
 ) -> Iterator[PairBatch]:
-    """Yield the pairs of a batch of write records, divided where default CF batches end."""
+    """Join the write CF records `stored` with their values, and yield key-value batches.
+
+    `keys` are their raw user keys, and `data_keys` their stored keys. A batch is yielded for each
+    group of default CF values that `fetch` returns, to limit memory.
+    """
     records = WriteRecords.read(stored)
     is_put = records.types == PUT
     is_short = is_put & (records.short_lengths >= 0)
@@ -93,7 +101,7 @@ class _LongValues:
             wanted = wanted.slice(count, len(wanted))
 
     def _reach(self, key: bytes) -> KeysAndValues:
-        """Return the first batch of the file that ends at or after `key`."""
+        """Read forward to the first batch of records that ends at or after `key`, and return it."""
         if self._records is None:
             self._records = self._open(key)
         while self._batch is None or self._batch[0][len(self._batch[0]) - 1] < key:

@@ -82,7 +82,11 @@ class FileRepair:
             self._lacks_values = needed > (self._count(self._default) if self._default else 0)
 
     def repair(self, in_older: KeySet) -> None:
-        """Copy the surviving records of damaged files; older backups may have keys `in_older`."""
+        """Copy the readable records of the corrupt files into new SST files.
+
+        `in_older` has the keys that older backups may have. If such a key has lost its value, a
+        delete is written, so that an outdated value is not read instead.
+        """
         main, default = self.main, self._default
         if not self.damage and not self._lacks_values:
             return
@@ -116,7 +120,10 @@ class FileRepair:
                 yield file.read(size), follows
 
     def _valued(self, records: Iterable[Record], in_older: KeySet) -> Iterator[Record]:
-        """Yield the write records whose values survive, and note the keys of the others."""
+        """Yield the write CF records whose values survive, and save the keys of lost values.
+
+        If such a key is in `in_older`, yield a delete to hide the value in an older backup.
+        """
         values = iter(()) if self._default is None else self._records(self._default)
         value_key, follows, ranges_lost = b"", False, 0
         self._lost_keys = self._folder / f"{uuid.uuid4().hex}.keys"

@@ -28,7 +28,7 @@ _MAX_NAMES = 10
 
 @contextlib.contextmanager
 def advising_skip_damaged(*, is_set: bool) -> Iterator[None]:
-    """Name `--skip-damaged` in errors about corrupt backup files, unless the option `is_set`."""
+    """Suggest `--skip-damaged` in corruption errors from the `with` block, unless it `is_set`."""
     try:
         yield
     except DamagedBackupError as e:
@@ -50,7 +50,7 @@ def losses_within(ranges: Iterable[UncoveredKeys], keys: KeySet) -> list[Loss]:
 
 
 class TablesByKey:
-    """Finds the TiDB tables that have keys in a key range, and the rows that those keys are."""
+    """Maps a key range to the TiDB tables and the ranges of rows that it contains."""
 
     def __init__(self, names: Mapping[int, str], definitions: Iterable[TableInfo] = ()) -> None:
         """Index `names`, the name of each table or partition by its ID.
@@ -94,7 +94,10 @@ class TablesByKey:
         return list(dict.fromkeys(self._names[first:last]))
 
     def describe_keys(self, loss: Loss, what: str = "keys") -> str:
-        """Return a line with the tables, `what`, the bounds and the reason of a loss."""
+        """Describe a lost key range in one line, as in `table db.t: keys [7480, 7481): reason`.
+
+        `what` replaces the word "keys".
+        """
         start, end = loss.keys.start_key.hex().upper(), loss.keys.end_key.hex().upper()
         names = self.of(loss.keys)
         shown = ", ".join(names[:_MAX_NAMES])

@@ -87,7 +87,7 @@ class PairBatch(Struct, frozen=True):
         return int(self.keys.lengths.sum() + self.values.lengths.sum())
 
     def versions(self) -> list[BackedUpVersion]:
-        """Return a copy of each pair. An expired key is returned as deleted."""
+        """Convert the batch to one `BackedUpVersion` per key. An expired key counts as deleted."""
         columns = self.keys, self.values, self.is_deleted, self.commit_ts, self.expiry
         return [
             BackedUpVersion(key, None if is_deleted else value, commit_ts, expiry=expiry)
@@ -112,7 +112,7 @@ class PairBatch(Struct, frozen=True):
         )
 
     def without(self, is_omitted: Mask) -> PairBatch:
-        """Return the pairs that `is_omitted` does not mark."""
+        """Return the batch without the key-value pairs for which `is_omitted` is True."""
         return self.take(~is_omitted) if is_omitted.any() else self
 
     def overlaid(self, newer: PairBatch) -> PairBatch:
@@ -137,7 +137,10 @@ class PairBatch(Struct, frozen=True):
 def in_batches(
     versions: Iterable[BackedUpVersion], most_bytes: int = _MOST_BYTES
 ) -> Iterator[PairBatch]:
-    """Group versions into growing batches. Those read before an error are still yielded."""
+    """Group key versions into batches of increasing size, up to about `most_bytes`.
+
+    If `versions` raises an error, the versions read so far are yielded first.
+    """
     group: list[BackedUpVersion] = []
     size, most = 0, 128
     try:

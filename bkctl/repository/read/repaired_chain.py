@@ -25,7 +25,7 @@ class Replacement(Struct, frozen=True):
     file: BackupFile
 
     def open(self) -> RandomReader:
-        """Open the file, which is encrypted if the damaged one is."""
+        """Open the repaired copy, which is encrypted if the original file is."""
         with LocalStorage(self.path.parent) as storage:
             return storage.open(self.path.name)
 
@@ -56,7 +56,7 @@ class RepairedDir(BackupDir):
         return self._original.object_name(file_name)
 
     def entry_of(self, file: BackupFile) -> BackupFile | None:
-        """Return the entry that describes `file` as it is read, or None if it is entirely lost."""
+        """Return the backupmeta entry of `file` or of its repaired copy; None if all is lost."""
         if file.name not in self.replacements:
             return file
         copy = self.replacements[file.name]

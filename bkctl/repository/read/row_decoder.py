@@ -43,7 +43,9 @@ class Entry(Struct, frozen=True):
 
 
 class DecodedPairs(Struct, frozen=True):
-    """Consecutive key-value pairs: the rows of one table, its other keys, or keys of no table.
+    """Consecutive key-value pairs from a backup, decoded into columns if they are table rows.
+
+    The pairs are all rows of one table, all non-row keys of one table, or all outside any table.
 
     - `table`: the name of the rows' table or partition.
     - `columns`: the values by column name, or None if the pairs are not rows or cannot be decoded.
@@ -63,7 +65,7 @@ class DecodedPairs(Struct, frozen=True):
         return DecodedPairs(self.pairs.slice(start, stop), self.table, columns, self.why_not)
 
     def rows(self) -> Iterator[Row | None]:
-        """Yield the row of each pair, or None if it has none."""
+        """Yield the decoded table row of each key-value pair, or None if it was not decoded."""
         if self.columns is None:
             return repeat(None, len(self.pairs))
         from bkctl.tidb.values.table_decoder import as_rows
@@ -92,7 +94,7 @@ class RowReader:
         self._tables: dict[int, _TableSchema] = {}
 
     def read(self, batches: Iterable[PairBatch]) -> Iterator[DecodedPairs]:
-        """Yield the pairs in order, in non-empty batches of limited size, with their rows."""
+        """Decode key-value pairs into table rows, in order, in non-empty, size-limited batches."""
         for batch in batches:
             for start, stop in _runs(batch.keys):
                 for found in self._read_run(batch.slice(start, stop)):
@@ -158,7 +160,10 @@ class RowReader:
 
 
 def _runs(keys: ByteStrings) -> Iterator[tuple[int, int]]:
-    """Yield the bounds of each run of one table's rows, its other keys, or keys of no table."""
+    """Split sorted keys into groups of one kind, and yield each group's start and stop index.
+
+    A group has the rows of one table, the non-row keys of one table, or keys outside any table.
+    """
     heads = np.zeros((len(keys), RECORD_SIZE), np.uint8)
     padded = ByteStrings(keys.data, keys.starts, np.minimum(keys.lengths, RECORD_SIZE)).padded()
     heads[:, : padded.shape[1]] = padded
@@ -174,7 +179,10 @@ def _runs(keys: ByteStrings) -> Iterator[tuple[int, int]]:
 
 
 def _limited(sizes: I64, most: int) -> Iterator[tuple[int, int]]:
-    """Yield the bounds of slices of up to `most` items, which end once they reach `_MAX_BYTES`."""
+    """Split items with the byte `sizes` into batches; yield each batch's start and stop index.
+
+    A batch ends after `most` items, or once it reaches `_MAX_BYTES`.
+    """
     ends, start = np.cumsum(sizes), 0
     while start < len(sizes):
         last = int(np.searchsorted(ends, ends[start] - sizes[start] + _MAX_BYTES))

@@ -36,13 +36,13 @@ Record = tuple[bytes, bytes]
 
 
 class _ReadRefusedError(BkctlError):
-    """The storage did not deliver a file. Unlike a StorageError, this is not taken for damage."""
+    """The storage is unreachable or denies a read, so the file must not be treated as corrupt."""
 
     kind = StorageError.kind
 
 
 class _StoredFile(RandomReader):
-    """A backup file whose bytes count as lost only if the storage fails on them."""
+    """Wraps a backup file's reader, so that unavailable storage is not mistaken for lost data."""
 
     def __init__(self, reader: RandomReader) -> None:
         self._reader = reader
@@ -86,7 +86,7 @@ def describe_damage(backup_dir: BackupDir, file: BackupFile, cipher: Cipher | No
 
 
 class SurvivingRecords:
-    """The readable records of a damaged backup file. After `read`, `lost` has the other keys."""
+    """Reads the intact records of a corrupt backup file, and lists lost key ranges in `lost`."""
 
     def __init__(
         self, backup_dir: BackupDir, file: BackupFile, damage: str, *, has_plain_keys: bool

@@ -69,7 +69,10 @@ def databases_named_in(backup_dir: BackupDir) -> list[DatabaseInfo]:
 
 
 def _definitions(schemas: Iterable[bytes], where: str) -> Iterator[tuple[DatabaseInfo, bytes]]:
-    """Yield each entry's database, and its table's JSON, which is empty for an empty database."""
+    """Decode backupmeta's schema entries into (database, table definition as JSON) pairs.
+
+    The JSON is empty for a database without tables.
+    """
     database_of = cache(read_database)
     for encoded in schemas:
         schema = parsed(backup_pb2.Schema, encoded, where)

@@ -103,7 +103,11 @@ class _Seeker:
         self._last = b""
 
     def find(self, data_key: bytes, prefix: bytes) -> bytes | None:
-        """Return the first record that starts with `prefix`, a version of `data_key` or itself."""
+        """Return the value of the first record whose key starts with `prefix`, or None.
+
+        `data_key` is the key without a timestamp. `prefix` is that key, with or without a
+        timestamp.
+        """
         if self._last < prefix:
             self._advance(data_key, prefix)
         keys = self._keys

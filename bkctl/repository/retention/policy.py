@@ -77,7 +77,7 @@ class RetentionDecision(Struct, frozen=True):
     """The decision whether the retention policy keeps one backup.
 
     `reasons` lists why the backup is kept. If it is empty, the backup is deleted. `warning` is set
-    if the backup is kept for a reason that needs a person.
+    if the backup is kept for a reason that the user should look into.
     """
 
     backup: BackupSummary
@@ -224,7 +224,10 @@ def _kept_as_intact(
     policy: RetentionPolicy,
     was_dropped: WasDropped,
 ) -> Iterator[tuple[BackupSummary, str, str]]:
-    """Yield the backups that the retention rules would keep if corrupt chains did not exist."""
+    """Yield the backups that the retention rules would keep if corrupt chains did not exist.
+
+    Each result is (backup, reason for keeping it, warning).
+    """
     intact = [each for each in newest_first if not chains.problem(each)]
     if 0 < len(intact) < len(newest_first):
         for backup, why in _kept_by_rules(intact, policy):
@@ -235,7 +238,11 @@ def _kept_as_intact(
 def _kept_for_months(
     newest_first: list[BackupSummary], policy: RetentionPolicy, now: float
 ) -> Iterator[tuple[BackupSummary, str, str]]:
-    """Yield the backups to keep if `--keep-within 6m` seems to mean months, as in restic."""
+    """Yield extra backups to keep if the user seems to mean months by `--keep-within 6m`.
+
+    `m` means minutes in bkctl, but months in restic. Months are assumed only if no two backups are
+    within that many minutes. Each result is (backup, reason for keeping it, warning).
+    """
     if policy.within is None or policy.within_months is None:
         return
     times = sorted({time_of(each).timestamp() for each in newest_first})
@@ -305,7 +312,7 @@ def _why_not_judged(chains: Chains, backup: BackupSummary, store_id: int | None,
 
 
 def possible_bases(chains: Chains) -> dict[str, str]:
-    """Return the backups that an unreadable backup may depend on, each with that as the reason."""
+    """Map the name of each possible base of an unreadable backup to the reason for keeping it."""
     return {
         backup.name: f"{other.name} cannot be read, and may depend on it"
         for other in chains.oldest_first

@@ -39,13 +39,12 @@ class Value(Struct, frozen=True):
 
 
 class ValuePosition(Struct, frozen=True):
-    """The position of some bytes among the values of a column.
+    """The place where a key range's bound falls among the sorted, encoded values of a column.
 
-    - `above`: the least value that the bytes start with or that sorts after them; None if there
-      is none.
+    - `above`: the least value whose encoding is a prefix of the bound or sorts after it, or None.
     - `is_least`: whether no value sorts before `above`.
-    - `is_exact`: if False, values that SQL cannot name may lie between `below` and `above`. Either
-      is then None if it is unknown.
+    - `is_exact`: if False, the bound is only known to lie between the values `below` and `above`,
+      because SQL cannot express the values in between. Either is then None if it is unknown.
     """
 
     above: Value | None
@@ -58,7 +57,10 @@ UNKNOWN = ValuePosition(None, is_exact=False)
 
 
 class KeyColumn(Struct, frozen=True):
-    """A column of a key: its name, the type flag of its values, and how to `locate` bytes."""
+    """A column of a row key or index key, with its name and its datum type flag.
+
+    `locate` finds where arbitrary key bytes fall among the column's sorted values.
+    """
 
     name: str
     flag: bytes
@@ -114,9 +116,10 @@ def integer_handle(column: Column | None, *, in_index: bool) -> KeyColumn:
 
 
 def _search(value_at: Callable[[int], Value], first: int, last: int, data: bytes) -> int:
-    """Find by binary search the first number whose encoded value is not less than `data`.
+    """Return the first `n` in `[first, last]` for which `value_at(n)` encodes to at least `data`.
 
-    A value that is a prefix of `data` counts as equal. Return `last + 1` if there is none.
+    The values must ascend, for a binary search. A value that is a prefix of `data` counts as equal.
+    Return `last + 1` if there is no such `n`.
     """
     while first <= last:
         middle = (first + last) // 2
@@ -268,7 +271,10 @@ def _texts(column: Column, prefix_length: int) -> Callable[[bytes], ValuePositio
 
 
 def _text_of(sort_key: bytes, collation: str) -> str | None:
-    """Return the text that has this sort key with and without TiDB's new collations, or None."""
+    """Convert a collation sort key back to text, or return None if that is not safe.
+
+    The text must have this sort key both with and without TiDB's new collations.
+    """
     is_own_key = collation in _UTF8_BINARY or (collation in _BYTE_BINARY and sort_key.isascii())
     if not is_own_key or sort_key.endswith(b" "):  # A comparison may ignore trailing spaces.
         return None
@@ -280,7 +286,7 @@ def _text_of(sort_key: bytes, collation: str) -> str | None:
 
 
 def _text_literal(text: str) -> str:
-    """Return printable SQL for a text, which no SQL mode or client character set changes."""
+    """Return a printable SQL literal for `text` that is independent of SQL mode and charset."""
     parts = []
     for is_plain, run in itertools.groupby(text, lambda c: c.isprintable() and c != "\\"):
         part = "".join(run)

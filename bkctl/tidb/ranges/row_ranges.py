@@ -60,7 +60,8 @@ class Cut(Struct, frozen=True):
 def find_cut(layout: KeyLayout, data: bytes, *, is_end: bool) -> Cut:
     """Convert the key bytes `data` to a boundary that is expressed in column values.
 
-    If SQL cannot express that position, return one that makes the range wider.
+    `is_end` says whether `data` is the end or the start of a range. If SQL cannot express the exact
+    position, the boundary moves outward, so that the range becomes wider.
     """
     values: list[Value] = []
     columns = (*layout.indexed, *layout.handle)
@@ -122,9 +123,10 @@ def _equal(value: Value) -> str:
 def _beyond(
     columns: Sequence[KeyColumn], values: Sequence[Value], sign: str, *, is_inclusive: bool
 ) -> str:
-    """Return the condition that a key is greater or less than `values`, with NULL as the least.
+    """Return SQL that compares the tuple `columns` with `values` by `sign`, which is `<` or `>`.
 
-    Older TiDB versions scan the entire table for a comparison of tuples, so it is spelled out.
+    NULL sorts first. The comparison is written column by column, because older TiDB versions scan
+    the entire table for a comparison of tuples.
     """
     value, is_last = values[0], len(values) == 1
     may_equal = is_last and is_inclusive
@@ -145,9 +147,9 @@ def _beyond(
 
 
 class Bound(Struct, frozen=True):
-    """One end of a range: SQL expressions for the first key columns, and SQL literals for them.
+    """One end of a row range: SQL expressions for the leading key columns, and their literals.
 
-    No row need have these values.
+    A row with exactly these values need not exist.
     """
 
     columns: tuple[str, ...]
@@ -194,7 +196,7 @@ class RowRange(Struct, frozen=True):
 
 
 class RowFinder:
-    """Translates key ranges into rows, with the definitions of some tables."""
+    """Translates key ranges into ranges of table rows, using the table definitions it is given."""
 
     def __init__(self, tables: Iterable[TableInfo]) -> None:
         self._tables = {
@@ -250,7 +252,10 @@ def _in_table(
 
 
 def _span(prefix: bytes, start_key: bytes, end_key: bytes) -> _Span | None:
-    """Return the part of a key range that starts with `prefix`, or None if there is none."""
+    """Clip a key range to the keys with `prefix`, and return its bounds without the prefix.
+
+    An end of None is unbounded. Return None if no key in the range has the prefix.
+    """
     if start_key[: len(prefix)] > prefix or (end_key and end_key <= max(prefix, start_key)):
         return None
     return (
@@ -260,7 +265,10 @@ def _span(prefix: bytes, start_key: bytes, end_key: bytes) -> _Span | None:
 
 
 def _as_unsigned(start: bytes, end: bytes | None) -> list[_Span]:
-    """Convert a range of handles to unsigned order. Values from 2**63 have the lowest keys."""
+    """Convert a key range of an unsigned primary key to up to two ranges in numeric order.
+
+    TiDB encodes the handle as signed, so values of 2**63 and above have the lowest keys.
+    """
 
     def flipped(data: bytes) -> bytes:
         return bytes([data[0] ^ 0x80]) + data[1:] if data else _MIDDLE

@@ -123,7 +123,10 @@ def _column_ids(old: Table, new: Table) -> dict[int, int]:
 
 
 def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> RowIds | None:
-    """Return the conversion of rows from the column IDs of `old` to `new`, if one is needed."""
+    """Return a rewriter that adapts stored rows of `old` to `new`, or None if they fit already.
+
+    `ids` maps old column IDs to new column IDs.
+    """
     created = {each.id: each for each in new.columns}
     fills: Fills = {
         ids[column.id]: stored_default(column)

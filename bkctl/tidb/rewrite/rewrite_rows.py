@@ -79,7 +79,7 @@ class RowIds:
         return cells.in_stored_order().encode(len(rows))
 
     def _with_defaults(self, cells: _Cells, count: int) -> _Cells:
-        """Add a cell with the column's default value to each of `count` rows that lacks one."""
+        """Add the default values of missing columns to `cells`, the values of `count` rows."""
         ids = np.fromiter(self._fills, np.int64)
         order = np.argsort(ids)
         fills = order[np.searchsorted(ids[order], cells.ids).clip(max=len(ids) - 1)]
@@ -141,7 +141,12 @@ def without_checksums(rows: ByteStrings) -> ByteStrings:
 
 
 class _Heads(Struct, frozen=True):
-    """For each format 2 row: its column counts, and its number sizes and section offsets."""
+    """The parsed headers of a batch of rows in row format 2, as arrays with one element per row.
+
+    - `valued`, `columns`: the number of non-NULL columns, and of all columns.
+    - `id_sizes`, `end_sizes`: the bytes per column ID, and per value end offset.
+    - `ends_at`, `values_at`: where the value end offsets and the values start.
+    """
 
     valued: I64
     columns: I64
@@ -169,7 +174,7 @@ class _Heads(Struct, frozen=True):
 
 
 class _Cells(Struct):
-    """The columns of a batch of rows: each one's row number, column ID and value."""
+    """The column values (cells) of a batch of rows: arrays of row number, column ID and value."""
 
     rows: I64
     ids: I64
@@ -248,7 +253,10 @@ def _places_in_rows(rows: I64, columns: I64) -> I64:
 
 
 def _by_size(sizes: I64) -> Iterator[tuple[int, Mask | slice]]:
-    """Group numbers by their size in bytes, of which there are at most two."""
+    """Yield each byte width in `sizes`, with a mask or slice of the elements that have it.
+
+    `sizes` may have at most two distinct widths, as in row format 2's small and large variants.
+    """
     if len(sizes):
         least, most = int(sizes.min()), int(sizes.max())
         for size in {least, most}:
@@ -269,7 +277,10 @@ def _put_numbers(data: U8, at: I64, sizes: I64, numbers: I64) -> None:
 
 
 def _put_values(data: U8, at: I64, values: ByteStrings) -> None:
-    """Copy values to the offsets `at`; those that are adjacent on both sides are copied as one."""
+    """Copy each of `values` into `data` at its offset in `at`.
+
+    Values that are adjacent in both the source and the destination are copied together.
+    """
     if len(at):
         lengths = values.lengths[:-1]
         is_apart = (np.diff(at) != lengths) | (np.diff(values.starts) != lengths)

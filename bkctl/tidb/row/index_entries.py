@@ -29,7 +29,7 @@ _GROUP = 9
 
 
 class IndexEntries:
-    """Locates the handles, partition IDs and restored data in a non-empty batch of entries.
+    """Locates the handles, partition IDs and restored data in a non-empty batch of index entries.
 
     `ends` has the offset in each key that follows its indexed values. A malformed entry raises
     DamagedRowError.
@@ -82,14 +82,18 @@ class IndexEntries:
         return replaced(in_key, [(places, stored)])
 
     def restored(self) -> tuple[I64, ByteStrings]:
-        """Return the positions of the entries with restored data, and that data, which is a row."""
+        """Return the positions of the index entries that have restored data, and that data.
+
+        Restored data is TiDB's copy, in row format 2, of values that the index key cannot
+        reproduce.
+        """
         values, at, ends = self._values, self._restored_at, self._options_end
         places = np.flatnonzero((at < ends) & (_byte_at(values, at) == _RESTORED))
         return places, substrings(values, at, ends).take(places)
 
 
 def row_keys(table: Table, index: Index, keys: ByteStrings, values: ByteStrings) -> ByteStrings:
-    """Return the key of the row that each entry of a non-empty batch points to.
+    """Return the row key that each index entry in a non-empty batch points to.
 
     Raise CorruptionError if an entry is malformed.
     """

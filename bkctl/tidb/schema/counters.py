@@ -59,7 +59,10 @@ def with_counters(document: Mapping[str, object], counters: Counters) -> dict[st
 
 
 def stored_counters(document: Mapping[str, object]) -> dict[bytes, int]:
-    """Return the counters, by kind, from which `with_counters` makes this definition."""
+    """Extract a table's ID counters from its JSON definition in a backup, by kind of counter.
+
+    The values are as TiDB stores them in its meta keys. This is the inverse of `with_counters`.
+    """
     fields = {ROW_ID: "auto_inc_id", RANDOM_ID: "auto_rand_id"}
     if document.get("sequence") is not None:
         fields = {SEQUENCE_VALUE: "auto_inc_id"}

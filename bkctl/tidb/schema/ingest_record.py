@@ -22,10 +22,10 @@ TEMPORARY_SUFFIX = re.compile(r"_restoring_[0-9a-f]{6,}_\d+(`|\Z)")
 
 
 class IngestRecord(Struct, frozen=True, omit_defaults=True):
-    """Says that keys of the tables and partitions `ids` are ingested with the timestamp `ts`.
+    """A marker for log backups that a restore ingested rows at `ts` into the tables `ids`.
 
-    With `is_logged`, nothing was ingested: transactions up to `ts` have filled these new tables,
-    each with either rows or index entries.
+    `ids` are table and partition IDs. With `is_logged`, the restore instead filled these new tables
+    by transactions up to `ts`, writing rows and index entries in separate transactions.
     """
 
     ts: int

@@ -63,9 +63,9 @@ class DatabaseInfo(Struct, frozen=True):
 
 
 class Needed(Struct, frozen=True):
-    """Tells which tables a command may need, so that the others are not decoded.
+    """Predicates that select the tables a command may need, so that no other table is decoded.
 
-    A reader can yield more tables than these.
+    They are only an optimization: a schema reader can still yield unselected tables.
 
     - `database`: whether any table of a database may be needed.
     - `table`: whether a table may be needed, given its database, its ID and name, and its JSON.
@@ -76,7 +76,7 @@ class Needed(Struct, frozen=True):
 
     @classmethod
     def for_filter(cls, wanted: TableFilter | None) -> Needed:
-        """Return the tables that a filter may select, or all tables if there is none."""
+        """Return predicates that accept the `wanted` tables, or all tables without a filter."""
         if wanted is None:
             return cls()
         return cls(
@@ -226,7 +226,7 @@ class SchemaReader:
 
     @property
     def has_counters(self) -> bool:
-        """Whether `read_counters` has found any counter."""
+        """Whether `read_counters` has found any ID counter, such as an AUTO_INCREMENT value."""
         return bool(self._counters)
 
     def table_info_with_counters(self, table: TableInfo) -> Document:
@@ -262,7 +262,10 @@ class SchemaReader:
     def _scan(
         self, ranges: Sequence[tuple[bytes, bytes]], *, at_once: bool = False
     ) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yield the pairs of disjoint key ranges in key order, each with its range's position."""
+        """Yield (index in `ranges`, key, value) for the meta keys in disjoint ranges, in order.
+
+        With `at_once`, or if there are many ranges, a single scan covers them all.
+        """
         order = sorted(range(len(ranges)), key=ranges.__getitem__)
         if not at_once and len(ranges) <= _MOST_SCANS:
             for number in order:
@@ -282,7 +285,10 @@ class SchemaReader:
 
 
 def describe_unknown_format(value: bytes) -> str:
-    """Name the format version in the first byte of a stored placement policy or resource group."""
+    """Return a message that a placement policy or resource group has an unknown format version.
+
+    The version is the first byte of the stored `value`.
+    """
     if not value:
         return "an empty definition; it is corrupt"
     return (

@@ -48,7 +48,7 @@ def can_recover(table: Table, index: Index) -> bool:
 
 
 def plan_rebuild(table: Table, name: str, indexes: Sequence[Index]) -> Rebuild:
-    """Return how to replace some indexes of the table `name`, which is already quoted."""
+    """Return a plan to rebuild `indexes` of the table `name`, which is already quoted."""
     before, after = list[str](), list[str]()
     if indexes and table.cache_table_status:
         before.append(f"ALTER TABLE {name} NOCACHE")
@@ -69,7 +69,7 @@ def plan_rebuild(table: Table, name: str, indexes: Sequence[Index]) -> Rebuild:
 
 
 def replace_index(table: Table, name: str, index: Index) -> list[str]:
-    """Return the statements that replace the index of this name with a newly built `index`.
+    """Return the SQL statements that rebuild `index` on the table `name`, which is already quoted.
 
     Only the statements that add an index can fail on duplicate rows.
     """
@@ -107,7 +107,7 @@ def free_index_name(table: Table) -> str:
 
 
 def duplicates_query(table: Table, name: str, index: Index) -> str:
-    """Return the query that lists the values that several rows have in a unique index."""
+    """Return a query that lists the duplicate values that violate the unique index `index`."""
     parts = []
     for part, column in zip(index.columns, _columns(table, index), strict=True):
         text = f"({column.generated_expr_string})" if column.hidden else quoted(column.name.text)
@@ -139,9 +139,9 @@ def raise_counter_statements(table: Table, name: str) -> Iterator[str]:
 
 
 def printable_statements(statement: str) -> list[str]:
-    """Return statements with the effect of `statement` that have only printable characters.
+    """Return SQL that is equivalent to `statement`, but has only printable characters.
 
-    Escaping a character for the terminal would change a name or an index's expression.
+    Simply escaping characters for the terminal would change a name or an index's expression.
     """
     if statement.isprintable():
         return [statement]

@@ -46,7 +46,8 @@ def restart_statements(table: Table, name: str) -> list[str]:
 def is_unused_copy(table: Table, found: Table) -> bool:
     """Return whether the sequence `found`, re-created from `table`, has never issued a value.
 
-    That is so if it stands where CREATE SEQUENCE or one of the `restart_statements` leaves it.
+    That is so if its counter has a value set by CREATE SEQUENCE or by one of the
+    `restart_statements`.
     """
     assert table.sequence is not None
     sequence, last = table.sequence, last_value(found)

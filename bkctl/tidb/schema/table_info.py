@@ -312,7 +312,7 @@ class _ForeignKeys(Struct, frozen=True):
 
 
 def read_foreign_keys(table: TableInfo) -> list[ForeignKey]:
-    """Decode only a table's `Table.foreign_keys`; raise CorruptionError if they are invalid."""
+    """Decode only the foreign keys in a table's definition; raise CorruptionError if invalid."""
     try:
         found = msgspec.json.decode(table.stored, type=_ForeignKeys).fk_info
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:

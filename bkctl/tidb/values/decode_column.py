@@ -223,7 +223,8 @@ def decimal_texts(values: ByteStrings) -> ByteStrings:
 def _format_decimals(values: ByteStrings, shape: int, rows: I64) -> ByteStrings:
     """Format DECIMAL values that share one precision and scale as text.
 
-    `rows` has their row indexes, which are used to report a corrupt value.
+    `shape` is `scale << 8 | precision`. `rows` has the values' row indexes, which are used to
+    report a corrupt value.
     """
     precision, scale = shape & 0xFF, shape >> 8
     size = 2 + decimal_size(precision, scale) if scale <= precision else 0

@@ -54,7 +54,7 @@ class TableRows:
         return len(self._rows)
 
     def stores(self, column: Column) -> Mask:
-        """Return which rows have a column in their stored value."""
+        """Return a mask of the rows whose stored value contains `column`."""
         return ~self._rows.cells(column.id).is_missing
 
     def cells(self, column: Column) -> ColumnCells:
