@@ -74,8 +74,9 @@ class StoreInfo(Struct, frozen=True):
 
 
 class PdClient:
-    """A thread-safe PD client and context manager. Methods raise ClusterError if PD does not
-    respond.
+    """A thread-safe PD client and context manager.
+
+    Methods raise ClusterError if PD does not respond.
     """
 
     def __init__(
@@ -160,9 +161,7 @@ class PdClient:
 
     @contextmanager
     def threads(self, count: int, name: str) -> Iterator[Threads]:
-        """Provide a thread pool for cluster requests, and stop and join its threads when the block
-        ends.
-        """
+        """Provide a thread pool for cluster requests; stop and join its threads after the block."""
         threads = Threads(count, thread_name_prefix=name)
         try:
             yield threads
@@ -253,8 +252,7 @@ class PdClient:
             yield read_region(found.region, found.leader)
 
     def scatter(self, region_ids: Iterable[int], group: str) -> bool:
-        """Ask PD to scatter Regions, so that the Regions of `group` are spread evenly over the
-        stores.
+        """Ask PD to scatter Regions, spreading the Regions of `group` evenly over the stores.
 
         Return whether PD accepted all of them. It refuses those that it does not know yet, or that
         have no leader. This does not wait for the Regions to move; see `scattering_of`.

@@ -205,9 +205,7 @@ def _fetch(query: _HttpRequest, seconds: float) -> bytes:
 
 
 def _describe_connection_error(error: Exception) -> str:
-    """Describe why a request got no response, using the operating system's
-    message if there is one.
-    """
+    """Describe why a request got no response, preferably with the operating system's message."""
     for each in wrapped_errors(error):
         if isinstance(each, ConnectionResetError):
             return (

@@ -122,8 +122,9 @@ class SqlClient:
             self._connection.close()
 
     def rows(self, statement: str, *values: object) -> Sequence[tuple[Any, ...]]:
-        """Run a statement with `values` for its `%s` placeholders and return its rows, or raise
-        SqlError.
+        """Run a statement with `values` for its `%s` placeholders, and return its rows.
+
+        Raise SqlError if it fails.
         """
         with self._lock, _sql_errors(self.server):
             self._check_session()

@@ -88,9 +88,7 @@ class StoreClient:
         return memcomparable.encode(key) if key and self.is_encoded else key
 
     def user_key(self, region_key: bytes) -> bytes:
-        """Decode a Region boundary into a user key. Raise CorruptionError if it is not validly
-        encoded.
-        """
+        """Decode a Region boundary into a user key; raise CorruptionError if it is malformed."""
         return memcomparable.decode(region_key) if region_key and self.is_encoded else region_key
 
     def region_of(self, key: bytes) -> Region:
@@ -112,8 +110,7 @@ class StoreClient:
         request: _Request,
         seconds: float = DEADLINE_SECONDS,
     ) -> tuple[_Response, Region]:
-        """Send a request to the Region that contains `key`, and return the response and that
-        Region.
+        """Send a request to the Region that contains `key`; return the response and that Region.
 
         This sets `request.context`. Raise ClusterError if there is no response in time.
         """
@@ -198,9 +195,7 @@ class StoreClient:
         raise refusal_of(error, region, peer.store_id)
 
     def store(self, store_id: int) -> StoreInfo:
-        """Return a store by its ID from the cache or from PD. Raise ClusterError if PD has no such
-        store.
-        """
+        """Return a store by ID from the cache or from PD; raise ClusterError if it is unknown."""
         with self._lock:
             found = self._stores.get(store_id)
         if found is None:

@@ -185,9 +185,7 @@ class _Walk:
         )
 
     def _node(self, stored: StoredObject, start: int, end: int, where: str, depth: int) -> None:
-        """Parse one node of the metadata index tree from bytes `[start, end)`,
-        then its children.
-        """
+        """Parse the metadata index node in bytes `[start, end)`, and then its children."""
         has_objects = False
         stream = stored.part(start, end)
         for field in iter_fields(stream, end, where):

@@ -91,9 +91,7 @@ class PrunePlan(Struct, frozen=True):
         return tuple(decision for decision in reversed(self.decisions) if not decision.is_kept)
 
     def of(self, *kinds: DirectoryKind) -> tuple[PruneDecision, ...]:
-        """Return the plan's decisions about directories of these `kinds`, such
-        as corrupt backups.
-        """
+        """Return the decisions about directories of these `kinds`, such as corrupt backups."""
         return tuple(decision for decision in self.decisions if decision.kind in kinds)
 
 

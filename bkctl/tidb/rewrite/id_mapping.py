@@ -49,9 +49,7 @@ class MovedPart(Struct, frozen=True):
         return self.old.index_id is None
 
     def moved(self, raw_key: bytes) -> bytes:
-        """Convert a key of the backed-up table to a key of the new table by
-        replacing its prefix.
-        """
+        """Convert a backed-up key to a key of the new table by replacing its prefix."""
         return self.new.prefix + raw_key[len(self.old.prefix) :]
 
     def moved_keys(self, raw_keys: ByteStrings) -> ByteStrings:
@@ -62,8 +60,7 @@ class MovedPart(Struct, frozen=True):
 
 
 def moved_parts(old: Table, new: Table) -> list[MovedPart]:
-    """Return how to rewrite the rows and each index of the backed-up table `old` for the table
-    `new`.
+    """Return how to rewrite the rows and each index of the backed-up table `old` for table `new`.
 
     Each item has an old and a new key prefix, and the list is sorted by the new prefix. Raise
     UsageError if a default value that must be written into older rows cannot be encoded.
@@ -140,8 +137,7 @@ def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> RowIds | None:
 
 
 def _needs_fill(column: Column, created: Column) -> bool:
-    """Return whether a restore must write a column's default value into the rows that lack the
-    column.
+    """Return whether a restore must write a column's default into the rows that lack the column.
 
     Rows written before an ADD COLUMN do not store the new column; TiDB shows the default recorded
     by ADD COLUMN instead. That default can differ between the column in the backup (`column`) and

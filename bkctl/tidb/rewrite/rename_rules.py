@@ -67,9 +67,7 @@ class Renames(Struct, frozen=True):
         return cls(databases, tables)
 
     def of(self, database: str, table: str) -> TableName:
-        """Return the database and table name that a table has after the `--rename` rules are
-        applied.
-        """
+        """Return a table's database and table name after the `--rename` rules are applied."""
         found = self.tables.get((database.lower(), table.lower()))
         return found or (self.databases.get(database.lower(), database), table)
 

@@ -67,8 +67,7 @@ class DatumReader:
         return starts, sizes, ends
 
     def varints(self, places: I64, at: I64) -> tuple[U64, I64]:
-        """Read one unsigned varint from each of several rows; return the numbers and their end
-        offsets.
+        """Read one unsigned varint from each of several rows; return the numbers and end offsets.
 
         `places` has the indexes of these rows, and `at` has the offset at which to read in each.
         """
@@ -99,8 +98,7 @@ class DatumReader:
             raise DamagedRowError(int(places[is_over.argmax()]), "the row is truncated")
 
     def _read_with_flag(self, flag: int, places: I64, at: I64) -> Found:
-        """Read one column value from each of several rows, where all values have the type flag
-        `flag`.
+        """Read one column value with the type flag `flag` from each of several rows.
 
         `places` has the indexes of these rows, and `at` has the offsets just after their type
         flags. Return the values' offsets in `self.data`, their lengths, and their end offsets in
@@ -174,8 +172,7 @@ class DatumReader:
         return (*self._add(np.frombuffer(b"".join(values), np.uint8), sizes), np.array(ends))
 
     def _add(self, converted: U8, sizes: I64) -> tuple[I64, I64]:
-        """Append re-encoded column values to `self.data`, and return their offsets and lengths
-        there.
+        """Append re-encoded column values to `self.data`; return their offsets and lengths there.
 
         `converted` has the values back to back, and `sizes` has the length of each.
         """

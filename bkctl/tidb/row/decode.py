@@ -53,9 +53,7 @@ class StoredRows:
         return Cells(ByteStrings(self._data, starts, lengths), is_null, is_missing)
 
     def _grouped(self, rows: ByteStrings) -> Iterator[tuple[I64, NewRows | OldRows]]:
-        """Group stored rows by row format, and yield the row indexes and a
-        decoder for each group.
-        """
+        """Group stored rows by row format, and yield each group's row indexes and decoder."""
         if not rows.lengths.all():
             raise _truncated_row(int(rows.lengths.argmin()))
         is_new = rows.data[rows.starts] == _FORMAT_2

@@ -40,8 +40,7 @@ class Handles:
 
     @cached_property
     def numbers(self) -> ByteStrings:
-        """The integer at the end of each row's key (its row ID or primary key), as little-endian
-        bytes.
+        """The integer row ID or primary key at the end of each row's key, as little-endian bytes.
 
         This is how TiDB's row format 2 stores an integer column.
         """
@@ -57,9 +56,7 @@ class Handles:
 
     @cached_property
     def _parts(self) -> list[ByteStrings]:
-        """The clustered primary key values decoded from the row keys, as one
-        array per key column.
-        """
+        """The clustered primary key values from the row keys, as one array per key column."""
         reader, places = DatumReader(self._handles), np.arange(len(self._handles))
         at, found = self._handles.starts, []
         try:

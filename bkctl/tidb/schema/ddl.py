@@ -379,9 +379,7 @@ def index_definition(table: Table, index: Index) -> str:
 
 
 def _options(table: Table) -> str:
-    """Return the table options of a CREATE TABLE statement, such as the next
-    AUTO_INCREMENT value.
-    """
+    """Return the table options for CREATE TABLE, such as the next AUTO_INCREMENT value."""
     parts = []
     if table.charset:
         parts.append(_for_mysql(f"DEFAULT CHARSET={table.charset}"))

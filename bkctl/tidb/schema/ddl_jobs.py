@@ -75,9 +75,7 @@ class DdlJob(Struct, frozen=True):
 
     @property
     def creates_tables(self) -> bool:
-        """Whether the DDL job gives its tables and partitions new IDs, as
-        CREATE and TRUNCATE do.
-        """
+        """Whether the DDL job assigns new table and partition IDs, as CREATE and TRUNCATE do."""
         return self.type in _CREATE | _REPARTITION or self.type == _TRUNCATE_TABLE
 
     @property
@@ -87,9 +85,7 @@ class DdlJob(Struct, frozen=True):
 
     @property
     def backfills_rows(self) -> bool:
-        """Whether the DDL job copies rows to new table or partition IDs before
-        switching to them.
-        """
+        """Whether the DDL job copies rows to new table or partition IDs before it uses them."""
         return self.type in _REPARTITION or self.type == _REORGANIZE_PARTITION
 
     @property

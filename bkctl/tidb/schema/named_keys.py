@@ -26,8 +26,7 @@ _MARKS = frozenset({"", "_", ":"})
 
 
 class _Meaning(Struct, frozen=True):
-    """A key that the user typed, such as `shop.orders_r7`, matched to one table that it may refer
-    to.
+    """A key that the user typed, such as `shop.orders_r7`, matched to one table that it may mean.
 
     Table names can contain dots and underscores, so the same text can match several tables.
 

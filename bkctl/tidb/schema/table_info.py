@@ -254,9 +254,7 @@ class Table(Struct, frozen=True):
 
     @property
     def columns(self) -> list[Column]:
-        """The table's columns in order, including hidden ones but not those
-        being added or dropped.
-        """
+        """The columns in order, with hidden columns but without any being added or dropped."""
         complete = (each for each in self.cols or () if each.state == PUBLIC)
         return sorted(complete, key=lambda each: each.offset)
 

@@ -98,8 +98,7 @@ def peek_name(data: bytes) -> Named | None:
 
 
 def read_name(data: bytes) -> str | None:
-    """Extract only the table name from a table's JSON definition, whose other fields may be
-    invalid.
+    """Extract only the name from a table's JSON definition, whose other fields may be invalid.
 
     Return None if the name cannot be read either.
     """

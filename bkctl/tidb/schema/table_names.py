@@ -27,9 +27,7 @@ class TableNames(Struct, frozen=True):
 
     @classmethod
     def of(cls, tables: Iterable[TableInfo]) -> TableNames:
-        """Build the lookup from IDs to names for the given tables, their partitions and their
-        indexes.
-        """
+        """Build the lookup from IDs to names for `tables`, their partitions and their indexes."""
         names = cls()
         for table in tables:
             names.add(table)

@@ -61,9 +61,7 @@ class PlacementPolicy(Struct, frozen=True):
     survival_preferences: str = ""
 
     def alter_statement(self) -> str:
-        """Return SQL that leaves the placement policy unchanged but makes TiDB resend its rules to
-        PD.
-        """
+        """Return SQL that makes TiDB resend the policy's rules to PD, without changing them."""
         # The statement needs at least one option, and an empty string is the same as none.
         listed = " ".join(self._options()) or "REGIONS=''"
         return f"ALTER PLACEMENT POLICY {quoted(self.name.text)} {listed};"
@@ -197,8 +195,7 @@ def _region_rules(policy: PlacementPolicy) -> Iterator[Rule]:
 
 
 def _constraint_rules(policy: PlacementPolicy) -> Iterator[Rule]:
-    """Yield the PD placement rules for a policy's CONSTRAINTS, LEADER_CONSTRAINTS and similar
-    options.
+    """Yield the PD placement rules for CONSTRAINTS, LEADER_CONSTRAINTS and similar policy options.
 
     CONSTRAINTS has two forms. A list, such as `[+disk=ssd]`, applies to every replica. A
     dictionary, such as `{+zone=a: 2, +zone=b: 1}`, says how many voters to place where. With a
@@ -278,9 +275,7 @@ def _is_dictionary(text: str) -> bool:
 
 
 def _parse_list(text: str) -> list[str]:
-    """Parse a YAML list such as `[+disk=ssd, -zone=a]` into its items; empty
-    text gives no items.
-    """
+    """Parse a YAML list such as `[+disk=ssd, -zone=a]` into its items; empty text has none."""
     if text.strip() and not _LIST.fullmatch(text.strip()):
         raise _unsupported_syntax(text)
     return [_unquote(item) for item in re.findall(_SCALAR, text)]

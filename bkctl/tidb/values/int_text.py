@@ -46,8 +46,7 @@ def number_texts(
 
 
 def with_signs(lines: U8, firsts: I64, ends: I64 | int, is_negative: Mask) -> ByteStrings:
-    """Return the text of a batch of numbers, with a minus sign before those marked in
-    `is_negative`.
+    """Return the text of a batch of numbers, with a minus sign wherever `is_negative` is set.
 
     `lines` is a 2-D byte array. The digits of number `i` are `lines[i, firsts[i]:ends[i]]`, and
     there must be room for the sign before them. `lines` and `firsts` are modified.

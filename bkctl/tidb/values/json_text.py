@@ -154,8 +154,7 @@ class _Document:
                 )
 
     def _container(self, kind: int, at: int) -> list[str | tuple[int, int]]:
-        """Convert the JSON object or array at offset `at` to text, except for nested objects and
-        arrays.
+        """Convert the JSON object or array at offset `at` to text, except for nested containers.
 
         Return a list of pieces, last piece first, to be pushed on a stack. A piece is either
         finished text, or the (type code, offset) of a nested object or array that still has to be
@@ -185,8 +184,7 @@ class _Document:
         return ["".join((*output, end)), *reversed(pieces)]
 
     def _names(self, at: int, count: int) -> Iterable[str]:
-        """Return the text to write before each value of a JSON object: a separator and the quoted
-        key.
+        """Return the text before each value of a JSON object: a separator and the quoted key.
 
         The object is at offset `at` of the binary document, and has `count` members.
         """

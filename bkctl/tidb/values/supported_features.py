@@ -30,8 +30,7 @@ class UnsupportedTableError(UsageError):
 
 
 class _Layout(Struct, frozen=True):
-    """Lists the JSON fields that bkctl understands in one kind of TiDB definition, such as a
-    column's.
+    """Lists the JSON fields that bkctl knows in one kind of TiDB definition, such as a column's.
 
     A field that is not listed indicates a feature of a newer TiDB.
 
