@@ -137,8 +137,9 @@ WATCHED = frozenset({"copy", "doctor", "export", "merge", "prune", "restore", "s
 
 
 class BkctlGroup(TyperGroup):
-    """The top-level `bkctl` command, which runs a subcommand and turns its errors into one line on
-    stderr and an exit code.
+    """The top-level `bkctl` command, which runs a subcommand.
+
+    It turns the subcommand's errors into one line on stderr and an exit code.
 
     Subcommands are imported on demand, because importing all of them takes longer than many
     commands take to run.
@@ -304,7 +305,10 @@ class BkctlCommand(TyperCommand):
 
 
 def _with_implied_values(args: list[str], implied: Mapping[str, str]) -> list[str]:
-    """Add the value from `implied` to each of its options that the user typed without a value."""
+    """Return `args`, with a default value added to each option that was typed without a value.
+
+    Only the options in `implied` are changed, which maps each option to that default.
+    """
     return [
         f"{arg}={implied[arg]}" if arg in implied and following.startswith("--") else arg
         for arg, following in zip(args, [*args[1:], "--"], strict=False)

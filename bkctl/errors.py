@@ -109,9 +109,7 @@ class KeyIsLockedError(BkctlError):
 
 
 class StorageError(BkctlError):
-    """A file in the backup storage, the output location or a temporary directory could not be
-    written or read.
-    """
+    """File I/O failed in the backup storage, the output location or a temporary directory."""
 
     kind = "storage"
 
@@ -137,7 +135,10 @@ class TempSpaceError(ShortageError):
 
 
 class LowSpaceError(ShortageError):
-    """A store snapshot has released its files, so that a running TiKV does not run out of space."""
+    """A store snapshot was abandoned, so that a running TiKV does not run out of disk space.
+
+    The snapshot had kept files open that TiKV has deleted.
+    """
 
     kind = "low_space"
 
@@ -152,9 +153,7 @@ class RangesFailedError(BkctlError):
 
 
 class RepositoryLockedError(BkctlError):
-    """Another bkctl process holds the lock on the backup repository. The message identifies that
-    process.
-    """
+    """Another bkctl process, which the message names, holds the backup repository's lock."""
 
     exit_code = 6
 

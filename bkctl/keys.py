@@ -175,7 +175,7 @@ def _ends_at_or_before(end: bytes | None, key: bytes) -> bool:
 
 
 def overlapping(ranges: Sequence[KeyRange], keys: KeyRange) -> range:
-    """Return the positions of those of the sorted, disjoint `ranges` that overlap `keys`."""
+    """Return the indexes of the `ranges` that overlap `keys`; they must be sorted and disjoint."""
     first = bisect_right(ranges, keys.start_key, key=_range_start)
     if first and (not (end_key := ranges[first - 1].end_key) or end_key > keys.start_key):
         first -= 1
@@ -213,8 +213,7 @@ def assign_keys_to_ranges(
 
 
 def _pieces(ranges: Sequence[KeyRange]) -> Iterator[tuple[_Place, _Place, int]]:
-    """Split overlapping key ranges into disjoint pieces, and yield (start, end, index) in key
-    order.
+    """Split overlapping key ranges into disjoint ones; yield (start, end, index) in key order.
 
     `index` identifies the first of the `ranges` that contains the piece. Each bound is a pair (is
     infinite, key), so that an unbounded end sorts after all keys.

@@ -77,7 +77,7 @@ class Tls(Struct, frozen=True):
 
 
 class SentTls(Tls, frozen=True):
-    """TLS settings for gRPC on another machine, which has only the content of the files."""
+    """The contents of the TLS files, sent to another machine for its gRPC connections."""
 
     pem: Pem = (None, None, None)
 
@@ -190,8 +190,7 @@ def _explain_ssl_error(error: ssl.SSLError) -> str:
 def try_tls(
     host: str, port: int, tls: Tls | None, seconds: float, protocol: str = "h2"
 ) -> str | None:
-    """Open a test TLS connection to a server, to find out whether TLS is the reason that a request
-    failed.
+    """Open a test TLS connection to a server, to find out whether TLS made a request fail.
 
     Return a message for the user that explains the TLS problem, or None if none is found. `seconds`
     is the connection timeout, and `protocol` is the ALPN protocol to offer.

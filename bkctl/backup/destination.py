@@ -44,7 +44,10 @@ def check_destination(request: BackupRequest, notify: Callable[[str], None]) -> 
 
 
 def remember_destination(request: BackupRequest) -> None:
-    """Note the mount point of a directory that has received a backup, if notes can be written."""
+    """Save the mount point of a local repository, so that a later backup notices if it changes.
+
+    A failure to save it is ignored.
+    """
     path = Path(request.storage.path)
     if request.storage.scheme != "local" or _is_empty(path):
         return

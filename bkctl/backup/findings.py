@@ -21,14 +21,21 @@ from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class ComparisonNeededError(Exception):
-    """The repository has `findings` about the replicas, which were not compared for this backup."""
+    """The replicas must be compared before this backup, because they have differed before.
+
+    `findings` are the repository's records of those differences.
+    """
 
     def __init__(self, findings: tuple[OpenFinding, ...]) -> None:
         self.findings = findings
 
 
 def follow_replica_findings(request: BackupRequest, source: StoreSource, storage: Storage) -> None:
-    """Record this backup's comparison of the replicas, or demand one if a replica was outvoted."""
+    """Save the result of this backup's replica comparison, or act on an earlier result.
+
+    If this backup compared no replicas, and the repository records that a replica differed from the
+    majority, raise ComparisonNeededError. A backup of a single store only gets a warning.
+    """
     cluster_id, notify = source.stores.ident.cluster_id, source.context.notify
     if request.replicas is not None:
         try:

@@ -37,7 +37,7 @@ class Job(Reading, frozen=True, kw_only=True):
 
     @property
     def output(self) -> ScanOutput:
-        """The files that the workers write."""
+        """The destination and format of the backup files that the workers write."""
         request = self.request
         return ScanOutput(
             self.storage,

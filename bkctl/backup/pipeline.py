@@ -105,8 +105,7 @@ def take_backup(
     executor: Executor | None = None,
     notify: Callable[[str], None] = lambda message: None,
 ) -> Report:
-    """Run a backup on the workers of `executor`, publish it if all ranges succeed, and return its
-    report.
+    """Run a backup on `executor`, publish it if all ranges succeed, and return its report.
 
     The store's repository lock is held throughout. The workers are dismissed at the end.
 
@@ -141,9 +140,11 @@ def take_backup(
 
 
 def _for_comparison(request: BackupRequest, context: RunContext) -> BackupRequest:
-    """Return the request with the end timestamp of the backup that it resumes, if it compares.
+    """Return the request with the end timestamp at which replicas must be compared.
 
-    At a later time, a newer version could hide one that a replica has lost.
+    For a resumed backup, that is the interrupted run's end timestamp: at a later time, a newer
+    version could hide a version that a replica has lost. A request that does not both resume and
+    compare replicas is returned unchanged.
     """
     if not ((request.compares_replicas or request.outvoted) and request.resume_newest):
         return request
@@ -233,14 +234,12 @@ def run_plan(job: Job, read: ReadPlan, claimed: Claimed, context: RunContext) ->
 
 
 def _as_partial(job: Job) -> Job:
-    """Return the job under the name of a partial backup, from which keys may be omitted."""
+    """Return a copy of the backup `job` that may omit unreadable keys, and is named as partial."""
     return structs.replace(allow_omission(job), name=job.name.removesuffix(SUFFIX) + SUFFIX)
 
 
 def _describe_refused_ranges(read: ReadPlan) -> str:
-    """Return a warning that some key ranges are certain to fail, to show before
-    the backup starts.
-    """
+    """Return a warning, shown before the backup starts, that some key ranges are sure to fail."""
     first = read.refused[0]
     more = f" (and {len(read.refused) - 1:,} more)" if len(read.refused) > 1 else ""
     return (
@@ -488,9 +487,7 @@ def _publish(
     lock: RepositoryLock,
     notify: Callable[[str], None],
 ) -> Report:
-    """Publish the backup if all ranges succeeded, otherwise write only its report; return the
-    report.
-    """
+    """Write and return the backup's report, and publish the backup if all ranges succeeded."""
     is_partial = report.is_damaged and not (result.failures or result.cancelled)
     if report.status != "ok" and not is_partial:
         claimed.backup_dir.write_report(report)
@@ -519,8 +516,7 @@ def _publish(
 
 
 def _with_named_keys(request: BackupRequest, source: StoreSource) -> Scope:
-    """Return the backup's scope, after converting table names in its start and end keys to real
-    keys.
+    """Return the backup's scope, with table names in its start and end keys converted to keys.
 
     The table IDs are looked up in the TiDB schemas of the stores.
     """

@@ -84,7 +84,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
 
     @property
     def filter_rules(self) -> tuple[str, ...]:
-        """The rules of `tables` as the backup records them; empty without a filter."""
+        """The `--filter` rules as the backup records them; empty without a filter."""
         return () if self.tables is None else self.tables.recorded
 
 

@@ -62,7 +62,7 @@ def _title(findings: Findings) -> str:
 
 
 def _groups(findings: Findings) -> Iterator[tuple[str, list[_Bar]]]:
-    """Yield the name and bars of each store and codec. A single codec is not named."""
+    """Yield (heading, bars) for each store and codec; a single codec is not named."""
     is_single = len({result.codec for result in findings.results} - {None}) == 1
     for store in findings.stores:
         full = [result for result in findings.of(store) if result.backup == FULL]

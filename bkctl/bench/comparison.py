@@ -129,7 +129,7 @@ def contestants(
 
 
 def bkctl_backup(subject: BenchmarkInput, kind: str, codec: str, jobs: int) -> Contestant:
-    """Return the contestant that runs `bkctl backup` with these settings."""
+    """Return a benchmark entry that runs `bkctl backup` with these settings."""
     command = ["backup", "--db", str(subject.db), *subject.options, "--progress", "none"]
     command += ["--end-ts", str(subject.end_ts), "--compression", codec, "--jobs", str(jobs)]
     if kind != FULL:

@@ -40,7 +40,7 @@ class Command(Struct, frozen=True):
         return self.name
 
     def run(self, folder: Path) -> tuple[BenchmarkRun, int]:
-        """Run the command in an empty directory, and return its measurements and its pair count.
+        """Run the command in an empty directory; return (measurements, key-value pair count).
 
         Raise CommandFailedError if it fails.
         """
@@ -56,9 +56,9 @@ class Command(Struct, frozen=True):
 def commands(
     subject: BenchmarkInput, repository: Path, wanted: Collection[str], jobs: int, folder: Path
 ) -> tuple[list[Command], list[str]]:
-    """Return the `wanted` commands for the full backup of `subject` that is in `repository`.
+    """Return (the `wanted` commands to benchmark, a note for each that does not apply).
 
-    The second result has a note for each wanted command that does not apply to this backup.
+    The commands read the store `subject`, or its full backup in `repository`.
     """
     storage = ("--storage", repository)
     shown = json.loads(run_bkctl(["show", "latest", *storage], folder).stdout)
@@ -101,7 +101,8 @@ def _rows(report: Any) -> int:
 def _largest_table_rows(regions: Sequence[Any]) -> tuple[str, ...]:
     """Return the options of `scan` that select the rows of the table with the most bytes.
 
-    `regions` are those of `show --json`. A Region counts for the table of its first key.
+    `regions` is the Region list that `bkctl show --json` prints. Each Region's size is attributed
+    to the table of its first key.
     """
     sizes: dict[int, int] = {}
     for region in regions:

@@ -154,9 +154,7 @@ class Ratio(Struct, frozen=True):
 
 
 class BenchmarkStore(Struct, frozen=True):
-    """A store that was measured: its row count if known, its SST file count and
-    its size in bytes.
-    """
+    """A benchmarked store: its row count if known, its SST file count and its size in bytes."""
 
     name: str
     rows: int | None
@@ -225,9 +223,10 @@ class Findings(Struct, frozen=True):
     production: ProductionFindings | None = None
 
     def over(self, earlier: Findings) -> Findings:
-        """Return these results, completed with the part of `earlier` that was not measured again.
+        """Return these results, completed with the `earlier` results that were not measured again.
 
-        The production-shaped store is one part, and all other stores together are the other.
+        Results are replaced in two groups: those of `--store production`, and those of all other
+        stores.
         """
         others = self if self.stores else earlier
         return replace(others, production=self.production or earlier.production)
@@ -237,8 +236,7 @@ class Findings(Struct, frozen=True):
         return [result for result in self.results if result.store == store.name]
 
     def ratios(self, result: Result) -> list[Ratio]:
-        """Return the speed ratios between a bkctl result and each comparable result of another
-        tool.
+        """Return the speed ratios between a bkctl result and other tools' comparable results.
 
         The list is empty if `result` is not one of bkctl's.
         """
@@ -267,7 +265,7 @@ class Findings(Struct, frozen=True):
     def relative_cpu(self, result: CommandResult) -> float | None:
         """Return a command's CPU time per key-value pair as a multiple of a full backup's.
 
-        Return None if one of the two handled no pairs.
+        Return None if the command or the backup handled no key-value pairs.
         """
         backup = self.reference_backup(result.store)
         if backup is None or not backup.kvs or not result.kvs:
@@ -329,7 +327,7 @@ class _WrittenSeries(Struct, frozen=True, kw_only=True):
     seconds: _StoredTimes | None = None
 
     def runs(self) -> tuple[BenchmarkRun, ...]:
-        """Return the runs; raise ValueError if the lists do not match."""
+        """Return each run's measurements; raise ValueError if the lists differ in length."""
         own = (None,) * len(self.peaks) if self.seconds is None else self.seconds.runs
         columns = own, self.wall.runs, self.cpu.runs, self.peaks
         if len(set(map(len, columns))) > 1:

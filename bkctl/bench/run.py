@@ -99,10 +99,10 @@ class OwnStore(Struct, frozen=True):
 
 
 class Production(Struct, frozen=True):
-    """A request to measure the production-shaped store.
+    """A request to benchmark a generated store that resembles a long-running, busy TiKV.
 
-    `kept` is the path and description of one that was generated earlier, or None to generate one.
-    `baseline` is another bkctl executable to compare with.
+    `kept` is the path and the recorded facts of such a store from an earlier run, or None to
+    generate a new store. `baseline` is another bkctl executable to compare with.
     """
 
     kept: tuple[Path, GeneratedFacts] | None = None
@@ -233,7 +233,7 @@ class _Bench:
         return version
 
     def _rounds(self, store: str, steps: Sequence[_Step]) -> Iterator[_Step]:
-        """Yield the steps of all rounds, and report the progress."""
+        """Yield each of the benchmark `steps` once per repetition, and report the progress."""
         runs = self._request.runs
         self._watcher.start_store(store, len(steps) * runs)
         for number in range(runs):
@@ -292,7 +292,7 @@ class _Bench:
     def _warm_up(self, subject: BenchmarkInput) -> list[Command]:
         """Take a full backup that is not measured, and return the commands to measure on it.
 
-        Only the first store of a benchmark has such commands.
+        Commands other than backup are measured only on the first store of a benchmark.
         """
         request, kept = self._request, self._folder / _BACKUP
         wanted = [] if self.stores else [c for c in OTHER_COMMANDS if c in request.measurements]

@@ -11,7 +11,7 @@ from bkctl.errors import BkctlError
 
 
 class Scores:
-    """The runs on one store. `dropped` names the tools and commands that have failed."""
+    """The benchmark measurements on one store; `dropped` names the failed tools and commands."""
 
     def __init__(self, subject: BenchmarkInput) -> None:
         self._subject = subject

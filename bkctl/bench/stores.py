@@ -91,7 +91,7 @@ class StoreKind(Struct, frozen=True):
         return sum(row_counts(rows)) if self.is_shop else rows
 
     def regions(self, rows: int) -> int:
-        """Return the number of Regions of this store, unless it is the shop."""
+        """Return the number of Regions for `rows` rows; this does not apply to the shop store."""
         return REGIONS if self.region_rows is None else -(-rows // self.region_rows)
 
 

@@ -181,7 +181,10 @@ def _markdown_table(rows: Sequence[_Row]) -> list[str]:
 
 
 def _command_rows(findings: Findings, store: BenchmarkStore) -> list[_Row]:
-    """Return a row for a full backup and for each other command; none if there are no others."""
+    """Return the table rows that compare a full backup of `store` with bkctl's other commands.
+
+    The result is empty if no other command was measured on that store.
+    """
     results = [each for each in findings.commands if each.store == store.name]
     rows = [
         _command_row(each.command, each.jobs, each.kvs, each, findings.relative_cpu(each))

@@ -328,7 +328,12 @@ def _own_stores(
 def _production(
     own: Sequence[OwnStore], is_generated: bool, baseline: str | None
 ) -> tuple[tuple[OwnStore, ...], Production | None]:
-    """Return the ordinary stores in `own`, and the request for a production-shaped store."""
+    """Separate the store of `--store production` from the stores `own` that --db names.
+
+    Return (the ordinary stores, the request to measure the production store or None). That store is
+    either generated now (`is_generated`), or is in `own` because an earlier run kept it. `baseline`
+    is the value of --baseline.
+    """
     from bkctl.bench.production.shape import description_of
     from bkctl.bench.run import Production
 

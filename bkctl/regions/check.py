@@ -104,9 +104,7 @@ def find_contradiction(
 
 
 def learners(ranges: Iterable[BackupRange], store_id: int | None) -> list[int]:
-    """Return the IDs of the planned Regions whose replica on the store is a
-    learner, which may lag.
-    """
+    """Return the IDs of the planned Regions in which the store is a learner, which may lag."""
     if store_id is None:
         return []
     found: dict[int, None] = {}

@@ -189,9 +189,7 @@ class JsonStream:
         self._at += 1
 
     def _more(self) -> bool:
-        """Drop the consumed text and read more into the buffer; return False at the end of the
-        input.
-        """
+        """Drop the consumed text and refill the buffer; return False at the end of the input."""
         if self._ended:
             return False
         gone, self._buffer = self._buffer[: self._at], self._buffer[self._at :]

@@ -42,9 +42,7 @@ _REGIONS = re.compile(r'(.*\})\s*,(?=\s*\{[^{}]*"(?:start|end)_key")', re.DOTALL
 
 
 def load(path: Path) -> list[Region]:
-    """Load the Regions from a file of PD's JSON; raise RegionMapError if it is unreadable or
-    malformed.
-    """
+    """Load the Regions from a file of PD's JSON; raise RegionMapError if that fails."""
     try:
         return _read(read_pieces(path, _MAX_BYTES, waits=True), str(path))
     except (OSError, ValueError) as e:
@@ -105,7 +103,7 @@ def _regions(stream: JsonStream, source: str) -> list[Region]:
 
 
 def _with_numbers(value: object) -> object:
-    """Return a JSON value in which IDs and counts that a tool quoted are converted to integers."""
+    """Return a parsed JSON value with its IDs and counts converted from strings to integers."""
     if isinstance(value, list):
         return [_with_numbers(each) for each in value]
     if not isinstance(value, dict):
@@ -138,9 +136,7 @@ def _region_list(stream: JsonStream, source: str) -> list[Region]:
 
 
 def dump(regions: Iterable[Region]) -> str:
-    """Format Regions as PD's JSON, one per line with upper-case hex keys; the
-    inverse of `parse`.
-    """
+    """Format Regions as PD's JSON for `parse`, one per line with upper-case hex keys."""
     lines = [json.dumps(_as_json(region), separators=(",", ":")) for region in regions]
     return f'{{"count":{len(lines)},"regions":[\n' + ",\n".join(lines) + "\n]}\n"
 
@@ -266,9 +262,7 @@ class RegionReader:
         raise RegionMapError(f"{self._source}: {region_label}: {field_problem}; {_ADVICE}")
 
     def _regions(self, entries: list[_RegionEntry]) -> Iterator[Region]:
-        """Yield a Region for each entry; raise ValueError, naming the field,
-        for an invalid entry.
-        """
+        """Yield a Region for each entry; raise ValueError that names any invalid field."""
         pack, key, epoch_of = Peers.ENTRY.pack, self._key, self._epoch
         for entry in entries:
             leader = entry.leader

@@ -145,9 +145,7 @@ class RegionWalker:
         return ranges
 
     def _clip(self, region: Region) -> BackupRange:
-        """Return the part of a Region that lies in the requested key range and was not yet
-        returned.
-        """
+        """Return the part of a Region within the requested keys that was not yet returned."""
         # The previous Region's end key is already checked, and is usually this Region's start key.
         _check_keys(region, self._is_raw, self._checked_end)
         self._checked_end = region.end_key

@@ -61,9 +61,7 @@ class Peers(Sequence[Peer]):
 
     @classmethod
     def peer_of(cls, peer_id: int, store_id: int, flags: int) -> Peer:
-        """Create a Peer from its packed fields; `flags` holds the role's number and the witness
-        bit.
-        """
+        """Create a Peer from packed fields; `flags` holds the role's number and the witness bit."""
         return Peer(peer_id, store_id, ROLES[flags & ~cls.WITNESS], flags & cls.WITNESS != 0)
 
     def __iter__(self) -> Iterator[Peer]:
@@ -93,9 +91,7 @@ class Peers(Sequence[Peer]):
 
 
 class RegionEpoch(msgspec.Struct, frozen=True, gc=False):
-    """A Region's epoch: `conf_ver` counts membership changes, `version` counts
-    splits and merges.
-    """
+    """A Region's epoch: `conf_ver` counts membership changes, and `version` splits and merges."""
 
     conf_ver: int
     version: int

@@ -1,5 +1,4 @@
-"""Builds a sorted Region map without overlaps that can be searched by key, and records its
-problems.
+"""Builds a sorted, searchable Region map without overlaps, and records its problems.
 
 While Regions split and merge, a listing of them has overlaps and gaps. Of two overlapping Regions,
 the one with the higher epoch version wins, as in PD, and the other is dropped entirely.
@@ -198,9 +197,7 @@ _Precedence = tuple[
 
 
 def _precedence(region: Region) -> _Precedence:
-    """Return the sort key that ranks overlapping Regions; it uses all fields,
-    so there are no ties.
-    """
+    """Return the sort key that ranks overlapping Regions; it uses all fields to avoid ties."""
     size, keys = region.approximate_size, region.approximate_keys
     return (
         region.epoch.version,

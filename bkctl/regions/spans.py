@@ -83,9 +83,7 @@ def subtract_spans(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[
 
 
 def count_completed(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> int:
-    """Count the planned key `ranges` that lie entirely within the finished key
-    intervals `spans`.
-    """
+    """Count the planned key `ranges` that lie entirely within the finished intervals `spans`."""
     return len(ranges) - len({span_of(planned) for planned in _incomplete_ranges(ranges, spans)})
 
 

@@ -72,7 +72,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
 
     @property
     def has_local_copies(self) -> bool:
-        """Whether repaired copies, which only this machine has, replace some damaged files."""
+        """Whether some damaged backup files are replaced by repaired copies on this machine."""
         backups = () if self.repairs is None else self.repairs.replacements
         return any(copy is not None for each in backups for copy in each.values())
 
@@ -115,10 +115,11 @@ def plan_chain(
     salvage: ChainSalvage | None = None,
     known_losses: Iterable[Loss] = (),
 ) -> PlannedChain:
-    """Plan to read those of `keys` that the chain of `reader` has, from the repository `spec`.
+    """Plan how to read `keys` from the backup chain of `reader`, in the repository `spec`.
 
-    With `salvage`, damaged files are repaired first, and the keys that they have lost are listed,
-    together with the `known_losses`.
+    Keys that the chain does not cover are left out. With `salvage`, damaged files are repaired
+    first. The plan then lists the keys that could not be recovered as lost, in addition to the
+    `known_losses`.
     """
     meta, files = reader.newest[1], list(reader.files)
     family = min(map(file_column_family, files), default=_DEFAULT) if meta.is_raw_kv else _DEFAULT

@@ -56,9 +56,7 @@ class RangeOutput(Protocol):
 
     @property
     def room(self) -> int:
-        """The uncompressed bytes left in the current file; at most 0 if the next batch needs a new
-        file.
-        """
+        """The uncompressed bytes left in the current file; 0 or less if the file is full."""
 
     @property
     def total_kvs(self) -> int:
@@ -85,9 +83,9 @@ class RangeOutput(Protocol):
 
 
 class RangeSummary:
-    """The base class of a `RangeOutput` that computes a summary of the visible entries.
+    """The base class of a `RangeOutput` that summarizes a key range's visible MVCC entries.
 
-    A summary returns to the command in `RunResult.contents`, so it must stay small.
+    The worker sends the summary to the command in `RunResult.contents`, so it must stay small.
     """
 
     def summary(self) -> bytes:
@@ -96,7 +94,11 @@ class RangeSummary:
 
 
 class Consumer(Struct, frozen=True):
-    """The base class of consumers, which by default receive the visible version of each key."""
+    """The base class of the objects that receive scanned data in a worker process.
+
+    By default, a consumer receives only the version of each key that is visible at the timestamp of
+    the scan.
+    """
 
     is_resumable: ClassVar[bool] = False
     """Whether the workers write a checkpoint for each finished range."""
@@ -116,15 +118,20 @@ class AllVersionsConsumer(Consumer, frozen=True):
     def write_versions(
         self, scan: RangeScan, scanner: EntryScanner
     ) -> tuple[list[PendingFile], int]:
-        """Write the files of a range; return them, and the newest commit timestamp in the range.
+        """Write the MVCC versions of a key range to files.
 
-        The locks have been checked, and `scanner.reads` includes those that are committed.
+        Return the files, and the newest commit timestamp in the range. The caller has already
+        checked the range's transaction locks, and `scanner.reads` includes the locks whose
+        transactions have committed.
         """
         raise NotImplementedError
 
 
 class StoredRangeConsumer(Consumer, frozen=True):
-    """The base class of consumers that read a range as it is stored, so no lock blocks them."""
+    """The base class of consumers that read a key range's RocksDB records themselves.
+
+    Transaction locks in the range do not make such a scan fail.
+    """
 
     def summarize(self, scan: RangeScan) -> bytes:
         """Read a key range, and return a small summary of it for `RunResult.contents`."""

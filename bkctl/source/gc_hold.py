@@ -88,7 +88,10 @@ class GcHold:
         return max(HELD_SECONDS, self._least_ttl)
 
     def protects(self, ts: int) -> bool:
-        """Return whether PD has accepted a safe point at or before `ts`, even by `reserve`."""
+        """Return whether PD has accepted this service GC safe point at or before `ts`.
+
+        The provisional safe point that `reserve` sets counts too.
+        """
         return (self._is_reserved or self._is_set) and self._point <= ts
 
     def __enter__(self) -> Self:
@@ -121,10 +124,11 @@ class GcHold:
                 )
 
     def reserve(self, timestamps: Iterable[int]) -> int:
-        """Hold back GC at the oldest of `timestamps` that it has not passed, until `begin`.
+        """Set a provisional service GC safe point, which applies until `begin` is called.
 
-        An earlier reservation stays if it is older, and zeros are ignored. Return PD's cluster ID,
-        or 0 if PD is unavailable. Problems are left for `begin` to report.
+        It protects the oldest of `timestamps` that GC has not passed; zeros are ignored. The safe
+        point of an earlier call stays if it is older. Return PD's cluster ID, or 0 if PD is
+        unavailable. Problems are left for `begin` to report.
         """
         try:
             pd = self._connect()
@@ -193,9 +197,10 @@ class GcHold:
 
     @contextlib.contextmanager
     def handed_over(self, service: str, seconds: int) -> Iterator[GcHold]:
-        """Yield a second hold of the same versions, which replaces any other one named `service`.
+        """Set a second service GC safe point for the same time range, and yield its `GcHold`.
 
-        It lasts for `seconds` after the block, and also if the process is killed.
+        It replaces any safe point with the service ID `service`. PD keeps it for `seconds` after
+        the `with` block ends, even if the process is killed.
         """
         with GcHold(self._cluster, seconds, self._notify) as heir:
             heir._service, heir._least_ttl = service, seconds
@@ -231,9 +236,7 @@ class GcHold:
                 raise
 
     def confirm(self) -> None:
-        """Check that the safe point still protects a new store snapshot; raise
-        ClusterError if not.
-        """
+        """Raise ClusterError unless the service GC safe point still protects a new snapshot."""
         if not self._is_set or time.monotonic() < self._held_until:
             return
         try:
@@ -244,8 +247,7 @@ class GcHold:
             ) from None
 
     def move_on(self) -> None:
-        """Advance the service GC safe point to just before the end timestamp of the finished
-        backup.
+        """Advance the service GC safe point to just before the finished backup's end timestamp.
 
         This keeps only the versions that the next incremental backup needs. PD receives the new
         value at the next renewal, or when the `with` statement ends.

@@ -143,9 +143,9 @@ def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) ->
 
 
 class OnlineCluster(Struct, frozen=True):
-    """The PD addresses of a running cluster (comma-separated HOST:PORT or URLs) and its TLS
-    settings, with what a run has learned from that cluster.
+    """The connection settings of a running cluster, and the facts that a run has learned from it.
 
+    - `pd`: PD's addresses, as comma-separated HOST:PORT or URLs.
     - `settled`: a TSO at which the store snapshots of this run are complete, if one was taken.
     - `bypassed`: by end timestamp, the start_ts of the transactions that can only commit later.
     """
@@ -174,8 +174,7 @@ def resolve_locks(
     timeout: Timeout | None = None,
     is_due: IsDue = lambda locked, is_last: True,
 ) -> RunResult:
-    """Ask the running cluster to resolve blocking transaction locks, and retry the locked key
-    ranges.
+    """Have the running cluster resolve blocking transaction locks, and retry the locked ranges.
 
     Return `result` merged with the results of the retries. A follower replica may see the resolved
     locks only later, so retries continue until `timeout` expires (one minute by default).

@@ -41,7 +41,7 @@ class ScanOutcome(Struct, frozen=True, kw_only=True):
 
 
 def outcome_of(job: Reading, read: ReadPlan, result: RunResult) -> ScanOutcome:
-    """Return the outcome of scanning the plan `read`."""
+    """Summarize which keys of the plan `read` were scanned, and which are missing or damaged."""
     lost = disjoint_lost_keys((*read.lost, *result.lost), ALL_KEYS)
     return ScanOutcome(
         lost=lost,

@@ -87,7 +87,7 @@ class PlannedSource(Protocol):
 
     @property
     def scope(self) -> Scope:
-        """The timestamp, and the kind of data."""
+        """The timestamp to read at, and whether the data is transactional or RawKV."""
 
     @property
     def ranges(self) -> Sequence[BackupRange]:
@@ -117,7 +117,10 @@ class PlannedSource(Protocol):
 
 
 class PlannedStores:
-    """Open stores with their plan. The caller must call `close` if it has estimated sizes."""
+    """Open stores, together with the key ranges to read from them.
+
+    The caller must call `close` if it has estimated the sizes of ranges.
+    """
 
     def __init__(self, job: Reading, read: ReadPlan) -> None:
         self._job, self._read = job, read

@@ -36,7 +36,11 @@ _PD_SECONDS = 10.0
 
 
 class ClusterProver:
-    """The `Prover` for the stores of the cluster at the PD `endpoints`. It is thread-safe."""
+    """Asks a running cluster to confirm that a store's replicas have every acknowledged write.
+
+    Such a store can be read without its Raft log. `endpoints` are the addresses of the cluster's
+    PD. The object is thread-safe.
+    """
 
     def __init__(self, endpoints: str, tls: Tls | None, *, may_flush: bool) -> None:
         self._endpoints, self._tls, self.may_flush = endpoints, tls, may_flush
@@ -126,7 +130,7 @@ class ClusterProver:
 
 
 def proof_notes(stores: Iterable[OpenStore], prover: Prover | None) -> list[str]:
-    """Return a report's notes on the way in which each store was read."""
+    """Return notes for the backup report on whether the stores were read with their Raft logs."""
     proved = [each.ident.store_id for each in stores if is_by_proof(each.replica_statuses)]
     return [*describe_proved(proved), *(() if prover is None else prover.notes)]
 

@@ -120,7 +120,8 @@ def is_complete_at_end_ts(job: Reading, newest_commit_ts: int) -> bool:
 def has_last_writes(job: Reading, read: ReadPlan, newest_commit_ts: int) -> bool:
     """Return whether all stores are stopped, and the plan has every write that they acknowledged.
 
-    This does not raise the recovery point: the stores may be copies, whose cluster kept running.
+    Even then, the backup is not known to be complete up to its end timestamp: the stores may be
+    copies, whose cluster kept running.
     """
     stores = job.stores
     if any(source.is_live for source in stores.sources) or job.is_part:
@@ -172,9 +173,11 @@ def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
 
 
 def _inherited_ts(job: Reading) -> int:
-    """Return the base backup's recovery point, or 0 if the stores may have lost writes since.
+    """Return the timestamp up to which the base backup is known to have every write.
 
-    A base that was taken at a settled TSO can be less than `IN_FLIGHT` older than a crash.
+    Return 0 if the stores may have lost writes since that backup. The result matters if TiKV
+    crashed less than `IN_FLIGHT` after the base backup: the stopped stores alone then guarantee
+    only an earlier timestamp.
     """
     base = job.base
     sequences = {each.store_id: each.lineage.last_sequence for each in base.lineages}
@@ -188,8 +191,7 @@ def _inherited_ts(job: Reading) -> int:
 
 
 def is_clock_behind(job: Reading, newest_commit_ts: int) -> bool:
-    """Return whether this machine's clock is behind the stores' last write by over the GC life
-    time.
+    """Return whether the local clock lags the stores' last write by more than the GC life time.
 
     If so, a backup timestamp taken from this clock may be so old that GC has removed its versions.
     """

@@ -48,9 +48,10 @@ _PROGRESS_SECONDS = 60.0
 
 
 def compare_replicas(request: SourceRequest, context: RunContext) -> ReplicaCheck:
-    """Compare the replicas of the request's keys among its stores, in snapshots of their own.
+    """Snapshot the request's stores, compare each Region's replicas, and return the differences.
 
-    Raise the errors of opening the stores, and LowSpaceError if no snapshot lasts long enough.
+    Only the requested keys are compared. Raise the errors of opening the stores, and LowSpaceError
+    if low disk space keeps ending the snapshots before they have been read.
     """
     context.notify(Routine("comparing the replicas of each Region"))
     rounds = _Rounds(request, replace(context, listener=_ComparisonLog(context)))
@@ -65,10 +66,10 @@ def compare_replicas(request: SourceRequest, context: RunContext) -> ReplicaChec
 
 
 def after_comparison(request: _Request) -> _Request:
-    """Return the request with the current time as its end timestamp, if that may be moved.
+    """Return the request with its end timestamp moved to now, unless that timestamp is fixed.
 
-    GC can pass the original one during a long comparison. Whatever is visible at the later time was
-    either compared, or has been written since.
+    Call this after comparing replicas, which can take so long that GC passes the original
+    timestamp. Any data visible at the later time was either compared, or has been written since.
     """
     if not request.ends_now:
         return request
@@ -77,7 +78,7 @@ def after_comparison(request: _Request) -> _Request:
 
 
 class _Rounds:
-    """The keys that remain to be compared, and the findings so far."""
+    """The state of a replica comparison: the keys left to compare, and the differences so far."""
 
     def __init__(self, request: SourceRequest, context: RunContext) -> None:
         first, *others = (replace(e, borrows=True) for e in (request.source, *request.others))
@@ -95,11 +96,14 @@ class _Rounds:
 
     @property
     def left(self) -> tuple[KeySet, KeySet] | None:
-        """The keys that remain to be compared by digest and in detail, or None at the end."""
+        """The remaining work as (keys to compare by digest, keys to compare one by one).
+
+        It is None once the replica comparison is finished.
+        """
         return (self._unscreened, self._suspect) if self._unscreened or self._suspect else None
 
     def result(self) -> ReplicaCheck:
-        """Return the findings."""
+        """Return the result of the replica comparison, with the differences that were found."""
         compared = sum(self._regions.values())
         return ReplicaCheck(
             compared,
@@ -111,7 +115,7 @@ class _Rounds:
         )
 
     def take(self) -> None:
-        """Take new snapshots, and compare as much as they allow."""
+        """Take new store snapshots, and compare the replicas of as many keys as possible."""
         request, context, started_at = self._request, self._context, time.time()
         opening = partial(
             open_request, request, context.executor, context.is_cancelled, context.notify
@@ -187,7 +191,11 @@ class _Rounds:
             self._suspect -= KeySet.of(done)
 
     def _with_earlier_vote(self, found: Difference) -> Difference:
-        """Decide a tie between two replicas, if one of them was outvoted in these keys before."""
+        """Return a difference between two replicas, with the tie broken by an earlier comparison.
+
+        If exactly one of the two stores differed from the majority in these keys before, it counts
+        as the damaged store. Otherwise `found` is returned unchanged.
+        """
         earlier = (e for e in self._request.outvoted if KeySet((e.keys,)).has(found.keys))
         losers = {store_id for each in earlier for store_id in each.stores} & {*found.differing}
         if found.is_decided or len(found.differing) != 2 or len(losers) != 1:

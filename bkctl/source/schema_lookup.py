@@ -97,7 +97,7 @@ def open_store_schemas(
 
 
 def _plan(job: Reading, regions: Regions, window: tuple[bytes, bytes]) -> ReadPlan:
-    """Plan the keys of `window`; raise SourceError if the stores lack some of them."""
+    """Plan the scan of the TiDB meta keys in `window`; raise SourceError if some are missing."""
     stores, damage = job.stores, regions.assignment
     store_id = stores.ident.store_id or None
     plan = plan_regions(regions, window, store_id, is_raw=False)

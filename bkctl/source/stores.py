@@ -43,7 +43,8 @@ _T = TypeVar("_T")
 class StoreSource:
     """Snapshots of the stores of `request`, with their Raft logs applied.
 
-    `is_renewed` means that earlier snapshots have released their files.
+    `is_renewed` means that they replace earlier snapshots, which gave up their files because disk
+    space ran low.
     """
 
     def __init__(self, request: SourceRequest, context: RunContext, *, is_renewed: bool) -> None:
@@ -66,21 +67,27 @@ class StoreSource:
 
     @property
     def store_id(self) -> int:
-        """The ID that the user specified or the store's own, which is 0 for several stores."""
+        """The store ID that the user specified, or else the store's own; 0 for several stores."""
         given = self.request.store_id
         return self.stores.ident.store_id if given is None else given
 
     def refresh(self) -> None:
-        """Take new snapshots if these have released their files, as they can during a long wait."""
+        """Take new store snapshots if low disk space has made the current ones give up their files.
+
+        That can happen during a long wait.
+        """
         self._is_renewed |= have_released(self.stores) and self._opened.renew()
 
     def check(self, scope: Scope) -> CheckedPlan:
-        """Find the Regions of `scope`, and take new snapshots while they contradict the map."""
+        """Return the key ranges to read for `scope`, checked against the stores' Region metadata.
+
+        If that metadata contradicts the Region map, planning is repeated with new store snapshots.
+        """
         wanted = build_plan_input(self.request, scope, self.store_id, self.context.is_cancelled)
         return plan_and_check(self._opened, wanted)
 
     def check_schemas(self) -> CheckedPlan:
-        """Find the Regions of TiDB's schemas, taking new snapshots as `check` does."""
+        """Return the key ranges to read for TiDB's meta keys; this may take new snapshots."""
         return self.check(replace(self.request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END))
 
     def reading(self, scope: Scope) -> Reading:
@@ -101,10 +108,12 @@ class StoreSource:
         *,
         may_omit: bool = False,
     ) -> contextlib.AbstractContextManager[SchemaReader]:
-        """Open TiDB's meta keys in `window` as of `end_ts`; raise as `open_store_schemas` does.
+        """Open a reader of TiDB's schemas, from the meta keys in `window` as of `end_ts`.
 
-        With `may_omit`, keys that turn out to be unreadable are left out. The plan then lists them
-        as lost, even if they can be read by then, because tables were selected without them.
+        `found` has the Regions of those keys. Raise the same errors as `open_store_schemas`.
+
+        With `may_omit`, unreadable meta keys are left out. A later call of `plan` lists them as
+        lost even if they are readable by then, because the tables were selected without them.
         """
         # Imported late, because it loads NumPy.
         from bkctl.source.schema_lookup import open_store_schemas
@@ -143,11 +152,11 @@ def holding_gc(request: SourceRequest) -> Iterator[int]:
 def opened_stores(
     request: SourceRequest, context: RunContext, prepare: Callable[[StoreSource], _T]
 ) -> Iterator[_T]:
-    """Open the stores, and yield the result of `prepare`; close them when the block ends.
+    """Open the stores, call `prepare` with them, and yield its result; close them on exit.
 
-    If a snapshot releases its files or its host is lost during `prepare`, the stores are opened
-    again, and `prepare` is repeated. It must therefore store nothing before it scans; a scan
-    handles these events itself.
+    If low disk space ends a snapshot or a host is lost during `prepare`, the stores are opened
+    again, and `prepare` is repeated. It must therefore write no output before it starts a scan; a
+    scan handles these events itself.
     """
     if (request.compares_replicas or request.outvoted) and request.replicas is None:
         from bkctl.source.replica_comparison import after_comparison, compare_replicas

@@ -31,8 +31,7 @@ from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
 
 
 class BackupIdentity(Struct, frozen=True):
-    """The attributes that identify which data a backup contains: cluster, store, mode and key
-    range.
+    """The identity of the data in a backup: its cluster, store, mode and key range.
 
     An ID is 0 if it is unknown. `mode` is txn or raw, and `cf` is the column family of RawKV data.
     `key_check` identifies the encryption key. `tables` is the table filter, or empty without one.
@@ -107,7 +106,10 @@ def _damage_warning(problem: str, base: BaseBackup) -> tuple[str, ...]:
 def _intact_candidates(
     storage: Storage, catalog: Catalog, backups: list[BackupSummary]
 ) -> tuple[list[BackupSummary], str]:
-    """Return those of `backups` that can be a base, and the problem of the newest one, or ""."""
+    """Return (the `backups` that are intact enough to be a base, a description of damage).
+
+    The description concerns the newest backup's chain, and is "" if that chain is intact.
+    """
     # A backup with an explicit time range may never have had a base.
     linked = [each for each in backups if each.facts.base or not catalog.chains.is_orphan(each)]
     newest = catalog.chains.expected_of(linked or backups)
@@ -121,7 +123,10 @@ def _intact_candidates(
 def _load_intact(
     storage: Storage, catalog: Catalog, backup: BackupSummary, *, with_contents: bool = True
 ) -> LoadedChain:
-    """Load the chain of `backup`; raise CorruptionError if metadata or a listing shows damage."""
+    """Load the metadata of `backup` and of the backups that it depends on.
+
+    Raise CorruptionError if the metadata or the storage's file listing shows damage.
+    """
     chains = with_file_check(storage, catalog, catalog.chains.ancestry(backup)).chains
     if problem := chains.problem(backup):
         raise CorruptionError(problem)
@@ -266,8 +271,7 @@ def _create_base(
 
 
 def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) -> KeySet:
-    """Return the keys that a new incremental backup need not copy in full, given the earlier
-    backups.
+    """Return the keys that earlier backups cover, so that only their changes need a backup.
 
     `coverage` describes which keys the chain of earlier backups contains.
     """
@@ -324,9 +328,10 @@ def find_base_of_window(
 def find_unfinished(
     storage: Storage, subject: BackupIdentity, start_ts: int, name: str | None = None
 ) -> BackupSummary | None:
-    """Return the most recently started incomplete backup of this data that starts at `start_ts`.
+    """Return the most recently started incomplete backup that a run can resume, or None.
 
-    With `name`, return the incomplete backup of that name, whatever data it is of.
+    It must be of the data that `subject` identifies, and start at `start_ts`. With `name`, return
+    the incomplete backup of that name, whatever data it contains.
     """
     unfinished = [
         (backup, backup.claim)
@@ -349,7 +354,11 @@ def find_unfinished(
 
 
 def _read_catalog(storage: Storage, kept: str = "") -> Catalog:
-    """Read the catalog, without the findings in the chain of `kept`, a resumed backup's base."""
+    """Read the repository's list of backups, which is empty if the repository does not exist.
+
+    `kept` names the base of a backup that is being resumed. Damage recorded for that base's chain
+    is ignored, so that the same base is selected again.
+    """
     try:
         catalog = read_catalog(storage)
     except NotFoundError:

@@ -103,8 +103,7 @@ def find_timestamp_eligible_keys(
 
 
 def _find_backdated_keys(source: Source, base_lineage: Lineage, start_ts: int) -> KeySet | None:
-    """Return the keys that changed since the base backup in ways that commit timestamps do not
-    show.
+    """Return the keys with changes since the base backup that commit timestamps do not show.
 
     For example, an import can add versions that are older than `start_ts`, and a RocksDB delete
     leaves no version at all. The result may include unchanged keys. Return None if the changed keys
@@ -147,7 +146,7 @@ def _find_backdated_keys(source: Source, base_lineage: Lineage, start_ts: int) -
 
 
 def _ingested_values(source: Source, mark: StoreMark) -> list[Span]:
-    """Return the key ranges of the default CF files that the store has ingested after `mark`."""
+    """Return the key ranges of the default CF files ingested after MANIFEST position `mark`."""
 
     def is_ingested(file: LiveFile) -> bool:
         with source.open_live(file) as reader:
@@ -244,8 +243,7 @@ def _sequence_numbers(columns: Columns) -> U64:
 
 
 def _backdated_spans(columns: Columns, base_sequence: int, start_ts: int) -> Iterator[Span]:
-    """Yield (key, key) for each new SST record that a search for commits after `start_ts` would
-    miss.
+    """Yield (key, key) for each new SST record that a search for commits after `start_ts` misses.
 
     Such a record is a RocksDB delete, or a version with a commit timestamp of at most `start_ts`. A
     record is new if it was written after the base backup, whose newest RocksDB sequence number is

@@ -56,7 +56,7 @@ class StoreCheckpoint(Struct, frozen=True):
 
     @property
     def is_presumed(self) -> bool:
-        """Whether the range depends on an inferred transaction outcome."""
+        """Whether the run that backed up this range had to infer if a transaction committed."""
         return any(lock.is_presumed for lock in self.record.decided_locks)
 
     @property
@@ -71,15 +71,20 @@ class StoreCheckpoint(Struct, frozen=True):
 
     @property
     def latest_recovery_point(self) -> int:
-        """The highest recovery point that the report of any run can give the range.
+        """An upper bound on the timestamp up to which this key range can be reported as complete.
 
-        A later run keeps a final checkpoint, but its report describes a newer store snapshot.
+        It is needed because a later run may reuse this checkpoint, while its report describes a
+        newer store snapshot than the range was read from.
         """
         return self.record.as_of[-2] if self.is_final else MAX_TS
 
 
 def as_final(state: AsOf, recovery_point: int, latest: int = MAX_TS) -> AsOf:
-    """Mark a checkpoint's Raft `state` as valid whichever replica is selected later."""
+    """Return a checkpoint's Raft `state`, marked as valid whichever replica is selected later.
+
+    The key range has every write up to the timestamp `recovery_point`. No later report may claim
+    that for a timestamp after `latest`.
+    """
     return (*state, _FINAL, latest, recovery_point)
 
 
@@ -119,7 +124,12 @@ def read_finished(
 def valid_checkpoints(
     found: Iterable[StoreCheckpoint], quorum: Quorum, ranges: Sequence[BackupRange]
 ) -> list[StoreCheckpoint]:
-    """Return those of the checkpoints `found` that are valid for the cluster's plan `ranges`."""
+    """Return the checkpoints in `found` that the combined backup can use.
+
+    A checkpoint qualifies if it lies within one of the planned `ranges`, and was read from a
+    replica identical to the one that `quorum` selects. So does a checkpoint that is marked as valid
+    for any replica, unless a qualifying checkpoint relies on an inferred transaction outcome.
+    """
 
     def is_current(checkpoint: StoreCheckpoint) -> bool:
         planned = find_containing_range(checkpoint.span, ranges)
@@ -138,11 +148,12 @@ def without_overlaps(checkpoints: Sequence[StoreCheckpoint]) -> list[StoreCheckp
 
 
 def select_disjoint(spans: Sequence[Span]) -> list[int]:
-    """Return the positions of the spans that cover the most without overlapping, in key order.
+    """Return the indexes of non-overlapping key ranges in `spans` that cover the most keys.
 
-    If some of the spans cover all of their keys exactly once, such a set is returned. Of equal
-    spans, the first is used. This is weighted interval scheduling, in which a span's weight is the
-    number of intervals between adjacent boundaries that it contains.
+    The result is in key order. If a subset covers the union of all `spans` exactly once, such a
+    subset is returned. Among equal ranges, the first is used. This is weighted interval scheduling,
+    in which a range's weight is the number of intervals between adjacent boundaries that it
+    contains.
     """
     rank = {key: n for n, key in enumerate(sorted({key for span in spans for key in span}))}
     order = sorted(range(len(spans)), key=lambda n: (spans[n][1], n))

@@ -14,7 +14,7 @@ def may_be_collected(end_ts: int, now: float) -> bool:
 
 
 def describe_missing_ranges(end_ts: int) -> str:
-    """Return the note that GC may have removed the data that an unsealed backup still needs."""
+    """Return a note that GC may have removed data that an unpublished backup still needs."""
     return (
         f"{_describe_age(end_ts)}. If GC has passed it, the missing key ranges can no longer be "
         "backed up; in that case, start a new backup by running bkctl backup --part without "
@@ -23,7 +23,7 @@ def describe_missing_ranges(end_ts: int) -> str:
 
 
 def describe_unknown_safe_point(end_ts: int) -> str:
-    """Return the warning for a running store that does not have TiDB's GC safe point."""
+    """Return a warning that GC may have passed `end_ts`, for a store with no known safe point."""
     return (
         f"{_describe_age(end_ts)}, and this store has no record of the GC safe point. If GC has "
         "passed the end timestamp, the backup lacks rows; add --pd so that bkctl can check this"

@@ -28,10 +28,10 @@ from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class Round(Struct, frozen=True):
-    """The round that a store takes part in.
+    """A `--part` backup whose name and end timestamp were chosen by the first store to start.
 
-    - `request`: the store's request, with the name and time range of the round.
-    - `is_live`: whether the store's TiKV is running.
+    - `request`: this store's request, with that name and time range.
+    - `is_live`: whether this store's TiKV is running.
     """
 
     request: BackupRequest
@@ -52,9 +52,10 @@ def open_round(
     wait: float,
     is_cancelled: Callable[[], bool],
 ) -> Round:
-    """Join the open round of the store's cluster, or open one that lasts for `wait` seconds.
+    """Join the `--part` backup (round) that another store has just started, or start one.
 
-    Raise UsageError if the open round has other settings than `request`.
+    Other stores of the cluster can join a new round for `wait` seconds. Raise UsageError if the
+    existing round has other settings than `request`.
     """
     ident, is_live = _read_identity(request, is_cancelled)
     with repository_lock(
@@ -81,7 +82,11 @@ def open_round(
 def find_rounds(
     storage: Storage, request: BackupRequest, ident: StoreIdent
 ) -> Iterator[tuple[PartsFolder, PartSettings]]:
-    """Yield the rounds that back up the same data as `request`, sealed or not, newest first."""
+    """Yield (directory, settings) of each round with the same data as `request`, newest first.
+
+    A round is a `--part` backup whose name and end timestamp the first store chose. Published
+    rounds are included.
+    """
     folders = [PartsFolder(storage, entry.name) for entry in list_backups(storage)]
     found = zip(folders, map_concurrently(find_round_settings, folders), strict=True)
     rounds = [(folder, settings) for folder, settings in found if settings is not None]

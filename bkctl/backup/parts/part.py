@@ -91,13 +91,15 @@ class PartOutcome(Struct, frozen=True):
 
 
 class Attempt(Struct, frozen=True):
-    """How a store backs up its share.
+    """The settings for one attempt to back up a store's share of a `--part` backup.
 
     - `timeout`: how long to wait for the other stores to record their Raft states, if at all.
-    - `in_round`: whether the backup is a round, in which stores take over what others leave.
+    - `in_round`: whether the stores publish the backup themselves, and take over each other's
+      unfinished key ranges.
     - `takes_over`: whether the store backs up every unfinished range that it can.
     - `only`: the keys to which a retry is limited, so that it does not repeat other stores' work.
-    - `split_factor`: as in `Job`; not 0 if an earlier snapshot has released its files.
+    - `split_factor`: 0, or how many times smaller to make the ranges after low disk space has ended
+      an earlier snapshot.
     """
 
     timeout: Timeout | None
@@ -176,7 +178,7 @@ def check_past(end_ts: int, now_ms: float) -> None:
 
 
 class _ShareRun:
-    """The attempts of one store to back up its share, and the locks that blocked the latest one."""
+    """Backs up one store's share of a `--part` backup, and retries ranges that failed on locks."""
 
     def __init__(
         self,
@@ -196,7 +198,10 @@ class _ShareRun:
         self._others: _OtherStores | None = None
 
     def run(self) -> PartOutcome:
-        """Return the last attempt's outcome; raise CancelledError if a wait is interrupted."""
+        """Back up the store's share with any retries, and return the last attempt's outcome.
+
+        Raise CancelledError if a wait is interrupted.
+        """
         outcome = self._take_with_renewals()
 
         def again(ranges: list[BackupRange]) -> RunResult:
@@ -313,9 +318,11 @@ class _ShareRun:
         return PartOutcome(report, left, is_elected)
 
     def _note_locks(self, result: RunResult, job: Job, executor: Executor, others: object) -> None:
-        """Watch the locks of `result`, and add the cluster's answers to it for the store's report.
+        """Start to watch the transaction locks on which key ranges of `result` have failed.
 
-        `others` is the signature that the other stores' states had when replicas were selected.
+        If the cluster can be asked to resolve the locks, its answers are added to those failures.
+        `others` is a fingerprint of the other stores' state files when replicas were selected, from
+        which later changes are detected.
         """
         self._locked = [each for each in result.failures if each.kind == LOCKED]
         if not self._locked:
@@ -333,9 +340,10 @@ class _ShareRun:
 
 
 class _OtherStores:
-    """A watch on the states of the other stores, which can select other replicas when they change.
+    """Detects when another store of a `--part` backup records a new Raft state.
 
-    With a quorum of stopped stores, they also let the outcome of a transaction be inferred.
+    Locked key ranges are then worth retrying: other replicas may be selected, and a Raft quorum of
+    stopped stores lets the outcome of a transaction be inferred.
     """
 
     def __init__(self, job: Job) -> None:
@@ -355,7 +363,10 @@ class _OtherStores:
 def _run(
     source: StoreSource, job: Job, part: Joined, keys: KeySet | None, attempt: Attempt
 ) -> tuple[ReadPlan, Claimed, RunResult]:
-    """Back up the store's unfinished share of `keys`, or of all keys if that is None."""
+    """Back up the store's unfinished share of `keys`, or of all keys if that is None.
+
+    Return (the store's plan, the backup directory with its reused checkpoints, the scan's result).
+    """
     folder, is_plain = part.folder, job.scope.has_plain_keys
     whole = _plan_cluster(job, part.quorum, keys)
     own = _own_share(job, part, whole)
@@ -402,7 +413,10 @@ def _check_gc(job: Job, part: Joined, notify: Callable[[str], None]) -> None:
 
 
 def _wait_for_table_keys(job: Job, part: Joined, waiting: Waiting) -> KeySet | None:
-    """Return the keys that `--filter` selects, or None if the schemas do not arrive in time."""
+    """Return the keys that `--filter` selects, once the stores have backed up TiDB's schemas.
+
+    Return None if the timer `waiting` expires first.
+    """
     ranges = _plan_cluster(job, part.quorum, META_KEYS).ranges
 
     def is_meta(checkpoint: StoreCheckpoint) -> bool:
@@ -420,7 +434,10 @@ def _wait_for_table_keys(job: Job, part: Joined, waiting: Waiting) -> KeySet | N
 
 @contextlib.contextmanager
 def open_shared(request: BackupRequest, listener: Listener) -> Iterator[Storage]:
-    """Open the storage through which the stores coordinate; raise UsageError if they cannot."""
+    """Open the storage through which the stores of a `--part` backup coordinate.
+
+    Raise UsageError if the storage discards all data.
+    """
     with counted_storage(request.storage, listener.storage_used) as storage:
         if storage.discards:
             raise UsageError(

@@ -57,9 +57,7 @@ class PartsFolder:
     """
 
     def __init__(self, storage: Storage, name: str) -> None:
-        """Refer to backup `name` without accessing the storage; raise
-        UsageError if it is invalid.
-        """
+        """Refer to backup `name` without any I/O; raise UsageError if the name is invalid."""
         self.storage, self.name = storage, name
         self.backup_dir = BackupDir(storage, name)
         self._read: dict[int, tuple[bytes, PartState]] = {}
@@ -117,13 +115,11 @@ class PartsFolder:
         return info.modified * 1000 if info is not None else 0.0
 
     def announce(self, store_id: int) -> None:
-        """Record that a store has joined the round, before it starts its store snapshot."""
+        """Record that a store has joined this backup, before it starts its store snapshot."""
         self.storage.write(self._object(f"store-{store_id}.joined"), b"")
 
     def write_state(self, state: PartState) -> None:
-        """Save the Raft state of a store's Regions for the other stores,
-        replacing any earlier one.
-        """
+        """Save or replace the Raft state of a store's Regions, for the other stores to read."""
         self.storage.write(self._object(f"store-{state.store_id}.state"), state.encode())
 
     def lock(

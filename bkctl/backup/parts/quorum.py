@@ -25,8 +25,7 @@ from bkctl.repository.catalog.file_stats import parse_origin
 
 
 class Quorum(Struct, frozen=True, dict=True):
-    """The Raft states that the stores of a `--part` backup recorded, used to select Region
-    replicas.
+    """The Raft states recorded by the stores of a `--part` backup, for selecting Region replicas.
 
     `states` are sorted by store ID. With `allow_minority`, the newest Raft log is used even if
     fewer than a majority of a Region's voters have recorded their states. `preferred` is the ID of
@@ -48,9 +47,7 @@ class Quorum(Struct, frozen=True, dict=True):
 
     @cached_property
     def choices(self) -> dict[int, Choice]:
-        """The selected replica of each Region, by Region ID; stores are identified by index in
-        `states`.
-        """
+        """The selected replica by Region ID; stores are identified by index in `states`."""
         surveys = [state.replica_statuses for state in self.states]
         ids = [state.store_id for state in self.states]
         found = choose(surveys, ids, allow_minority=self.allow_minority)
@@ -58,9 +55,7 @@ class Quorum(Struct, frozen=True, dict=True):
 
     @cached_property
     def regions(self) -> ClusterRegions:
-        """The Region map built from the selected replicas; raises CorruptionError for an invalid
-        Region.
-        """
+        """The Region map of the selected replicas; an invalid Region raises CorruptionError."""
         return cluster_regions(self.choices, self.states, allow_minority=self.allow_minority)
 
     @property
@@ -70,8 +65,7 @@ class Quorum(Struct, frozen=True, dict=True):
 
     @cached_property
     def mark(self) -> int:
-        """A 64-bit digest of the Raft states of the replicas selected for backup, across all
-        Regions.
+        """A 64-bit digest of the Raft states of the selected replicas of all Regions.
 
         A backup of an offline cluster infers from these replicas whether each unfinished
         transaction committed. If the digest changes, those conclusions may no longer hold.
@@ -83,9 +77,10 @@ class Quorum(Struct, frozen=True, dict=True):
         return int.from_bytes(digest.digest()[:8], "big")
 
     def is_final_for(self, region_id: int) -> bool:
-        """Return whether a Region's selected replica has all writes, whichever stores come later.
+        """Return whether a Region's selected replica has all writes, even if more stores join.
 
-        While other stores have log entries left to apply, those may complete a pending merge.
+        That requires a running cluster and a Raft quorum. A merging Region may not qualify while
+        stores have log entries left to apply, because those entries may complete the merge.
         """
         choice = self.choices[region_id]
         if self.is_dead or choice.best is None or not choice.has_majority:
@@ -208,10 +203,11 @@ class Quorum(Struct, frozen=True, dict=True):
 
 
 def earlier_quorums(quorum: Quorum) -> Iterator[Quorum]:
-    """Yield what `quorum` was before its newest states, while every Region has a Raft quorum.
+    """Yield `quorum` without its most recently snapshotted store, then without two, and so on.
 
-    Stopped stores are not considered alone if another store is running, because what they infer
-    about transactions holds only for an offline cluster.
+    Stop when some Region would lose its Raft quorum. Also stop when the last running store would be
+    dropped, because the transaction outcomes that stopped stores infer hold only for an offline
+    cluster.
     """
     states = sorted(quorum.states, key=lambda state: state.pinned_ms)
     for count in range(len(states) - 1, 0, -1):

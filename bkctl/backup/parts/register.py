@@ -93,8 +93,9 @@ class Joining:
         self._quorum: Quorum | None = None
 
     def __call__(self, candidate: CandidateStore, source: RaftSource) -> None:
-        """Register the store and select replicas; raise UsageError if it does
-        not match the backup.
+        """Register the store in the backup, and select replicas.
+
+        Raise UsageError if the store does not match the backup.
         """
         ident = identify(self._request, candidate, source)
         self._check(source)
@@ -189,10 +190,10 @@ class Reserved(Struct, frozen=True):
 def reserve_backup(
     request: BackupRequest, storage: Storage, ident: StoreIdent, open_until: int = 0
 ) -> Reserved:
-    """Start the `--part` backup of `request`, or check that the started one has the same settings.
+    """Reserve the name of a `--part` backup; if another store has, check that the settings match.
 
-    With `open_until`, a new backup is a round that stores can join until then, in Unix
-    milliseconds.
+    With `open_until`, a time in Unix milliseconds, other stores can find and join a new backup
+    until then, without knowing its name.
     """
     scope = request.scope.checked_of(ident.api_version, request.source.path)
     if request.incremental and scope.has_plain_keys:
@@ -222,7 +223,10 @@ def reserve_backup(
 
 @contextlib.contextmanager
 def noting_gc(folder: PartsFolder) -> Iterator[None]:
-    """Tell `bkctl seal` if the block finds that GC has passed the end timestamp."""
+    """Record a GcPassedError from the `with` block in the backup, for `bkctl seal` to report.
+
+    The error is raised again as a UsageError, with advice for `--part` backups.
+    """
     try:
         yield
     except GcPassedError as e:
@@ -235,7 +239,10 @@ def noting_gc(folder: PartsFolder) -> Iterator[None]:
 
 
 def was_taken_in_time(state: PartState, folder: PartsFolder, end_ts: int) -> bool:
-    """Return whether a state was recorded safely after `end_ts`, by every clock that is known."""
+    """Return whether a store's snapshot was taken late enough to have every commit up to `end_ts`.
+
+    Both the clock of the store's host and the modification time of its state file must show that.
+    """
     # Use the earlier of the machine's clock and the storage's, which may report whole seconds.
     pinned_ms = min(state.pinned_ms, folder.recorded_ms(state.store_id) + 1000)
     return is_end_ts_safely_past(end_ts, pinned_ms, is_live=state.is_live)
@@ -272,9 +279,7 @@ def _refuse_sealed(folder: PartsFolder) -> None:
 
 
 class _StateFiles:
-    """The state files through which this store exchanges Raft states with the backup's other
-    stores.
-    """
+    """The files through which this store exchanges Raft states with the backup's other stores."""
 
     def __init__(
         self, folder: PartsFolder, store_id: int, settings: str, notify: Callable[[str], None]

@@ -38,9 +38,7 @@ class PartStateStore(Protocol):
         """Return the Raft states that the backup's other stores have recorded so far."""
 
     def others_signature(self) -> object:
-        """Return a cheap value to poll, which changes when another store
-        records a new Raft state.
-        """
+        """Return a cheap value to poll, which changes with any other store's recorded state."""
 
     def record(self, state: PartState) -> None:
         """Save this store's Raft state for the other stores to read, replacing the previous one."""
@@ -117,9 +115,7 @@ class Waiting:
         return True
 
     def for_change(self, records: PartStateStore, signature: object) -> bool:
-        """Wait until another store's state may have changed; return False if the timeout has
-        expired.
-        """
+        """Wait until another store's state may have changed; return False on timeout."""
         timeout = self._timeout
         if timeout is None:
             return False

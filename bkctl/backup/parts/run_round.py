@@ -57,7 +57,7 @@ This is well below an hour, so that an hourly job does not take the previous bac
 
 
 class RoundOutcome(Struct, frozen=True):
-    """How a round ended for one store.
+    """One store's result of a round, a `--part` backup that the stores publish (seal) themselves.
 
     - `own`: the result of the store's share, or None if another store sealed the backup first.
     - `sealing`: the result of this store's last attempt to seal, if that ended the round.
@@ -78,9 +78,10 @@ def take_round(
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
 ) -> RoundOutcome:
-    """Back up one store in a round, and return when the round is sealed or cannot be sealed.
+    """Back up one store of a `--part` backup, and publish the backup with the other stores.
 
-    `timeout` limits the wait for the other stores. Raise the same errors as `take_store_backup`.
+    Return when the backup is published or cannot be published. `timeout` limits the wait for the
+    other stores. Raise the same errors as `take_store_backup`.
     """
     check_request(request, in_round=True)
     request = replace(request, wait_lock=max(request.wait_lock, _LOCK_SECONDS))
@@ -95,9 +96,10 @@ def take_round(
 
 
 def _settled(request: BackupRequest, notify: Callable[[str], None]) -> BackupRequest:
-    """Return `request` with a settled TSO that is not before the end timestamp of its round.
+    """Return `request` with a new settled TSO, if its own is before the backup's end timestamp.
 
-    The store that opened the round may have got its TSO from PD later than this store did.
+    No new transaction can commit at or before a settled TSO. The store that chose the end timestamp
+    may have got its TSO from PD later than this store did.
     """
     cluster, end_ts = request.cluster, request.scope.end_ts
     if cluster is None or cluster.settled is None or cluster.settled.ts >= end_ts:
@@ -109,7 +111,7 @@ def _settled(request: BackupRequest, notify: Callable[[str], None]) -> BackupReq
 
 
 class _Member:
-    """One store's work in a round that it has joined."""
+    """Runs one store's share of a `--part` backup, and publishes the backup once complete."""
 
     def __init__(
         self,
@@ -125,7 +127,7 @@ class _Member:
         self._own: PartOutcome | None = None
 
     def run(self) -> RoundOutcome:
-        """Back up the store's share, and wait until the backup is sealed or cannot be sealed."""
+        """Back up the store's share, and wait until the backup is published or cannot be."""
         # The extra second is for storage services, which report times in whole seconds.
         margin_ms = 1000 + (CLOCK_SKEW_MS if self._round.is_live else 0)
         self._pause((physical_ms(self._request.scope.end_ts) + margin_ms) / 1000 - time.time())
@@ -143,7 +145,7 @@ class _Member:
             raise
 
     def _has_base_changed(self) -> bool:
-        """Return whether an incremental backup would now start elsewhere than this round does."""
+        """Return whether a new incremental backup would select another base than this one did."""
         request, ident = self._request, self._round.ident
         settings = find_round_settings(self._folder)
         if settings is None or not request.incremental:
@@ -206,7 +208,11 @@ class _Member:
         return outcome
 
     def _seal(self, active_at: float) -> SealOutcome | None:
-        """Try to seal the backup; return None if that must be tried again later."""
+        """Try to publish the backup; return the outcome, or None if that must be retried later.
+
+        A locked repository raises RepositoryLockedError only if no store is working, and the lock
+        timeout has passed since the clock time `active_at`.
+        """
         folder, request = self._folder, self._request
         try:
             return seal(
@@ -220,7 +226,7 @@ class _Member:
             return None
 
     def _is_store_expected(self) -> bool:
-        """Return whether a store has joined the round, but has not recorded its state yet."""
+        """Return whether some store has joined the backup, but not yet recorded its Raft state."""
         return bool({*self._folder.store_ids("joined")} - {*self._folder.store_ids("state")})
 
     def _have_all_come(self) -> bool:
@@ -229,9 +235,11 @@ class _Member:
         return not describe_absent_stores(quorum.choices, [s.store_id for s in quorum.states])
 
     def _withdraw_if_late(self) -> Report | None:
-        """Delete this round if the last one was just sealed without its stores; return its report.
+        """Delete this backup if its stores merely came too late for the previous `--part` backup.
 
-        A round that has a Raft quorum for every Region is a backup in its own right, and stays.
+        That is the case if the previous backup was just published without them. Return its report,
+        or None if nothing was deleted. A backup that has a Raft quorum for every Region is never
+        deleted.
         """
         folder, storage = self._folder, self._folder.storage
         store_ids = {self._round.ident.store_id, *folder.store_ids("state")}
@@ -256,7 +264,10 @@ class _Member:
         return None
 
     def _delete(self, store_ids: set[int]) -> bool:
-        """Delete this round, unless a store other than `store_ids` has joined it."""
+        """Delete this unpublished backup, and return whether that was done.
+
+        It is kept if a store that is not in `store_ids` has joined it.
+        """
         folder = self._folder
         with repository_lock(
             folder.storage,

@@ -77,11 +77,11 @@ _NO_BASE = BaseBackup(0, "", "")
 
 
 class StoreJoinedError(StorageError):
-    """A store joined a backup while it was being sealed, so sealing must be repeated."""
+    """A store joined a `--part` backup during publishing, which must therefore be repeated."""
 
 
 class NeededRun(Struct, frozen=True):
-    """A run of `bkctl backup --part` that a backup needs before it can be sealed.
+    """A run of `bkctl backup --part` that a backup needs before it can be published.
 
     - `state`: what the store recorded in its last run, or None if there is no readable record.
     - `arguments`: the recorded arguments of that run, or else those of another store.
@@ -124,8 +124,7 @@ def seal(
     notify: Callable[[str], None] = lambda message: None,
     wait_lock: float = 0.0,
 ) -> SealOutcome:
-    """Publish backup `name` if its per-store backups are complete; otherwise report what is
-    missing.
+    """Publish backup `name` if its per-store backups are complete, or report what is missing.
 
     Hold the repository lock and every store's lock, waiting up to `wait_lock` seconds for each.
     Raise UsageError if no `--part` backup has that name, RepositoryLockedError if another run holds
@@ -160,9 +159,7 @@ class _Sealing:
         self._all: list[PartState] = []
 
     def run(self, lock: RepositoryLock) -> SealOutcome:
-        """Check the per-store backups, publish the backup if they are complete, and return the
-        outcome.
-        """
+        """Publish the backup if its per-store backups are complete, and return the outcome."""
         states = self._all = self._states()
         base = self._base(states)
         if not states or self._problems.errors or base is None:
@@ -194,7 +191,10 @@ class _Sealing:
         return self._refused(report, can_take_over=bool(gathered.left or quorum.behind))
 
     def _check(self, quorum: Quorum, base: BaseBackup, allow_gaps: bool) -> tuple[Report, Gathered]:
-        """Collect the backup as `quorum` selects it, and record the problems that it has."""
+        """Combine the per-store backups of `quorum`, and record errors that prevent publishing.
+
+        Return (the provisional report, the finished files and the missing key ranges).
+        """
         table_keys = self._folder.read_table_keys() if self._settings.tables else None
         if self._settings.tables:
             self._asked = table_keys or META_KEYS
@@ -218,8 +218,7 @@ class _Sealing:
         return report, gathered
 
     def _states(self) -> list[PartState]:
-        """Read the Raft state that each store recorded in this backup, and return the readable
-        ones.
+        """Return the readable Raft states that the stores have recorded in this backup.
 
         A state that is corrupt or does not match the backup adds an error that prevents publishing.
         """
@@ -448,8 +447,7 @@ class _Sealing:
     def _recovery_points_of_store(
         self, store_id: int, used: list[StoreCheckpoint]
     ) -> Iterator[tuple[int, KeySet]]:
-        """Yield the timestamps up to which one store's backup has no missing writes, with their
-        keys.
+        """Yield (timestamp, keys) pairs that say up to when one store's backup has every write.
 
         The timestamps come from the store's report. Only `used`, the ranges taken from this store,
         are included. Keys that the report omits, for example because the run was killed, get the

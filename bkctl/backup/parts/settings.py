@@ -47,9 +47,7 @@ class PartSettings(Struct, frozen=True):
 
     @property
     def digest(self) -> str:
-        """A digest of these settings, which each store records in its state file to show that it
-        uses them.
-        """
+        """A digest of these settings, which each store records to show that it uses them."""
         return settings_digest(self.all)
 
     @property
@@ -102,7 +100,10 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
 
 
 def find_round_settings(parts_folder: PartsFolder) -> PartSettings | None:
-    """Return the settings of a round, or None for any other backup and for a corrupt round."""
+    """Return the settings of a `--part` backup whose end timestamp the first store chose.
+
+    Return None for any other backup, and if the settings are corrupt.
+    """
     try:
         claim = parts_folder.backup_dir.read_claim()
         parsed = parse_claim(claim)

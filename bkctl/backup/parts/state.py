@@ -83,9 +83,7 @@ class PartState(Struct, frozen=True):
         return self.ident.store_id
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the key and RegionLocalState record of each replica with data,
-        without peer roles.
-        """
+        """Yield (key, RegionLocalState without peer roles) for each replica that has data."""
         for replica_status in self.replica_statuses:
             if replica_status.has_data:
                 epoch = RegionEpoch(replica_status.conf_ver, replica_status.version)
@@ -172,9 +170,7 @@ def settings_digest(settings: object) -> str:
 
 
 def read_digest(stored: StoredObject, where: str) -> bytes:
-    """Read the checksum line that identifies a state file; raise CorruptionError if it is
-    truncated.
-    """
+    """Read the checksum line that identifies a state file; raise CorruptionError if truncated."""
     if stored.size < _DIGEST_SIZE:
         raise CorruptionError(
             f"{where}: the store's state file for this --part backup is truncated; back up the "
@@ -184,9 +180,7 @@ def read_digest(stored: StoredObject, where: str) -> bytes:
 
 
 def read_state(stored: StoredObject, where: str) -> PartState:
-    """Verify and parse a state file; raise CorruptionError, prefixed with `where`, if it is
-    invalid.
-    """
+    """Verify and parse a state file; raise CorruptionError, naming `where`, if it is invalid."""
     known = read_digest(stored, where)
     digest = hashlib.sha256()
     body = stored.part(_DIGEST_SIZE, stored.size)

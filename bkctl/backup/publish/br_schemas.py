@@ -241,9 +241,7 @@ class _SchemaCollector:
             self._of_table[table_of(file.start_key)].append(file)
 
     def run(self) -> TableNotes | None:
-        """Build the metadata of all non-system tables; return None if every table had to be
-        omitted.
-        """
+        """Build the metadata of all non-system tables; return None if all were omitted."""
         listed = self._meta_writer.open(SCHEMAS)
         table_file_names: set[str] = set()
         # Empty databases stay in backupmeta itself: not every br version reads them, and `list`
@@ -272,8 +270,7 @@ class _SchemaCollector:
         )
 
     def _messages(self) -> Iterator[tuple[backup_pb2.Schema, list[BackupFile]]]:
-        """Yield each table's protobuf Schema message for backupmeta, together with the table's
-        files.
+        """Yield (protobuf Schema message for backupmeta, backup files) for each table.
 
         An empty database also gets a Schema message.
         """

@@ -175,9 +175,7 @@ def with_statistics(report: Report, result: RunResult) -> Report:
 
 
 def failed_report(request: BackupRequest, error: BkctlError, start_time: float) -> Report:
-    """Build a report that contains only `error`, for a run that failed before
-    it produced a report.
-    """
+    """Build a report with only `error`, for a run that failed before it produced a report."""
     scope = request.scope
     return Report(
         name=request.name or default_backup_name(scope.end_ts, scope.kind),

@@ -43,8 +43,9 @@ class _RecordedSettings(Struct, frozen=True):
 
 
 def was_any_store_reverted(claim: bytes | None, stores: Stores) -> bool:
-    """Return whether any store was definitely replaced with an older copy after
-    the backup started.
+    """Return whether a store was provably replaced with an older copy since the backup started.
+
+    `claim` is the content of the backup's in-progress marker, which has the stores' earlier state.
     """
     try:
         recorded = decode(claim or b"{}", _RecordedSettings)

@@ -79,8 +79,7 @@ class PaceNotes(Listener):
         return self._clock() - self._started_at
 
     def _note(self, place: bytes, plain_bytes: int) -> int:
-        """Record a key range's progress in the throughput history, and return its bytes read so
-        far.
+        """Add a key range's progress to the throughput history, and return its bytes read so far.
 
         `place` is the range's start key. `plain_bytes` is the running total of uncompressed bytes
         that the worker reported. A total that is lower than an earlier one is ignored.

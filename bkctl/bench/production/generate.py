@@ -59,7 +59,10 @@ _FILE_SHARES = {
 
 
 class _WorkloadRun(Struct, frozen=True):
-    """A run of a workload. `wal` is its WAL file's position among the live ones, or None."""
+    """One repetition of a sequence of simulated transactions.
+
+    `wal` is the index of the live WAL file that holds its writes, or None if no such file does.
+    """
 
     workload: Workload
     counters: I64
@@ -113,7 +116,7 @@ class _Generator:
         self._table_id = table_id(self._table)
 
     def write(self) -> GeneratedFacts:
-        """Write all files, and return the description of the store."""
+        """Write all files of the generated store, and return its sizes and expected contents."""
         for folder in (self._db, self._raft):
             folder.mkdir(parents=True)
             (folder / "LOCK").touch()
@@ -151,7 +154,10 @@ class _Generator:
         )
 
     def _plan(self) -> list[tuple[Workload, int | None]]:
-        """Return the workloads in the order of their runs, each with its live WAL file."""
+        """Return the sequences of simulated transactions to run, in order.
+
+        Each comes with the index of the live WAL file that holds its writes, or with None.
+        """
         batches = _raft_batches(_WorkloadRun(self._updates, self._start, None))
         raft_runs = round(self._shape.raft_log / sum(map(len, raft_files.stored(batches, 0))))
         schedule: list[tuple[Workload, int | None]] = []
@@ -192,7 +198,7 @@ class _Generator:
         return LevelWriter(self._db, family, level, records / files)
 
     def _write_old_rows(self) -> list[SstFile]:
-        """Write the bottom level, and count the newest version of every row."""
+        """Write the bottom-level SST files, and total the rows that a full backup must contain."""
         tables, rows = self._shape.tables, len(self._regions) * sst_files.OLD_ROWS
         write = self._level(BOTTOM, "write", tables + rows)
         default = self._level(BOTTOM, "default", tables + rows // sst_files.LONG_ROW_EVERY)
@@ -216,7 +222,11 @@ class _Generator:
             self._table_content.add(key, value)
 
     def _write_updates(self, runs: Sequence[_WorkloadRun]) -> Iterator[SstFile]:
-        """Write the flushed versions, from the last run that the write CF has flushed."""
+        """Write and yield the SST files that hold the flushed versions of the updated rows.
+
+        Versions from before the last of the `runs` that the write CF has flushed are left out, as
+        if GC had removed them.
+        """
         versions = self._updates.versions
         gone = sum(self._is_flushed("write", run.wal) for run in runs) - 1
         updates = [run for run in islice(runs, gone, None) if run.workload is self._updates]
@@ -229,7 +239,7 @@ class _Generator:
             yield from level.finish()
 
     def _write_states(self, first: _WorkloadRun) -> list[SstFile]:
-        """Write the raft CF as it was flushed before the run `first`."""
+        """Write the raft CF's SST files, with the Region states before the transactions `first`."""
         states = [
             (r, r.index, raft_files.first_truncated(r)) for r in self._regions if not r.is_busy
         ]
@@ -243,7 +253,7 @@ class _Generator:
         return level.finish()
 
     def _write_manifest(self, files: list[SstFile], first_sequence: int, wals: list[Wal]) -> int:
-        """Write the MANIFEST, give the other files their names, and return the MANIFEST's size."""
+        """Write the MANIFEST and return its size; name the other files by their numbers in it."""
         history, name = ManifestHistory(files, self._rng), f"MANIFEST-{MANIFEST_NUMBER:06}"
         size = _write_log(
             self._db / name, history.edits(self._shape.manifest, first_sequence, wals)

@@ -36,14 +36,18 @@ class Wal(Struct, frozen=True):
 
 
 def flushed_after(wals: int, place: int) -> str:
-    """Return the column family that is flushed when the WAL file `place` of `wals` is closed."""
+    """Return the column family that is flushed when the WAL file with index `place` is closed.
+
+    `wals` is the number of live WAL files.
+    """
     return FLUSH_ORDER[(wals - 2 - place) % len(FLUSH_ORDER)]
 
 
 class ManifestHistory:
-    """The edits that lead to the SST `files`. Producing them assigns the files' numbers.
+    """Generates a long history of MANIFEST version edits that results in the SST `files`.
 
-    `wal_numbers` are the numbers of the live WAL files.
+    Generating the edits assigns the files' numbers. `wal_numbers` are the numbers of the live WAL
+    files.
     """
 
     def __init__(self, files: Sequence[SstFile], rng: random.Random) -> None:
@@ -64,7 +68,10 @@ class ManifestHistory:
         self.wal_numbers = [MANIFEST_NUMBER - 1]
 
     def edits(self, size: int, first_sequence: int, wals: Sequence[Wal]) -> Iterator[bytes]:
-        """Yield edits of about `size` bytes. The live `wals` start after `first_sequence`."""
+        """Yield encoded MANIFEST version edits that total about `size` bytes.
+
+        The writes in the live WAL files `wals` start after the sequence number `first_sequence`.
+        """
         per_wal = wals[0].last_sequence - first_sequence
         # Each WAL file adds more than 100 bytes of edits.
         self._sequence = first_sequence - per_wal * (size // 100)
@@ -101,7 +108,7 @@ class ManifestHistory:
         yield self._counters() + _MAX_FAMILY + bytes([len(TIKV_FAMILIES) - 1])
 
     def _switch(self, closed: Wal, *families: str) -> Iterator[bytes]:
-        """Close the newest WAL file, start another, and flush column families."""
+        """Encode the MANIFEST edits for switching to a new WAL file and flushing memtables."""
         self._sequence = closed.last_sequence
         tracked = encode_uvarint(self.wal_numbers[-1]) + b"\x02" + encode_uvarint(closed.size)
         self.wal_numbers.append(self._number())
@@ -135,7 +142,10 @@ class ManifestHistory:
     def _compaction(
         self, family: str, inputs: Sequence[SstFile], outputs: Sequence[SstFile]
     ) -> Iterator[bytes]:
-        """Replace the files of level 0 and `inputs` with `outputs`, which get new numbers."""
+        """Encode a compaction that replaces the level-0 files and `inputs` with `outputs`.
+
+        The output files get new file numbers.
+        """
         deleted = [(0, number) for number in self._level_0[family]]
         deleted += [(file.level, file.number) for file in inputs]
         self._level_0[family] = []
@@ -148,7 +158,10 @@ class ManifestHistory:
             yield self._counters() + b"".join(fields) + _family(family)
 
     def _new_file(self, file: SstFile, first: int, last: int) -> bytes:
-        """Encode a file with the range of its sequence numbers, its times, epoch and unique ID."""
+        """Encode the MANIFEST record of a new SST file with sequence numbers `first` to `last`.
+
+        The record includes the file's times, epoch number and unique ID.
+        """
         second = _text(encode_uvarint(_FIRST_SECOND + self._next_file))
         return b"".join(
             (

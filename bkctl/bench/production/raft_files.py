@@ -48,7 +48,11 @@ def entry(region: GeneratedRegion, index: bytes | StencilField, command: Parts) 
 def entries_item(
     region: GeneratedRegion, first: bytes | StencilField, ends: Sequence[int]
 ) -> Parts:
-    """Encode the item for consecutive entries that end at `ends` in the batch's entries."""
+    """Encode the Raft Engine log item that indexes consecutive Raft entries of a Region.
+
+    `first` is the first entry's Raft index. `ends` are the entries' end offsets in the batch's
+    block of entries.
+    """
     head = encode_uvarint(region.meta.id) + b"\x01" + encode_uvarint(len(ends))
     return [head, first, *map(encode_uvarint, ends)]
 
@@ -56,7 +60,7 @@ def entries_item(
 def state_item(
     region: GeneratedRegion, commit: bytes | StencilField, last: bytes | StencilField
 ) -> Parts:
-    """Encode the item that sets a Region's RaftLocalState."""
+    """Encode the Raft Engine log item that sets a Region's commit index and last index."""
     vote = bytes([0x08, TERM, 0x10]) + encode_uvarint(region.meta.peers[0].id)
     state: Parts = [*sized([vote, b"\x18", commit], b"\x0a"), b"\x10", last]
     return sized(state, encode_uvarint(region.meta.id) + b"\x03\x01\x01R")
@@ -68,7 +72,7 @@ def compact_item(region: GeneratedRegion, first_kept: StencilField) -> Parts:
 
 
 def first_truncated(region: GeneratedRegion) -> int:
-    """Return the index before the first of a Region's entries in the rewrite queue."""
+    """Return the Raft index just before a Region's first entry in Raft Engine's rewrite queue."""
     return region.index - 1 - region.index % _MOST_REWRITTEN
 
 
@@ -96,7 +100,10 @@ def rewritten(regions: Iterable[GeneratedRegion]) -> Iterator[Batch]:
 
 
 def stored(batches: Iterable[Batch], number: int) -> Iterator[bytes]:
-    """Yield the bytes of each batch for the file with this number."""
+    """Yield each Raft Engine batch as stored on disk, with header, compression and checksums.
+
+    `number` is the number of the log file, which is mixed into the checksum.
+    """
     for plain, items in batches:
         compression, entries = NONE, plain
         if len(plain) >= _COMPRESSED_FROM:
@@ -109,7 +116,7 @@ def stored(batches: Iterable[Batch], number: int) -> Iterator[bytes]:
 
 
 def write_queue(folder: Path, suffix: str, number: int, batches: Iterator[Batch]) -> None:
-    """Write the files of a queue, numbered from `number`."""
+    """Write `batches` to Raft Engine log files that end in `suffix`, numbered from `number`."""
     size = FILE_SIZE
     while size >= FILE_SIZE:
         with (folder / f"{number:016}.{suffix}").open("wb", 1 << 20) as file:
@@ -122,5 +129,5 @@ def write_queue(folder: Path, suffix: str, number: int, batches: Iterator[Batch]
 
 
 def _joined(parts: Parts) -> bytes:
-    """Join parts of which none is a field."""
+    """Concatenate byte strings; `parts` must not contain any `StencilField` placeholder."""
     return b"".join(part for part in parts if isinstance(part, bytes))

@@ -19,7 +19,7 @@ _DESCRIPTION = "bkctl-bench.json"
 
 
 class StoreShape(Struct, frozen=True):
-    """The sizes of a store. Those of the MANIFEST, the WAL and the Raft log are in bytes."""
+    """The dimensions of a generated store; the MANIFEST, WAL and Raft log sizes are in bytes."""
 
     manifest: int
     files: int
@@ -30,7 +30,7 @@ class StoreShape(Struct, frozen=True):
 
     @classmethod
     def of(cls, rows: int) -> StoreShape:
-        """Return the sizes for a value of --rows. They are proportional to it, above a minimum."""
+        """Return the store's dimensions, which are proportional to --rows above a minimum."""
         sizes = zip(msgspec.structs.astuple(_FULL), msgspec.structs.astuple(_LEAST), strict=True)
         return cls(*(max(least, full * rows // FULL_ROWS) for full, least in sizes))
 
@@ -48,7 +48,7 @@ class PairTotals(Struct):
     crc64xor: int = 0
 
     def add(self, key: bytes, value: bytes) -> None:
-        """Count a pair with an unencoded key."""
+        """Add a key-value pair, whose key is unencoded, to the count, size and checksum."""
         self.kvs += 1
         self.size += len(key) + len(value)
         self.crc64xor ^= crc64(key + value)
@@ -73,14 +73,15 @@ class GeneratedFacts(Struct, frozen=True):
     table_content: PairTotals
 
     def save(self, store: Path) -> None:
-        """Write the description into the store's data directory."""
+        """Save these facts about a generated store as a file in its data directory, `store`."""
         (store / _DESCRIPTION).write_bytes(msgspec.json.encode(self) + b"\n")
 
 
 def description_of(store: Path) -> GeneratedFacts | None:
-    """Return the description in a data directory, or None if it is not a production-shaped store.
+    """Read the sizes and expected contents that the generator saved in a store's directory.
 
-    Raise UsageError if the description cannot be read.
+    Return None if `--store production` did not generate the store. Raise UsageError if the file
+    cannot be read.
     """
     path = store / _DESCRIPTION
     if not os.path.exists(path):

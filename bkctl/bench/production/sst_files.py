@@ -111,7 +111,11 @@ def old_rows(
 def updated_rows(
     versions: Mapping[bytes, list[GeneratedVersion]], clocks: Sequence[int]
 ) -> Iterator[Row]:
-    """Yield the versions from the runs of a workload that started at `clocks`, in stored order."""
+    """Yield the MVCC versions that repeated runs of a workload write, by key and newest first.
+
+    `versions` are the versions of one run, with timestamps relative to its start. `clocks` are the
+    start timestamps of the runs.
+    """
     for key in sorted(versions):
         for clock in reversed(clocks):
             for version in reversed(versions[key]):
@@ -129,7 +133,10 @@ def ident_record() -> tuple[bytes, bytes]:
 
 
 def region_records(states: Iterable[tuple[GeneratedRegion, int, int]]) -> list[tuple[bytes, bytes]]:
-    """Return the raft CF's records in key order, from Regions with applied and truncated index."""
+    """Return each Region's RaftApplyState and RegionLocalState as sorted raft CF key-value pairs.
+
+    Each of `states` is (Region, applied index, truncated index).
+    """
     records = []
     for region, applied, truncated in states:
         state = raft_serverpb_pb2.RaftApplyState(

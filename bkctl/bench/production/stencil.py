@@ -23,7 +23,7 @@ INDEXES = range(1 << 21, 1 << 28)
 
 
 class FieldEncoding(Enum):
-    """The encoding of a field. A varint must have exactly the width of its form."""
+    """How a number is encoded in a byte template; a varint must fill its fixed width exactly."""
 
     INDEX = "varint of 4 bytes"
     TSO = "varint of 9 bytes"
@@ -33,7 +33,7 @@ class FieldEncoding(Enum):
 
 
 class StencilField(Struct, frozen=True, gc=False):
-    """A number that is known only when the stencil is rendered."""
+    """A placeholder in a byte template, for a number that is a counter's value plus an offset."""
 
     form: FieldEncoding
     counter: int
@@ -48,7 +48,7 @@ Parts = list[bytes | StencilField]
 
 
 def size_of(parts: Parts) -> int:
-    """Return the length of the string that `parts` form."""
+    """Return the total length in bytes of `parts`, which are bytes and number placeholders."""
     return sum(map(len, parts))
 
 
@@ -58,7 +58,10 @@ def sized(parts: Parts, tag: bytes = b"") -> Parts:
 
 
 class Stencil:
-    """A sequence of byte strings with fields. No string can be added after the first rendering."""
+    """A template for a sequence of byte strings, with fixed-width placeholders for numbers.
+
+    No string can be added after the first call of `render`.
+    """
 
     def __init__(self) -> None:
         self._data = bytearray()
@@ -68,11 +71,11 @@ class Stencil:
 
     @property
     def size(self) -> int:
-        """The total length of the strings."""
+        """The total length of the template's byte strings."""
         return len(self._data)
 
     def add(self, parts: Parts) -> None:
-        """Append a string."""
+        """Append a byte string to the template; `parts` are its bytes and number placeholders."""
         data = self._data
         for part in parts:
             if isinstance(part, bytes):
@@ -83,7 +86,7 @@ class Stencil:
         self._bounds.append(len(data))
 
     def render(self, counters: I64) -> Sequence[bytes]:
-        """Return the strings, with the fields set from `counters`."""
+        """Return the template's byte strings, with the placeholders filled in from `counters`."""
         for form, fields in self._fields.items():
             if fields:
                 at, counter, offset = np.frombuffer(fields, np.int64).reshape(-1, 3).T

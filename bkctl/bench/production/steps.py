@@ -71,9 +71,9 @@ class PeakSpace:
 
 
 class MeasuredCommand(Struct, frozen=True):
-    """A command to measure.
+    """A bkctl command to benchmark, with the result that it must report.
 
-    - `answer`: extracts from its JSON output what must equal `truth`.
+    - `answer`: extracts a value from the command's JSON output, which must equal `truth`.
     - `output`: its option for an output directory, if it needs one.
     - `program`: another bkctl executable to run, or None for this one.
     """
@@ -94,9 +94,9 @@ class MeasuredCommand(Struct, frozen=True):
         return f"{self.name} by {self.tool}"
 
     def run(self, folder: Path) -> tuple[BenchmarkRun, int]:
-        """Run the command in an empty directory; return its measurements and its temporary space.
+        """Run the command in an empty directory; return (measurements, peak temporary bytes).
 
-        Raise BkctlError if it fails or its answer is wrong.
+        Raise BkctlError if it fails, or does not report the expected result.
         """
         work = folder / "work"
         work.mkdir()
@@ -125,7 +125,10 @@ class MeasuredCommand(Struct, frozen=True):
 def production_steps(
     store: Path, facts: GeneratedFacts, jobs: int, baseline: Path | None
 ) -> list[MeasuredCommand]:
-    """Return the commands to measure on a store. `baseline` only opens it."""
+    """Return the commands to benchmark on a generated production-like store.
+
+    `baseline` is another bkctl executable, if any, for which only opening the store is measured.
+    """
     common = "--db", store, "--jobs", jobs
     backup = "backup", *common, "--region-map", "store", "--end-ts", facts.end_ts
     keys = "--start-key", f"t{facts.table_id}", "--end-key", f"t{facts.table_id + 1}"

@@ -58,7 +58,7 @@ _TABLE_FIELDS = {
 
 
 class GeneratedRegion(Struct, frozen=True):
-    """A Region, with its Raft log's last index at the start of the oldest append file.
+    """A generated Region, with its last Raft index before Raft Engine's oldest append file.
 
     Its rows are those of the table with the number `table`, from `first_row` on. The first Region
     has TiDB's meta keys instead, and its `table` is -1.
@@ -100,12 +100,15 @@ def make_regions(shape: StoreShape, rng: random.Random) -> list[GeneratedRegion]
 
 
 def row_head(note: bytes) -> bytes:
-    """Return the start of a row in format 2. Eight bytes for `updated` follow, and then `note`."""
+    """Return the bytes of a generated row (TiDB row format 2) before its last two column values.
+
+    The caller appends eight bytes for the column `updated`, and then the text `note`.
+    """
     return _ROW_HEAD.pack(0x80, 0, 2, 0, 2, 3, 8, 8 + len(note))
 
 
 def make_note(rng: random.Random, *, is_long: bool) -> bytes:
-    """Return a text for a row that is, or is not, too long for the write CF."""
+    """Return a random column text; with `is_long`, its row is too long for the write CF."""
     prose, chance = _prose(), rng.random()
     length = int(SHORT_VALUE_MAX + 1500 * chance**3 if is_long else 20 + 200 * chance**2)
     start = int(rng.random() * (len(prose) - length))
@@ -118,12 +121,12 @@ def table_id(table: int) -> int:
 
 
 def table_name(table: int) -> str:
-    """Return the name of the table with the number `table`, with that of its database."""
+    """Return the name, as DATABASE.TABLE, of the generated table with the number `table`."""
     return f"tenant_{table // _TABLES_PER_DATABASE}.table_{table}"
 
 
 def meta_pairs(tables: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the unencoded keys and the values of the first Region, in key order."""
+    """Yield TiDB's unencoded meta keys and their values for the generated tables, in key order."""
     pairs: dict[bytes, bytes | int] = dict(schema.cluster_settings())
     for table in range(tables):
         database_id = _FIRST_DATABASE + table // _TABLES_PER_DATABASE
@@ -143,7 +146,10 @@ def _definition(table: int) -> bytes:
 
 @cache
 def _after_name(null_columns: int) -> bytes:
-    """Return a table's definition without its ID and name. Rows have no value in extra columns."""
+    """Return a generated table's JSON definition, without its ID and name.
+
+    `null_columns` is the number of extra columns, in which rows have no value.
+    """
     extra = [
         ShopColumn(f"attribute_{number}", *_NULL_COLUMNS[number % len(_NULL_COLUMNS)])
         for number in range(null_columns)

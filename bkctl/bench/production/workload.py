@@ -69,7 +69,11 @@ class _Transaction(Struct, frozen=True):
 
 
 def index_counter(busy: int) -> int:
-    """Return the counter for a busy Region's last Raft index; the next has its truncated index."""
+    """Return the position of a Region's last Raft index in a workload's array of counters.
+
+    `busy` is the Region's number among the Regions that receive writes. The next position holds its
+    truncated index.
+    """
     return 2 + 2 * busy
 
 
@@ -79,7 +83,7 @@ def apply_state_key(region: GeneratedRegion) -> bytes:
 
 
 class Workload:
-    """A sequence of transactions in the busy Regions, none of which is left open.
+    """Simulated transactions, all committed, encoded as TiKV's Raft log and WAL records.
 
     - `entries`, `items`: the two blocks of each Raft Engine batch.
     - `wal`: the WAL batches.
@@ -97,7 +101,10 @@ class Workload:
         self._open: dict[int, _Transaction] = {}
 
     def update(self, wal_size: int) -> None:
-        """Add updates until the WAL has `wal_size` bytes. The first Regions get the most."""
+        """Add transactions that update rows, until the WAL has `wal_size` bytes.
+
+        The first Regions get the most updates.
+        """
         rng, numbers = self._rng, range(len(self._busy))
         weights = list(accumulate(1 / (number + 3) for number in numbers))
         uncompacted = [rng.randrange(_COMPACT_AFTER) for _ in numbers]
@@ -125,7 +132,10 @@ class Workload:
         self._add_batch({number: self._commit(number)})
 
     def after(self, counters: I64) -> I64:
-        """Return the counters after a run of this workload that started with `counters`."""
+        """Return the timestamp, sequence number and Raft indexes after one run of this workload.
+
+        `counters` has their values before the run.
+        """
         result: I64 = counters.copy()
         result[np.array(list(self._growth))] += list(self._growth.values())
         for number, offset in self._truncated.items():
@@ -219,7 +229,11 @@ class Workload:
         self._add_wal_batch(applied)
 
     def _add_entries(self, commands: dict[int, Parts], *, has_separate_commit: bool) -> None:
-        """Append entries to the Raft log. A Region's next Raft state says that one is committed."""
+        """Append one Raft Engine batch, with a Raft entry for each Region's command in `commands`.
+
+        An entry is marked as committed only by its Region's next Raft state. With
+        `has_separate_commit`, a second batch writes those states at once.
+        """
         block: Parts = []
         items, states, commits, end = [], [], [], 0
         for number, command in commands.items():

@@ -29,7 +29,11 @@ _BATCH_ROWS = 1 << 14
 
 
 def key_ranges(orders: int) -> Iterator[Iterator[Batch]]:
-    """Yield the batches of the meta keys, of each index and of each table's rows, in key order."""
+    """Yield the generated shop database in key order, as one iterator of batches per key range.
+
+    The ranges are TiDB's meta keys, each index, and each table's rows. `orders` is the number of
+    orders to generate.
+    """
     tables = generated_tables(orders)
     meta = schema.definitions(_DATABASE, _DATABASE_ID, [each.table for each in tables])
     keys, values = zip(*sorted((meta | schema.cluster_settings()).items()), strict=True)

@@ -63,7 +63,7 @@ class ShopTable(Struct, frozen=True):
 
 
 def definitions(database: str, database_id: int, tables: Sequence[ShopTable]) -> dict[bytes, bytes]:
-    """Return the key-value pairs that define a database and its tables."""
+    """Return the TiDB meta keys and values that define a database and its tables."""
     database_key = b"DB:%d" % database_id
     documents = {(b"DBs", database_key): {"id": database_id, "db_name": _name(database)} | _COMMON}
     for table in tables:

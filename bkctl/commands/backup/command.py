@@ -130,8 +130,7 @@ def _with_remote_stores(options: BackupOptions) -> tuple[BackupOptions, RemoteSt
 
 
 def _early_failure_report(options: BackupOptions, started_at: float, error: BkctlError) -> Report:
-    """Build the report for a backup that failed before it started, for example because of an
-    invalid option.
+    """Build the report of a backup that failed before it started, such as on an invalid option.
 
     The report is passed to the user's --on-failure hook and the metrics file.
     """

@@ -120,10 +120,11 @@ _INSTEAD = {
 
 @contextmanager
 def local_workers(request: BackupRequest, jobs: int) -> Iterator[Executor]:
-    """Start all processes of a local backup. Enter the block before PD is asked for anything.
+    """Start all processes of a local backup, and yield an executor for its `jobs` workers.
 
-    They can be forked only until gRPC or a progress display starts a thread. Besides the `jobs`
-    workers, each store needs a helper each for its WAL, its Raft log and its queries.
+    Enter the block before contacting PD: processes can be forked only until gRPC or a progress
+    display starts a thread. Each store also gets three subprocesses, for its WAL, its Raft log and
+    its queries.
     """
     from bkctl.process.helper import spare_helpers
     from bkctl.source.workers import backup_workers

@@ -276,8 +276,7 @@ class BackupOptions(OptionGroup, frozen=True):
         return self.executors.choice(self.values() | {"db": self.paths})
 
     def request(self, dask: RemoteStoreSet | None, jobs: int) -> BackupRequest:
-        """Convert the command-line options into the `BackupRequest` that specifies the backup to
-        take.
+        """Convert the command-line options into the `BackupRequest` for the backup to take.
 
         `dask` holds the settings of a backup on a Dask cluster. If it is set, the stores that it
         lists are backed up instead of those in --db. `jobs` is the number of worker processes.
@@ -310,7 +309,7 @@ class BackupOptions(OptionGroup, frozen=True):
         )
 
     def source_request(self, dask: RemoteStoreSet | None, jobs: int) -> SourceRequest:
-        """Return the part of `request` that says which stores are read, and how."""
+        """Convert the options that say which stores are read, and how, into a `SourceRequest`."""
         return self.with_final_end(self._unsettled(dask, jobs, has_table_names=False), dask)
 
     def _unsettled(
@@ -354,7 +353,8 @@ class BackupOptions(OptionGroup, frozen=True):
     def with_final_end(self, request: _Request, dask: RemoteStoreSet | None) -> _Request:
         """Return `request` with its final end timestamp.
 
-        With --pd, this takes a settled TSO, so call it before the store snapshots are taken.
+        With --pd, this takes a TSO from PD, and makes sure that no new transaction can commit at or
+        before it. Call it before the store snapshots are taken.
         """
         request = self._settle(request)
         if self.window.ends_by_clock and dask is None and request.scope.end_ts == self.window.end:
@@ -362,9 +362,10 @@ class BackupOptions(OptionGroup, frozen=True):
         return request
 
     def _settle(self, request: _Request) -> _Request:
-        """Return `request` with a settled TSO, which is also the default end timestamp.
+        """Return `request` with a TSO from PD at or before which no new transaction can commit.
 
-        None is needed without --pd, for RawKV, or if no commit can be in flight at --end-ts.
+        That TSO is also the default end timestamp. It is not needed without --pd, for RawKV, or if
+        no commit can be in flight at --end-ts.
         """
         window, cluster = self.window, request.cluster
         if cluster is None or self.raw.raw or window.end < parse_timestamp("now") - IN_FLIGHT:

@@ -42,7 +42,7 @@ _NOT_RECORDED = frozenset(
 def recorded_arguments(
     ctx: typer.Context, options: BackupOptions, request: BackupRequest
 ) -> tuple[str, ...]:
-    """Return the arguments that a store records, so that its run can be repeated."""
+    """Return the arguments of a `--part` run to save, so that bkctl can show how to repeat it."""
     values = {name: value for name, value in options.values().items() if name not in _NOT_RECORDED}
     values |= {"wal_dir": request.source.wal_dir, "raft_dir": request.source.raft_dir}
     values["config"] = typed_config(ctx)
@@ -61,7 +61,10 @@ def recorded_arguments(
 
 
 def describe_run(run: NeededRun, url: str, name: str) -> str:
-    """Return where to run which command for one store of the backup `name` in the storage `url`."""
+    """Return a line that tells the user which `bkctl backup --part` command to run on which host.
+
+    The command backs up one store of the backup `name` in the storage `url`.
+    """
     state = run.state
     values = _shared_values(run) | {
         "db": (state and state.db) or "PATH",
@@ -85,7 +88,7 @@ def describe_run(run: NeededRun, url: str, name: str) -> str:
 
 
 def _shared_values(run: NeededRun) -> dict[str, object]:
-    """Return the option values for a backup's settings, most of which are named after an option."""
+    """Convert the settings that all stores of a `--part` backup share to option values, by name."""
     from bkctl.sst.write.writer import DEFAULT_SST_MAX_SIZE
 
     settings = run.settings

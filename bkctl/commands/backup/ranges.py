@@ -204,7 +204,7 @@ class _PlanOutput(Struct, frozen=True):
 def _plan_map(
     choice: str, store_id: int | None, scope: Scope, pd: str | None, tls: security.Tls | None
 ) -> _PlanOutput:
-    """Plan from the Region map alone, without a store."""
+    """Plan a backup's key ranges from the Region map alone, without opening a store."""
     from bkctl.source.planning import Regions, plan_regions
 
     region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
@@ -253,7 +253,11 @@ def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) 
 
 
 def _read_tables(source: StoreSource, found: CheckedPlan, choose: Choose | None) -> KeySet | None:
-    """Read the table names for printing, and return the keys that `choose` selects, if given."""
+    """Load the table names from the stores' schemas, so that printed keys can show them.
+
+    If the function `choose` is set, return the key ranges that it selects from those schemas.
+    Otherwise return None.
+    """
     from bkctl.tidb.schema.table_names import TableNames
 
     try:

@@ -107,7 +107,7 @@ def run_part(
 
 
 def _run_share(request: BackupRequest, timeout: Timeout | None, reporting: Reporting) -> None:
-    """Back up the store's share without sealing the backup, and print the result."""
+    """Back up one store of a `--part` backup without publishing it, and print the result."""
     from bkctl.backup.parts.part import take_store_backup
 
     with _running("part of a backup", request, reporting) as (listener, stop):
@@ -134,7 +134,10 @@ def _run_share(request: BackupRequest, timeout: Timeout | None, reporting: Repor
 
 
 def _run_round(request: BackupRequest, timeout: Timeout, reporting: Reporting) -> None:
-    """Take part in a round, and print the result; exit with 0 only if the backup is sealed."""
+    """Back up one store of a `--part` backup that the stores publish themselves.
+
+    Print the result, and exit with 0 only if the backup was published.
+    """
     from bkctl.backup.parts.run_round import take_round
 
     with _running("part of a backup", request, reporting) as (listener, stop):

@@ -105,7 +105,7 @@ def _failed(name: str, started_at: float, error: BkctlError) -> Report:
 
 
 def exit_code_of_seal(report: Report) -> int:
-    """Return the exit code for the report of an attempt to seal a backup."""
+    """Return the exit code for the report of an attempt to publish a `--part` backup."""
     if report.status != "ok":
         kinds = {error.kind for error in report.errors}
         return 4 if kinds == {"key_is_locked"} else 3
@@ -113,7 +113,7 @@ def exit_code_of_seal(report: Report) -> int:
 
 
 def report_outcome(outcome: SealOutcome, *, as_json: bool) -> None:
-    """Print and log the result of an attempt to seal a backup."""
+    """Print and log the result of an attempt to publish a `--part` backup."""
     from bkctl.commands.backup.part_advice import describe_run
 
     report = outcome.report

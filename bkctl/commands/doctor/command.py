@@ -94,7 +94,10 @@ class Hosts(Struct, frozen=True):
         executor: TopologyExecutor,
         is_cancelled: Callable[[], bool],
     ) -> list[StoreCheck]:
-        """Check all stores at once, each on its host; a host that is down is a finding."""
+        """Check all stores for damage at once, each on its host.
+
+        A host that is down is reported in the results, and raises no error.
+        """
         from bkctl.doctor.store_check import StoreCheck, check_store
 
         with phase("checking the files of the stores"):
@@ -107,13 +110,16 @@ class Hosts(Struct, frozen=True):
         ]
 
     def backup_options(self, rescue: Rescue, local: BackupOptions) -> BackupOptions:
-        """Return the backup options `local`, with --topology and --exclude-host for --db."""
+        """Convert the backup options `local`, which use --db, to options that use --topology.
+
+        Stores that the candidate backup `rescue` does not read are listed in --exclude-host.
+        """
         excluded = [*(self.options.exclude_host or ()), *self._left_out(rescue)]
         hosts = replace(self.options, exclude_host=excluded or None)
         return replace(local, db=None, executors=Executors(hosts=hosts), tls=self.tls)
 
     def cluster_of(self, rescue: Rescue) -> RemoteCluster:
-        """Return the cluster with only the stores of `rescue`."""
+        """Return the cluster, limited to the stores that the candidate backup `rescue` reads."""
         from bkctl.remote.topology.selection import select_instances
 
         listed = self.cluster.topology
@@ -193,7 +199,11 @@ def doctor(
 
 
 def _usable_tls(ctx: typer.Context, tls: TlsOptions) -> TlsOptions:
-    """Return `tls`, or no TLS options if they are shared settings whose files cannot be used."""
+    """Return `tls`, or warn and return empty options if the certificate files are unusable.
+
+    That leniency applies to settings that all commands share. If the files were specified for this
+    command, raise UsageError.
+    """
     try:
         tls.make()
     except UsageError as e:
@@ -205,9 +215,10 @@ def _usable_tls(ctx: typer.Context, tls: TlsOptions) -> TlsOptions:
 
 
 def _destination(ctx: typer.Context, storage: str | None, stores: list[Path]) -> str | None:
-    """Return the printed command's --storage, or None if that would reveal a stored secret.
+    """Return the --storage URL for the backup command that `bkctl doctor` recommends.
 
-    The backup then takes the URL from the same environment variable or configuration file.
+    Return None if printing the URL would reveal a stored secret. The backup then takes the URL from
+    the same environment variable or configuration file.
     """
     if storage is None:
         return new_directory("rescued", stores)
@@ -223,9 +234,10 @@ def _examine(
     progress: ProgressMode,
     remote: Hosts | None,
 ) -> tuple[Diagnosis, Restart]:
-    """Check each store, and then try backups of the stores together.
+    """Check each store for damage, and then run trial backups of the stores together.
 
-    The trials do not use the cluster's PD, through which they would resolve locks and hold back GC.
+    Return (the diagnosis, the ways to restart the cluster without a restore). The trials do not use
+    the cluster's PD, through which they would resolve locks and hold back GC.
     """
     from bkctl.doctor.diagnosis import diagnose
     from bkctl.doctor.restart import find_restart

@@ -1,4 +1,4 @@
-"""Turn a rescue into the options of `bkctl backup`, and those options into a command line.
+"""Build the options and the command line of the backup that `bkctl doctor` recommends.
 
 The trial backup and the printed command are made from the same `BackupOptions`.
 """
@@ -30,7 +30,10 @@ _LOCK_WAIT = "10m"
 
 
 def backup_options(rescue: Rescue, access: SourceAccess, store_id: int | None) -> BackupOptions:
-    """Return the backup options for `rescue`; `access` has those that the user specified."""
+    """Return the `bkctl backup` options for `rescue`, a backup that `bkctl doctor` tries.
+
+    `access` has the user's own options for opening the stores.
+    """
     recovery = Recovery.STRICT if access.recovery is Recovery.REBUILD else access.recovery
     stores = [store.options for store in rescue.stores]
     is_running = any(store.is_running for store in rescue.stores)  # Otherwise, it is the default.
@@ -73,7 +76,10 @@ def backup_arguments(options: BackupOptions, storage: str | None) -> list[str]:
 
 
 def export_arguments(options: BackupOptions, to: str) -> list[str]:
-    """Return the arguments of a `bkctl export` that reads the stores as that backup does."""
+    """Return the arguments of a `bkctl export` to `to` that reads the same data as a backup.
+
+    `options` are the options of that backup.
+    """
     # Some options of the two commands have the same name, but different defaults.
     defaults = BackupOptions().values()
     values = {name: value for name, value in options.values().items() if value != defaults[name]}
@@ -121,7 +127,10 @@ _KEPT = {
 
 
 def with_settings(ctx: typer.Context, arguments: Sequence[str]) -> list[str]:
-    """Add --config and --ignore-setting, so that no configured option changes the rescue."""
+    """Return the `arguments` of a recommended command, with --config and --ignore-setting added.
+
+    These keep the configuration file and the environment from changing what the command does.
+    """
     command = arguments[0]
     kept = _KEPT[command] - ctx.meta.get(UNUSABLE, set())
     ignored = [

@@ -23,7 +23,10 @@ _BASE64_KEY = re.compile(r"[A-Za-z0-9+/]{43}|[A-Za-z0-9+/]+=+")
 
 
 class Printed(Struct, frozen=True):
-    """Marks an option whose value is printed as `text(value)`, or omitted if that is None."""
+    """An annotation that controls how an option appears in commands that bkctl prints.
+
+    The value is printed as `text(value)`, which can mask secrets. If that is None, it is omitted.
+    """
 
     text: Callable[[str], str | None]
 

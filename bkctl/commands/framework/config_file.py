@@ -76,9 +76,10 @@ def load_config(ctx: typer.Context, config: Path | None) -> Path | None:
 
 @contextlib.contextmanager
 def ignoring_settings(ctx: Any, command: Any, names: Iterable[str]) -> Iterator[None]:
-    """Hide some options' settings in the file and the environment while `command` is parsed.
+    """Ignore the configured values of the options `names` while `command` is parsed.
 
-    Each of `names` is a comma-separated list of options. Raise UsageError for an unknown one.
+    This covers the configuration file and the environment. Each of `names` is a comma-separated
+    list of options. Raise UsageError for an unknown option.
     """
     known, ignored = _options(command), []
     for name in (
@@ -97,7 +98,7 @@ def ignoring_settings(ctx: Any, command: Any, names: Iterable[str]) -> Iterator[
 
 
 def settings_for(ctx: typer.Context, command: str) -> list[str]:
-    """Return the options of another command that the current file or the environment sets."""
+    """Return the options of `command` that the configuration file or the environment sets."""
     group: Any = ctx.find_root().command
     other = typer.Context(group.get_command(ctx.parent, command), ctx.parent, info_name=command)
     path = ctx.meta.get("bkctl.config")
@@ -151,9 +152,10 @@ def is_typed(ctx: Any, name: str) -> bool:
 
 
 def typed_config(ctx: typer.Context) -> Path | None:
-    """Return the configuration file if the command line names it.
+    """Return the configuration file if --config is on the command line, and otherwise None.
 
-    A printed command must not name a file that was merely found, which is trusted less.
+    A command that bkctl recommends must not pass an automatically found file as --config, because
+    bkctl trusts an explicitly named file more.
     """
     is_named = any(is_typed(each, "config") for each in (ctx, ctx.parent) if each)
     return Path(ctx.meta["bkctl.config"]) if is_named else None
@@ -175,7 +177,9 @@ def value_origin(ctx: Any, name: str) -> str:
 
 
 def skip_unusable(ctx: Any, name: str, error: UsageError) -> None:
-    """Warn that the command continues without the option `name`, or raise its `error`.
+    """Warn that the command continues without the unusable option `name`, or raise `error`.
+
+    Only a setting that all commands share is skipped, and only in commands meant for emergencies.
 
     A setting that all commands share is usually meant for the scheduled jobs. It must not stop a
     command that a person runs in an emergency, perhaps as another user or on a damaged machine.
@@ -238,8 +242,7 @@ def _check_depth(path: Path, text: str) -> None:
 
 
 def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[str, Any]:
-    """Validate the entire configuration file, and return the option values that it sets for the
-    current command.
+    """Validate the entire configuration file, and return its values for the current command.
 
     `document` is the parsed TOML of the file at `path`.
     """
@@ -289,8 +292,7 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
 
 
 def _options_for_key(key: str, value: object, commands: Iterable[dict[str, Any]]) -> dict[str, Any]:
-    """Return the options to validate `key` against, for a key outside any command's section of the
-    configuration file.
+    """Return the options against which to validate a top-level `key` of the configuration file.
 
     Such a key is valid if any bkctl command has an option of that name. `commands` yields one
     dictionary of options per command. Return the first dictionary that has the option. If none has

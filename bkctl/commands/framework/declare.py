@@ -76,7 +76,7 @@ def parse_ts(text: str) -> int:
 
 
 class _StartOfMillisecond(int):
-    """The TSO of a time that was written with milliseconds."""
+    """The first TSO of a millisecond, parsed from a time that the user wrote with milliseconds."""
 
 
 def parse_point(text: str) -> int:
@@ -86,7 +86,11 @@ def parse_point(text: str) -> int:
 
 
 def explain_point(name: str, value: object) -> None:
-    """Say that the value of the option `name` is before the commits that are listed at its time."""
+    """Warn if the time in option `name` excludes the commits made within its own millisecond.
+
+    A time written with milliseconds means the first TSO of that millisecond, so it precedes commits
+    that bkctl lists with the same time. The warning names the TSO that includes them.
+    """
     if isinstance(value, _StartOfMillisecond):
         notify(
             f"{name} {format_ts(value)} is the start of that millisecond. To include the commits "
@@ -95,13 +99,19 @@ def explain_point(name: str, value: object) -> None:
 
 
 def parse_start_ts(text: str) -> int:
-    """Parse an exclusive lower bound. A time with milliseconds includes the commits shown at it."""
+    """Parse the exclusive start of a time range into a TSO.
+
+    If the time is written with milliseconds, the range includes all commits of that millisecond.
+    """
     ts = parse_ts(text)
     return BeforeMillisecond(ts - 1) if ts and names_millisecond(text) else ts
 
 
 def parse_end_ts(text: str) -> int:
-    """Parse an inclusive upper bound. A time with milliseconds includes the commits shown at it."""
+    """Parse the inclusive end of a time range into a TSO.
+
+    If the time is written with milliseconds, the range includes all commits of that millisecond.
+    """
     ts = parse_ts(text)
     return EndOfMillisecond(end_of_millisecond(ts)) if names_millisecond(text) else ts
 

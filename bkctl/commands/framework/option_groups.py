@@ -46,8 +46,7 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
         return found
 
     def compared(self) -> dict[str, object]:
-        """Return the option values that must stay the same when another bkctl process joins or
-        resumes a backup.
+        """Return the option values that must match when another process joins or resumes a backup.
 
         These options are the fields annotated with `COMPARED`. The result maps each option name,
         without the leading dashes, to its value in JSON form. Options that have their default value
@@ -62,8 +61,7 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
 
 
 def flattened(function: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a command function whose parameters include `OptionGroup` objects, so that Typer can
-    call it.
+    """Wrap a command function that has `OptionGroup` parameters, so that Typer can call it.
 
     Typer does not support groups of options. The wrapper therefore has one parameter per option,
     and rebuilds the group objects before it calls `function`.

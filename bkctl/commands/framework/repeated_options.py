@@ -37,7 +37,7 @@ _SELECTING = frozenset(
 
 
 def values_of(option: str, args: Sequence[str]) -> Iterator[str]:
-    """Yield each value that unparsed arguments give to an option."""
+    """Yield each value of `option` in the unparsed command-line arguments `args`."""
     for position, arg in enumerate(takewhile("--".__ne__, args)):
         name, equals, value = arg.partition("=")
         if name == option:
@@ -45,7 +45,11 @@ def values_of(option: str, args: Sequence[str]) -> Iterator[str]:
 
 
 def check_repeated_options(command: Any, args: Sequence[str]) -> None:
-    """Warn about each selecting option of which a value is ignored, or raise UsageError."""
+    """Warn if a single-valued option that selects data is repeated, since only the last counts.
+
+    Raise UsageError instead if the values can only be meant to add up, or if the command would
+    revert the selected rows.
+    """
     single = {name for each in command.params if not each.multiple for name in each.opts}
     repeated = {name for name in single & _SELECTING if len(set(values_of(name, args))) > 1}
     if repeated >= _KEY_RANGE:

@@ -132,7 +132,11 @@ def changes(
 
 
 def _warn_of_gaps(history: History, tables: Sequence[PhysicalTable], *, is_read: bool) -> bool:
-    """Warn about tables whose changes the source does not record, such as imported rows."""
+    """Warn about tables whose changes `history` may lack, and return whether there are any.
+
+    With `is_read`, the changes have been read, and the warnings concern rows ingested by an import.
+    Without it, they concern tables that the source does not fully record.
+    """
     from bkctl.history.model import HasGaps
 
     if not isinstance(history, HasGaps):
@@ -191,7 +195,10 @@ def _check_destination(to: str, sources: HistorySources) -> StorageSpec:
 
 
 def _tables_named_by(row: str | None) -> TableFilter | None:
-    """Return a filter for the tables that a row's key may name, or None if it has no name."""
+    """Return a filter that selects the table named in a row key such as `shop.orders_r7`.
+
+    Return None if `row` contains no table name.
+    """
     from bkctl.tidb.schema.named_keys import filter_for
 
     return filter_for([row.strip()]) if row and is_named(row, KeyFormat.HEX) else None

@@ -45,14 +45,15 @@ _LARGEST = "largest:"
 
 
 class TransactionStart(int):
-    """The start of a time range that is the oldest selected ID.
+    """A start timestamp that defaults to the oldest transaction ID (start_ts) in --txn.
 
-    Only the commits must be in the range, so it may start later if the source does.
+    Only the transactions' commits must be in the time range, so the range may start later if the
+    available history does.
     """
 
 
 class TransactionNotFoundError(UsageError):
-    """A selected transaction is not in the history. `oldest` is the lowest ID of those missing."""
+    """A transaction in --txn is not in the history; `oldest` is the lowest missing ID."""
 
     oldest = 0
 
@@ -111,7 +112,7 @@ class Selection(OptionGroup, frozen=True, dict=True):
 
     @cached_property
     def txns(self) -> frozenset[int]:
-        """The IDs of the selected transactions, or no IDs if the time range alone selects."""
+        """The transaction IDs from --txn; empty if only a time range was specified."""
         return transaction_ids(self.txn_values or ())
 
     def checked_start(self) -> int:
@@ -131,14 +132,17 @@ class Selection(OptionGroup, frozen=True, dict=True):
         return start
 
     def check_source(self, *, is_net: bool) -> None:
-        """Raise UsageError if a transaction is selected, but the source has no transactions."""
+        """Raise UsageError if --txn is set, but the source records no individual transactions.
+
+        `is_net` means that the source has only the net changes between backups.
+        """
         if is_net and self.txns:
             raise UsageError(
                 "--txn: backups have no history of transactions; add --log, or use --pd or --db"
             )
 
     def check_found(self, found: Set[int], end_ts: int) -> None:
-        """Raise UsageError with the selected IDs that are not in `found`, if there are any."""
+        """Raise UsageError if any transaction ID from --txn is not in `found`."""
         if missing := sorted(self.txns - found):
             error = TransactionNotFoundError(
                 f"--txn {', '.join(map(str, missing))}: no such transaction has changed the "

@@ -85,11 +85,11 @@ class HistorySources(OptionGroup, frozen=True):
 def open_history(
     sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None = None
 ) -> Iterator[History]:
-    """Yield the history of (`start_ts`, `end_ts`] from the source that the options select.
+    """Open the source that the options select, and yield its row changes in (start_ts, end_ts].
 
-    An `end_ts` of None means the newest time that the source has. Any other must not be before
-    `start_ts`. If the source starts later than a `TransactionStart`, so does the history. `rules`
-    are those of --filter, for which filtered backups can be enough.
+    `end_ts` must not be before `start_ts`; None means the newest time that the source has. If
+    `start_ts` was derived from --txn, the history may start later, where the source does. `rules`
+    are the values of --filter, so that backups of only those tables can be used.
     """
     sources = _without_overridden(sources)
     with contextlib.ExitStack() as stack:
@@ -143,7 +143,10 @@ def open_remains(sources: HistorySources, start_ts: int, safe_point: int) -> Ite
 
 
 def _before_source(missing: TransactionNotFoundError, start_ts: int, *, is_gc: bool) -> UsageError:
-    """Return the error for a missing transaction that began before the source's `start_ts`."""
+    """Return the error for a transaction that may have committed before the history starts.
+
+    `start_ts` is the start of the history, and `is_gc` means that it is the GC safe point.
+    """
     cause = (
         f"{missing}. Transaction {missing.oldest} may have been committed before the source starts "
         f"at {format_ts(start_ts)}"
@@ -165,7 +168,10 @@ def _warn_near_safe_point(history: History) -> None:
 
 
 def _latest_start(start_ts: int, end_ts: int | None) -> int:
-    """Return the latest time at which a source can start, and still have what the user selected."""
+    """Return the latest TSO at which a history can start, and still have the selected commits.
+
+    If `start_ts` is a transaction's ID, the result is later, because only its commit is needed.
+    """
     latest = int(start_ts)
     if isinstance(start_ts, TransactionStart):
         latest += _LONGEST_TRANSACTION
@@ -305,10 +311,10 @@ def _backup_history(
 
 @contextlib.contextmanager
 def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> Iterator[History]:
-    """Yield the log's history, continued after its checkpoint by the cluster's if --pd is set.
+    """Yield the row changes in a log backup, followed with --pd by the cluster's newer changes.
 
-    As long as the cluster has the entire time range, it is the only source, because it also has the
-    rows that were ingested or are outside the filter of the log's task.
+    If the cluster still has the entire time range, it is the only source, because it also has the
+    rows that were ingested or are outside the table filter of the log backup task.
     """
     from bkctl.history.sources.joined import JoinedHistory
     from bkctl.history.sources.log import log_history
@@ -359,7 +365,10 @@ def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
 def _after_log(
     sources: HistorySources, log: LogBackup, start_ts: int, end_ts: int | None
 ) -> Iterator[History]:
-    """Yield the cluster's history from `start_ts`, after checking that it is the log's cluster."""
+    """Yield the running cluster's row changes from `start_ts`, to continue the log backup `log`.
+
+    First check that the log backup belongs to that cluster.
+    """
     with contextlib.ExitStack() as stack:
         try:
             history = stack.enter_context(_cluster_history(sources, start_ts, end_ts))

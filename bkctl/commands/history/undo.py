@@ -222,7 +222,11 @@ def _plan_exactly(
     fill: Callable[[UndoPlan, History], str],
     hold: UndoHold,
 ) -> str:
-    """Fill `plan` from a complete history, and return its title."""
+    """Fill the undo `plan` from a source that still has every version in the time range.
+
+    Return a sentence that says what the plan reverts. `fill` adds the rows, and `hold` keeps GC
+    from removing their versions afterwards.
+    """
     from bkctl.history.sources.stores import StoreHistory
 
     start_ts, recently = selection.checked_start(), parse_timestamp("-10s")

@@ -1,4 +1,4 @@
-"""Hold GC back from the review of an undo until the undo is complete."""
+"""Hold back GC from the time when `bkctl undo` prints its SQL until the undo is applied."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ _MINUTES = 60
 
 
 class UndoHold:
-    """A service GC safe point that is renewed until `stack` ends, and lasts for an hour more.
+    """A service GC safe point that keeps the old row versions between runs of `bkctl undo`.
 
-    It is named after the selection, so that a later run renews or removes the same one.
+    It is renewed until `stack` closes, and expires an hour later. Its service ID is derived from
+    the selected transactions, so that a later run renews or removes the same safe point.
     """
 
     def __init__(self, selection: Selection, stack: contextlib.ExitStack) -> None:
@@ -32,7 +33,7 @@ class UndoHold:
         self._hold: GcHold | None = None
 
     def take_over(self, history: History) -> None:
-        """Continue to hold back GC after the history closes, if the history holds it back now."""
+        """Extend the service GC safe point of `history`, if it has one, beyond its closing."""
         if not isinstance(history, Collected):
             return
         self._is_needed = True
@@ -47,7 +48,10 @@ class UndoHold:
         self._hold, self._is_needed = None, False
 
     def announce(self) -> list[tuple[str, str]]:
-        """Log whether GC is held back. Return the service ID and the end of the hold, if it is."""
+        """Tell the user whether GC is held back for the undo, and for how long.
+
+        Return [(service ID, expiry time)] of the service GC safe point, or [] if none is set.
+        """
         if self._hold is None:
             if self._is_needed:
                 log.warning(

@@ -1,4 +1,4 @@
-"""Plan the review of an undo that GC has passed, from the versions that remain in the stores."""
+"""Plan an undo of changes older than the GC safe point, from the versions left in the stores."""
 
 from __future__ import annotations
 
@@ -108,7 +108,10 @@ def _list_rows_without_past(
 def _name_largest(
     plan: UndoPlan, history: History, tables: Sequence[PhysicalTable], end_ts: int
 ) -> None:
-    """Log the IDs that can narrow a time range, which bkctl changes no longer lists."""
+    """Log the IDs of the largest transactions in an undo plan, for use with --txn.
+
+    The user cannot get them from `bkctl changes`, because GC has passed them.
+    """
     from bkctl.history.changes import read_changes
     from bkctl.history.summary import Transactions
 

@@ -38,7 +38,10 @@ def check_without_log(fill_from: str | None, log_url: str | None) -> None:
 
 
 def locate_older(fill_from: str, own: StorageSpec) -> tuple[StorageSpec, str | None]:
-    """Return the repository that --fill-from selects, and the backup's name if it has one."""
+    """Parse --fill-from into (repository, backup name or None).
+
+    The value is either the name of a backup in the repository `own`, or a storage URL.
+    """
     from bkctl.storage.url import open_storage
 
     if "/" not in fill_from:
@@ -50,7 +53,10 @@ def locate_older(fill_from: str, own: StorageSpec) -> tuple[StorageSpec, str | N
 
 @contextmanager
 def filled(request: FillRequest) -> Iterator[Filled]:
-    """Yield the backup that has the lost keys filled in, and warn about those that stay lost."""
+    """Yield a temporary backup in which lost keys are filled in from an older backup.
+
+    Warn about the keys that stay lost.
+    """
     from bkctl.pitr.replay.fill import filling
 
     with filling(request) as result:

@@ -48,8 +48,7 @@ class GarbageCollection(OptionGroup, frozen=True):
     ] = None
 
     def safe_point(self, cluster: OnlineCluster | None, *, pd_has_other_use: bool) -> int | None:
-        """Return the cluster's GC safe point: --gc-safe-point if it is set, or else the value in
-        PD.
+        """Return the cluster's GC safe point from --gc-safe-point, or else from PD.
 
         Return None if neither --gc-safe-point nor --pd is set. Raise UsageError if both are set,
         since --pd would have no effect. Pass `pd_has_other_use=True` to allow both when the backup
@@ -67,8 +66,7 @@ class GarbageCollection(OptionGroup, frozen=True):
         return fetch_gc_safe_point(cluster.pd, cluster.tls)
 
     def hold(self, cluster: OnlineCluster | None) -> GcHold | None:
-        """Return a `GcHold`, which stops TiKV's GC from removing versions that the backup still
-        needs.
+        """Return a `GcHold`, which stops GC from removing versions that the backup still needs.
 
         It does so by registering a service GC safe point in PD. Return None, leaving GC alone, if
         --pd is not set, --gc-safe-point is set, or --gc-ttl is 0. Raise UsageError if --gc-ttl is

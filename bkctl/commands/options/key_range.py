@@ -151,14 +151,16 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
             self.window()
 
     def window_among(self, names: NamedKeys) -> tuple[bytes, bytes]:
-        """Return the range of transactional keys, looking up any table names in `names`."""
+        """Return the (start, end) keys that the options select, for transactional data.
+
+        `names` resolves the table names in --start-key and --end-key.
+        """
         if self.named:
             return self.resolve_named_range(names)
         return self.window_of(None, None, is_raw=False)
 
     def window_of(self, pd: str | None, tls: Tls | None, *, is_raw: bool) -> tuple[bytes, bytes]:
-        """Parse --start-key and --end-key into unencoded keys, and add the prefix of --keyspace if
-        it is set.
+        """Parse --start-key and --end-key into unencoded keys, with the prefix of any --keyspace.
 
         `pd` and `tls` are used to look up a keyspace name in PD. `is_raw` selects the RawKV prefix
         instead of the transactional one.
@@ -171,8 +173,7 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
         )
 
     def window_reader(self, *, is_raw: bool) -> WindowReader | None:
-        """Return a function that converts table names in --start-key and --end-key into a key
-        range.
+        """Return a function that turns table names in --start-key and --end-key into a key range.
 
         The function looks the names up in a store's table schemas. Return None if neither key
         contains a table name.

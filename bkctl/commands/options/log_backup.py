@@ -89,7 +89,7 @@ class LogOptions(OptionGroup, frozen=True):
         return parse_storage_option(self.log_url)
 
     def keys(self) -> LogKeys:
-        """Return the keys that the options specify. Raise UsageError if one is invalid."""
+        """Return the log backup's decryption keys; raise UsageError if a key is invalid."""
         from bkctl.pitr.log.keys import LogKeys
 
         return LogKeys(self._data_key(), self._master_key())

@@ -55,7 +55,7 @@ class SstFiles(OptionGroup, frozen=True):
     ] = "144MiB"
 
     def format(self) -> SstFormat:
-        """Return the settings of the files, or raise UsageError if they are invalid."""
+        """Return the SST files' compression and size limit; raise UsageError if invalid."""
         from bkctl.sst.write.writer import Compression, SstFormat
 
         compression = Compression(self.compression, self.compression_level, self.recompress)

@@ -56,8 +56,7 @@ def naming_region_map(choice: str) -> Iterator[None]:
 def region_map_loader(
     choice: str, store_id: int | None = None, pd: str | None = None, tls: Tls | None = None
 ) -> Callable[[RegionRecordSource], tuple[RegionMap, list[SkippedRegion]]]:
-    """Return a function that loads the list of Regions from the source in `choice`, the value of
-    --region-map.
+    """Return a function that loads the Regions from `choice`, the value of --region-map.
 
     The function takes the open TiKV store, and returns the same tuple as `load_region_map`. It
     reloads the list on every call, unless the source is a pipe, which can be read only once.

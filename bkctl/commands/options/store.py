@@ -193,7 +193,11 @@ class SourceAccess(OptionGroup, frozen=True):
     def with_proofs(
         self, stores: Sequence[SourceOptions], pd: str | None, tls: Tls | None
     ) -> list[SourceOptions]:
-        """Return `stores` so that the cluster at `pd`, if any, spares the reading of their logs."""
+        """Return the settings `stores`, changed so that running stores can skip their Raft logs.
+
+        The cluster at `pd` is instead asked to confirm that each replica is up to date, and may
+        flush memtables to shorten the WAL. Without `pd`, the settings are unchanged.
+        """
         if pd is None:
             return list(stores)
         from bkctl.source.prover import ClusterProver
@@ -202,7 +206,10 @@ class SourceAccess(OptionGroup, frozen=True):
         return [replace(each, prover=prover) for each in stores]
 
     def proving(self, request: SourceRequest) -> SourceRequest:
-        """Do as `with_proofs` does, for the stores and the running cluster of `request`."""
+        """Return `request`, changed so that running stores can be read without their Raft logs.
+
+        The request's cluster, if any, is instead asked to confirm that each replica is up to date.
+        """
         if (cluster := request.cluster) is None:
             return request
         first, *others = self.with_proofs(
@@ -219,8 +226,7 @@ class SourceAccess(OptionGroup, frozen=True):
         salvages: bool = False,
         store_id: int | None = None,
     ) -> list[SourceOptions]:
-        """Return the settings for opening each TiKV store in `stores`, a list of paths or glob
-        patterns.
+        """Return the settings for opening each TiKV store in `stores` (paths or glob patterns).
 
         - `name`: the option that supplied the paths, for use in messages.
         - `api_version`: the value of --api-version as a number, or None to read it from the store.
@@ -321,9 +327,7 @@ def check_comparable(stores: Sequence[SourceOptions]) -> None:
 
 
 def check_region_map(choice: str) -> None:
-    """Raise UsageError unless --region-map is `store`, the only value allowed
-    with several stores.
-    """
+    """Raise UsageError unless --region-map is `store`, as reading several stores requires."""
     if choice != "store":
         raise UsageError(
             "when several stores are read, Regions must come from the stores' own records; "

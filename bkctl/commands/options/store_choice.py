@@ -21,7 +21,11 @@ _Group = TypeVar("_Group", bound=OptionGroup)
 
 
 def overridden_options(ctx: typer.Context) -> frozenset[str]:
-    """Return the names of the options to ignore: either `topology`, or those that it excludes."""
+    """Return the options to ignore if both --topology and a conflicting option are set.
+
+    The command line overrides the environment, which overrides the configuration file. The result
+    is either `topology`, or the names of the conflicting options.
+    """
 
     def rank(name: str) -> int:
         source = ctx.get_parameter_source(name)

@@ -70,7 +70,7 @@ class TidbLogin(OptionGroup, frozen=True):
     ] = None
 
     def server(self, address: str) -> SqlServer:
-        """Describe the server at `address`, or raise UsageError if an option is invalid."""
+        """Return the login settings for TiDB at `address`; raise UsageError if invalid."""
         tls = make_tls(self.tidb_ca, self.tidb_cert, self.tidb_key, "--tidb-")
         return SqlServer.at(address, self.tidb_user, self.password(), tls)
 

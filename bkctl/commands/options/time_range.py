@@ -66,9 +66,7 @@ class Window(OptionGroup, frozen=True, dict=True):
 
     @property
     def ends_by_clock(self) -> bool:
-        """Whether --end-ts is omitted, `now` or a relative time, and so depends on this machine's
-        clock.
-        """
+        """Whether --end-ts depends on the local clock: it is omitted, `now` or relative."""
         return self.end_ts is None or isinstance(self.end_ts, FromClock)
 
     def check(self, end: int | None = None) -> None:
@@ -84,7 +82,7 @@ class Window(OptionGroup, frozen=True, dict=True):
             )
 
     def explain_end(self) -> None:
-        """Say that a backup lacks the commits that are listed at the time of its --end-ts."""
+        """Warn if --end-ts has milliseconds, as commits within that millisecond are left out."""
         explain_point("--end-ts", self.end_ts)
 
     def warn_of_future(self) -> None:

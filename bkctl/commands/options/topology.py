@@ -130,10 +130,11 @@ class TopologyOptions(OptionGroup, frozen=True):
         jobs: int | None = None,
         **conflicting: object,
     ) -> RemoteCluster | None:
-        """Return the cluster whose stores are to be read with `access`, as `cluster` does.
+        """Return the cluster of --topology for a command that reads its stores, or None.
 
-        `conflicting` has the values of the command's own options that cannot be used with
-        --topology, by name. Raise UsageError if one of them is set, or such an option of `access`.
+        Raise UsageError if an option is set that cannot be used with --topology. Such options are
+        looked for in `access`, and in `conflicting`, which has the command's own option values by
+        name.
         """
         values = access.values() | conflicting
         for name, reason in _INSTEAD.items():
@@ -251,7 +252,11 @@ def remote_workers(
 def host_workers(
     cluster: RemoteCluster, storage: StorageSpec, required_modules: Sequence[str] = ()
 ) -> Iterator[HostPool]:
-    """Do as `remote_workers` does, for work on the backups in `storage`, which opens no store."""
+    """Return a context manager that starts workers on the cluster's hosts to read backups.
+
+    They access `storage`, and open no TiKV store. `required_modules` are the optional libraries
+    that they need.
+    """
     with (
         remote_workers(cluster, storage, required_modules) as executor,
         executor.without_stores(cluster.work_dir) as pool,

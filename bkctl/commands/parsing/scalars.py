@@ -45,8 +45,7 @@ class _FastCoercion:
     """
 
     def coerce(self, value: Any, param: Any, ctx: Any) -> Any:
-        """Convert the text of the command-line option or argument `param` to the type that it is
-        declared with.
+        """Convert the text of the command-line option or argument `param` to its declared type.
 
         Simple values are converted here, and all others by Typer. Raise `typer.BadParameter` if the
         value is invalid.

@@ -58,7 +58,10 @@ def without_secrets(url: str) -> str:
 
 
 def _is_misleading(path: str) -> bool:
-    """Return whether a path seems to mean another place, and has no backups if taken literally."""
+    """Return whether a local path looks like a remote location, or has an unexpanded ~ or $.
+
+    Return False if a directory with that literal name already holds backups.
+    """
     if not (path.startswith("~") or "$" in path or _REMOTE.match(path)):
         return False
     markers = ("backupmeta", "*/backupmeta", "*/backup.lock")

@@ -198,9 +198,10 @@ def open_reader(
     *,
     skips_damaged: bool | None = None,
 ) -> Iterator[ChainReader]:
-    """Open the selected backup chain, and warn about the backups that were skipped for it.
+    """Open the selected backup chain, and yield its reader; warn about skipped backups.
 
-    --log is applied to the key range that `window` returns; see `replayed` for `skips_damaged`.
+    With --log, the log backup is first applied to the key range that the function `window` returns.
+    `skips_damaged` is the value of --skip-damaged, or None if the command has no such option.
     """
     from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage

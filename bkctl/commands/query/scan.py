@@ -192,7 +192,7 @@ class _LimitedScan:
 
     @cached_property
     def tables(self) -> TablesByKey:
-        """The lookup of the tables that lost keys belong to."""
+        """A lookup of tables by key range, used to name the tables that have lost keys."""
         from bkctl.repository.read.lost_keys import TablesByKey
         from bkctl.tidb.schema.table_names import TableNames
 
@@ -200,7 +200,7 @@ class _LimitedScan:
         return TablesByKey.named(None if is_raw else TableNames.of(self._reader.tables()))
 
     def load_names(self, *keys: bytes) -> None:
-        """Look up the tables of keys that a message will show, if the user wrote table names."""
+        """Load the table names for the keys in messages, if the user's keys named tables too."""
         for table_id in filter(None, map(table_of, keys if self._has_names else ())):
             self._reader.table(table_id)
 
@@ -212,9 +212,7 @@ class _LimitedScan:
         return self._reader.uncertain(KeySet.of([KeyRange(self._start, end)]))
 
     def not_covered(self) -> KeySet:
-        """Return the scanned key ranges that were not included in any backup of
-        the backup chain.
-        """
+        """Return the scanned key ranges that no backup of the backup chain includes."""
         from bkctl.keys import KeyRange
 
         missing = self._reader.not_covered(self._start, self._end)

@@ -115,8 +115,7 @@ def copy(
 
 
 def _record_outcome(document: object, result: CopyResult) -> None:
-    """Log whether each backup was copied, and record the totals for the user's hooks and the
-    metrics file.
+    """Log whether each backup was copied, and record the totals for hooks and the metrics file.
 
     `document` is the command's JSON output.
     """

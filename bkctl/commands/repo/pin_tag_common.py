@@ -31,8 +31,7 @@ def mark(
     as_json: bool,
     wait_lock: int | None = None,
 ) -> None:
-    """Update the tags or the pinned (protected from deletion) state of the named backups, and print
-    the new state.
+    """Update and print the named backups' tags or pinned (protected from deletion) state.
 
     `change` is a function that takes a backup's current pinned state and tags, and returns the new
     ones. Every backup must exist and be complete; otherwise none is changed.

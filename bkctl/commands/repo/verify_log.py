@@ -36,9 +36,10 @@ def with_comparisons(
     against: Against | None,
     replicas: ReplicaCheck | None,
 ) -> Verification:
-    """Compare a verified log with the backups `names`, and with the stores `against`.
+    """Compare a verified log backup with the backups `names`, and with the stores `against`.
 
-    An empty `names` stands for the newest backup that the log reaches, and None for all of them.
+    Return its verification result `found`, with the differences added. An empty `names` selects the
+    newest backup within the log's time range, and None selects all such backups.
     """
     if found.log_range is None:
         return found  # The damage has been reported.

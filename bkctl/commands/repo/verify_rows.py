@@ -31,7 +31,11 @@ def with_row_check(
     workers: VerifyWorkers,
     work_dir: Path | None,
 ) -> Verification:
-    """Check the rows of a verified backup's chain, unless its files are corrupt or unread."""
+    """Check a backup's rows and indexes, and add the result to its verification `found`.
+
+    The check covers the entire backup chain. It is skipped if the files are corrupt or were not
+    read.
+    """
     if found.damages or found.errors:
         return found
     # With hosts, local workers are not started in advance.

@@ -33,7 +33,10 @@ AGAINST_CLUSTER = "(the topology)"
 
 
 class ComparedStores(Struct, frozen=True):
-    """The stores to compare with, if any, their TiUP cluster, and the name of their Region map."""
+    """The stores with which `bkctl verify` compares backups, if any.
+
+    It also holds their TiUP cluster, and the name of their Region map for messages.
+    """
 
     against: Against | None
     remote: RemoteCluster | None
@@ -44,7 +47,11 @@ class ComparedStores(Struct, frozen=True):
     def reached(
         self, spec: StorageSpec, log: StorageSpec | None
     ) -> Iterator[tuple[Against | None, BackupHosts | None]]:
-        """Yield the stores and the cluster's hosts, which can read the repository and the log."""
+        """Start the workers of --topology; yield (stores to compare with, hosts to read backups).
+
+        The hosts get access to the repository `spec` and the log backup `log`. Without a topology,
+        the hosts are None.
+        """
         remote, against = self.remote, self.against
         if remote is None:
             yield against, None
@@ -57,7 +64,10 @@ class ComparedStores(Struct, frozen=True):
 
 
 def _no_stores(ctx: typer.Context, options: VerifyOptions) -> ComparedStores:
-    """Return no stores for --no-against, and the hosts if --topology is on the command line."""
+    """Return the settings for --no-against, which compares the backups with no store.
+
+    If --topology is on the command line, its hosts still read the backup files.
+    """
     if ctx.params.get("against") and not value_origin(ctx, "against"):
         raise UsageError("--against and --no-against cannot be used together; remove one of them")
     forget_stores(ctx)

@@ -124,7 +124,11 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
 def _into_running_cluster(
     options: RestoreOptions, into: ClusterRequest, empty_indexes: frozenset[tuple[int, int]]
 ) -> int:
-    """Restore new tables, new versions of keys or the keys themselves, and return the exit code."""
+    """Restore into a running cluster in the mode that the options select; return the exit code.
+
+    --tidb creates new tables, and --as-new writes with a new commit timestamp. Otherwise the keys
+      are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`.
+    """
     tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
     if tidb.tidb is not None:
         return into_tidb(
@@ -168,10 +172,10 @@ def _target_pd(ctx: typer.Context, pd: str | None, to: Path | None) -> str | Non
 def with_target_hosts(
     ctx: typer.Context, options: RestoreOptions
 ) -> tuple[RestoreOptions, RemoteCluster | None]:
-    """Return the options with the topology's PD and certificates, and the hosts of --topology.
+    """Return (the options with PD and certificates from --topology, that cluster or None).
 
-    Like --pd, only a topology on the command line counts: a configured one is the cluster that is
-    backed up. So are the configured hosts of --exclude-host.
+    As with --pd, only a --topology or --exclude-host on the command line counts. Configured values
+    describe the cluster that is backed up, not the target of the restore.
     """
     hosts, fetching = options.hosts, options.fetching
     if hosts.topology is None or value_origin(ctx, "topology"):
@@ -244,7 +248,10 @@ def with_older_keys(
 def with_log(
     request: RestoreRequest, options: RestoreOptions, tls: Tls | None
 ) -> Iterator[tuple[RestoreRequest, frozenset[tuple[int, int]]]]:
-    """Apply the log, and yield the request that restores the result and the indexes to rebuild."""
+    """Apply the log backup (--log) to its base backup, producing a temporary backup.
+
+    Yield (the request that restores the temporary backup, the indexes that TiDB must rebuild).
+    """
     from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
 
     cluster, keys, has_tidb = options.cluster, options.keys, options.tidb.tidb is not None

@@ -1,4 +1,4 @@
-"""Report the lost, uncertain and older keys of a restore, and the repair of its tables."""
+"""Report the keys that a restore lacks or that may be outdated, and how to repair the tables."""
 
 from __future__ import annotations
 
@@ -68,9 +68,10 @@ def report_corruption(request: RestoreRequest, findings: tuple[Finding, ...]) ->
 
 
 def ranges_document(plan: RestorePlan) -> dict[str, object]:
-    """Return the JSON fields `lost`, `uncertain` and `older`, those that are not empty.
+    """Return a restore's non-empty JSON fields `lost`, `uncertain` and `older`.
 
-    The keys whose changes a damaged log may lack are in both `lost` and `uncertain`.
+    They list the key ranges that are missing, possibly outdated, and filled in from an older
+    backup. Keys whose changes a damaged log backup may lack are in both `lost` and `uncertain`.
     """
     from bkctl.repository.read.chain_damage import keys_of
 
@@ -85,7 +86,10 @@ def ranges_document(plan: RestorePlan) -> dict[str, object]:
 
 
 def print_ranges(page: Page, plan: RestorePlan) -> None:
-    """Print the lost, uncertain and older key ranges, with their tables and rows."""
+    """Print the key ranges that are lost, possibly outdated, or taken from an older backup.
+
+    Each range is shown with its tables and rows.
+    """
     from bkctl.ui.reports.lost_rows import row_lines
 
     tables = tables_by_key()

@@ -159,7 +159,10 @@ def _with_remote_stores(options: ExportOptions) -> tuple[ExportOptions, RemoteCl
 def _reading_hosts(
     options: ExportOptions, cluster: RemoteCluster | None, folder: StorageSpec
 ) -> contextlib.AbstractContextManager[BackupHosts | None]:
-    """Return the hosts that may export a backup to `folder`, or None if there is no such work."""
+    """Return a context manager for the cluster's hosts, which export a backup to `folder`.
+
+    It yields None without a cluster, and in a dry run.
+    """
 
     if cluster is None or options.dry_run:
         return contextlib.nullcontext()
@@ -219,8 +222,9 @@ def _write(
 
 
 def exit_code(report: ExportReport) -> int:
-    """Return the exit code of `bkctl export`: 0 if the export is complete, or the code for the kind
-    of failure or missing data in `report`.
+    """Return the exit code of `bkctl export`, which is 0 if the export is complete.
+
+    Any other code indicates the kind of failure or missing data in `report`.
     """
     kinds = {failure.kind for failure in report.failures}
     if kinds == {KeyIsLockedError.kind}:

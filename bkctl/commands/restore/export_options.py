@@ -222,7 +222,10 @@ class ExportOptions(OptionGroup, frozen=True):
     output: Output = Output()
 
     def request(self) -> ExportRequest:
-        """Return what to write and how, whatever the source; raise UsageError if it is invalid."""
+        """Return the export's output settings; raise UsageError if an option is invalid.
+
+        They are the same for an export from a backup and from stores.
+        """
         files, jobs = self.files, bounded_jobs(self.jobs)
         to = required("--to", files.to)
         try:

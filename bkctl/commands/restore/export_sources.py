@@ -119,7 +119,7 @@ def open_chain_contents(
 def _resumed_point(
     destination: Destination, name: str | None, at: int | None
 ) -> tuple[str | None, int | None]:
-    """Return the base backup and the time to export; by default, the interrupted export's."""
+    """Return (base backup name, TSO) to export; both default to the interrupted export's."""
     saved = destination.saved_settings()
     chain, end_ts = saved.get("backups"), saved.get("end_ts")
     if name is None and isinstance(chain, list) and len(chain) > 1:

@@ -139,7 +139,7 @@ class RestoreOptions(OptionGroup, frozen=True):
     output: Output = Output()
 
     def check(self) -> None:
-        """Raise UsageError for options that conflict, whatever the target."""
+        """Raise UsageError for option conflicts that do not depend on the restore's target."""
         at = self.backups.at if self.log_backup.log_url is None else None
         if sum(choice is not None for choice in (self.backup, self.name, at)) > 1:
             raise UsageError("NAME, --name and --at cannot be used together; specify only one")

@@ -25,8 +25,9 @@ _NOT_IN_BACKUPS = (
 
 
 def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
-    """Yield an error message for each TiDB setting, such as a placement policy or resource group,
-    that could not be restored to PD.
+    """Yield an error message for each TiDB setting that could not be restored to PD.
+
+    Examples of such settings are placement policies and resource groups.
     """
     for each in report.select(SettingStatus.FAILED):
         remedy = "" if dry_run else " Before you start TiDB, repeat the command with --resume."
@@ -34,8 +35,7 @@ def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
 
 
 def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
-    """Yield warnings about TiDB settings, such as TiFlash replicas or table TTL, that need the
-    user's attention after a restore.
+    """Yield warnings about TiDB settings to check after a restore, such as TiFlash replicas or TTL.
 
     Settings that PD rejected are reported by `describe_failures` instead.
     """
@@ -78,8 +78,9 @@ def build_document(report: SettingsReport, *, dry_run: bool) -> dict[str, object
 
 
 def print_report(page: Page, report: SettingsReport, *, dry_run: bool) -> None:
-    """Print which TiDB settings, such as placement policies, were restored to PD, and the SQL that
-    the user must run to restore the others.
+    """Print which TiDB settings, such as placement policies, were restored to PD.
+
+    Also print the SQL that the user must run to restore the remaining settings.
     """
     done, verb = (
         (SettingStatus.PLANNED, "would be restored")

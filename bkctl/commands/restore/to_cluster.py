@@ -150,8 +150,7 @@ class IntoCluster(OptionGroup, frozen=True):
 def record_restore_result(
     document: object, plan: RestorePlan, findings: Sequence[Finding], failures: Sequence[str] = ()
 ) -> None:
-    """Record a restore's result, so that the user's hooks and the metrics file receive it when the
-    command ends.
+    """Record a restore's result, which hooks and the metrics file receive when the command ends.
 
     `document` is the command's JSON output. `findings` describe corruption in the backup, and
     `failures` are the messages of other errors.

@@ -48,7 +48,10 @@ def reading_hosts(
     required_modules: Sequence[str] = (),
     priority: Priority = Priority.AUTO,
 ) -> Iterator[BackupHosts | None]:
-    """Log in to a cluster's hosts for work on backups, and yield them; without one, yield None."""
+    """Log in to the hosts of `cluster`, and yield workers there that read backups.
+
+    Yield None if `cluster` is None.
+    """
     if cluster is None:
         yield None
         return
@@ -68,7 +71,8 @@ def backup_hosts(
 ) -> contextlib.closing[BackupHosts]:
     """Return a context manager for the hosts that read backups.
 
-    With `warns`, it is a warning and not a notice if this machine has to read them instead.
+    If this machine has to read the backups instead, a message is logged: as a warning with `warns`,
+    and otherwise as a notice.
     """
     from bkctl.remote.topology.backup_hosts import BackupHosts
 

@@ -33,8 +33,7 @@ FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 
 
 class Watchers(Struct, frozen=True):
-    """The settings for reporting a command's result to the metrics file and to the user's
-    --on-success and --on-failure shell commands.
+    """The settings for reporting a command's result to the metrics file and the user's hooks.
 
     - `command`: the bkctl command's name, which is the prefix of the metric names.
     - `hooks`: the values of --metrics-file, --on-success and --on-failure.
@@ -53,8 +52,7 @@ class Watchers(Struct, frozen=True):
 
 
 class OutcomeReporter:
-    """A reporter that writes a bkctl command's result to the metrics file and passes it to the
-    user's --on-success or --on-failure shell command.
+    """Passes a command's result to the metrics file and the --on-success or --on-failure hook.
 
     The bkctl command assigns its result to `report`. If it raises an error before doing so,
     `failed(error)` is called to build the report. A run that had nothing to do sets `is_skipped`,
@@ -173,9 +171,7 @@ def watched(watchers: Watchers, failed: FailedReport) -> Iterator[OutcomeReporte
 
 
 def as_bkctl_error(error: BaseException | None) -> BkctlError:
-    """Convert the exception that ended a command into a `BkctlError`, so that the user's hooks and
-    the metrics file can report it.
-    """
+    """Convert the exception that ended a command into a `BkctlError`, for hooks and metrics."""
     if isinstance(error, BkctlError):
         return error
     if isinstance(error, KeyboardInterrupt):

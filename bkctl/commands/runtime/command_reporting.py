@@ -28,8 +28,9 @@ _META = "bkctl.watchers"
 
 
 class _CurrentRun:
-    """Process-wide storage for the running command's result, which the user's hooks and the metrics
-    file receive when the command ends.
+    """Process-wide storage for the running command's result.
+
+    The user's hooks and the metrics file receive that result when the command ends.
     """
 
     outcome = CommandOutcome("", "")
@@ -126,9 +127,7 @@ def _keep(ctx: Any, param: Any, value: Any) -> Any:
 
 
 def watch_options(hooks: Hooks) -> None:
-    """Declare the hook and metrics options for Typer, which reads only this
-    function's signature.
-    """
+    """Declare the hook and metrics options for Typer, which reads only this signature."""
 
 
 def with_watch_options(command: Any, empty_app: typer.Typer) -> Any:

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 def record_corrupt_files(repository: StorageSpec, files: Iterable[tuple[str, str]]) -> None:
-    """Record corrupt `files`, each as BACKUP/FILE with a description; not in a dry run."""
+    """Record in the repository that backup `files` are corrupt, unless this is a dry run.
+
+    Each file is named as BACKUP/FILE, and comes with a description of the damage.
+    """
     from bkctl.repository.catalog.checks import NOT_RECORDED, CheckRecords, FindingKind, OpenFinding
     from bkctl.repository.catalog.listing import read_catalog
     from bkctl.storage.url import open_storage

@@ -35,9 +35,7 @@ def bounded_jobs(requested_jobs: int | None, default: int | None = None) -> int:
 
 
 def with_job_count_notice(listener: Listener, requested_jobs: int | None) -> Listener:
-    """Extend a progress listener to log a notice if --jobs asks for more workers than there are key
-    ranges to process.
-    """
+    """Extend a progress listener to log a notice if --jobs exceeds the number of key ranges."""
     return (
         listener
         if requested_jobs is None

@@ -27,11 +27,12 @@ def replayed(
     pd: str | None = None,
     tls: Tls | None = None,
 ) -> Iterator[ReplayedBackup]:
-    """Yield the temporary backup that has the requested keys at the requested time.
+    """Apply a log backup to its base backup, and yield the result as a temporary backup.
 
-    If the log lacks some of these keys, warn, or without `allow_gaps` raise UsageError with
-    `advice`. If the cluster at `pd` is that of the log, it helps to find such keys.
-    `skips_damaged` is None if the command cannot take --skip-damaged.
+    The result has the requested keys at the requested time. If the log lacks some of these keys,
+    raise UsageError with `advice`, or only warn with `allow_gaps`. The cluster at `pd` is used to
+    detect such keys, if it wrote the log. `skips_damaged` is the value of --skip-damaged, or None
+    if the command cannot take that option.
     """
     from bkctl.pitr.log.damage import LogSalvage
     from bkctl.pitr.log.part_reader import DamagedLogError

@@ -43,7 +43,10 @@ PARAMS = "bkctl.params"
 
 
 def with_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -> str:
-    """Return the message of `error`, which ended `command` with the parsed options `params`."""
+    """Return the message of `error`, with general advice appended if it has none.
+
+    The advice depends on the failed `command` and its parsed options, `params`.
+    """
     message, remedies = str(error), []
     if _SALVAGE_ADVICE.search(message) and "skip_damaged" not in params:
         remedies.append(NO_SALVAGE)
@@ -55,7 +58,7 @@ def with_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -
 
 
 def _is_about_a_store(error: BkctlError, command: str, params: Mapping[str, object]) -> bool:
-    """Return whether `error` is damage that is in a store, or may be in one."""
+    """Return whether `error` may be corruption in a TiKV store, as opposed to a backup."""
     if command == "doctor" or params.get("log_url") or isinstance(error, DamagedBackupError):
         return False
     reads_stores = command in _READS_STORES or any(params.get(name) for name in _STORE_OPTIONS)
@@ -76,7 +79,10 @@ def _general_remedy(error: BkctlError, command: str, params: Mapping[str, object
 
 
 def doctor_advice(params: Mapping[str, object] | None = None) -> str:
-    """Return a sentence that ends with the command; `params` default to the running command's."""
+    """Return a sentence that advises running `bkctl doctor`, with the command line to use.
+
+    Its options are taken from `params`, which default to the running command's parsed options.
+    """
     from bkctl.commands.framework.command_line import arguments_for
     from bkctl.commands.options.doctor import DoctorOptions
 

@@ -36,8 +36,7 @@ class Stop:
 
 @contextlib.contextmanager
 def stop_on_signal() -> Iterator[Stop]:
-    """Yield a `Stop` flag that Ctrl-C or another termination signal sets, so that the code in the
-    `with` block can check it and stop cleanly.
+    """Yield a `Stop` flag that a termination signal sets, so that the block can stop cleanly.
 
     A second signal raises CancelledError at once. If the code raises a CancelledError without a
     signal number, the number of the received signal is filled in. Once the block has completed,

@@ -8,8 +8,7 @@ from bkctl.ui.terminal import log
 
 
 def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[str]) -> None:
-    """Warn about the backups that bkctl skipped while finding the one that `latest` or --at
-    refers to.
+    """Warn about the backups that were skipped while selecting a backup by `latest` or --at.
 
     `corrupt_names` are the names of corrupt backups. `warnings` are messages, logged unchanged,
     about backups that cover different data than the one found.

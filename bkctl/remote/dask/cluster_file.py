@@ -51,9 +51,7 @@ class StoreLocation(Struct, frozen=True):
     paths: Mapping[str, Path]
 
     def fits(self, *names: str) -> bool:
-        """Return whether this `--cluster` file entry applies to a Dask worker with any of these
-        names.
-        """
+        """Return whether this `--cluster` entry applies to a Dask worker with any of `names`."""
         return any(fnmatchcase(name, self.worker) for name in names)
 
 
@@ -83,12 +81,11 @@ class ClusterStore(Struct, frozen=True):
 
     @property
     def location(self) -> Path:
-        """The path in the form HOST:DIRECTORY, or alone if the host is not known."""
+        """The store's location as HOST:DIRECTORY, or only the directory if the host is unknown."""
         return Path(f"{self.host}:{self.path}") if self.host else self.path
 
     def options_on(self, options: SourceOptions, *names: str) -> SourceOptions | None:
-        """Return `options` with the paths that this store has on one Dask worker, identified by its
-        names.
+        """Return `options` with this store's paths on the Dask worker that has the given names.
 
         Return None if the cluster file has no paths for that worker.
         """
@@ -100,9 +97,7 @@ class ClusterStore(Struct, frozen=True):
 
 
 def read_cluster(path: Path) -> tuple[ClusterStore, ...]:
-    """Read a cluster file and return its stores by ascending ID; raise
-    UsageError if it is invalid.
-    """
+    """Return the stores of a `--cluster` file by ascending ID; raise UsageError if invalid."""
     document = _load(path)
     places: dict[int, list[StoreLocation]] = {}
     for key, value in document.items():

@@ -85,13 +85,16 @@ class DaskExecutor:
 
     @property
     def _readers(self) -> Sequence[Readers]:
-        """The readers of the newest set of store snapshots that is still open."""
+        """For each store, the remote processes that read its newest open snapshot."""
         while self._snapshots and self._snapshots[-1].readers[0].is_over:
             self._snapshots.pop()
         return self._snapshots[-1].readers if self._snapshots else ()
 
     def _decided_in(self, ranges: Iterable[BackupRange]) -> Decisions | None:
-        """Return the outcomes of the locks in the newest snapshots, or None if none were sought."""
+        """Return the outcomes of the transactions that hold locks in the key `ranges`.
+
+        Return None if the locks in the newest store snapshots have not been resolved.
+        """
         decisions = self._snapshots[-1].decisions if self._readers else None
         return None if decisions is None else decisions.within(ranges)
 
@@ -103,7 +106,10 @@ class DaskExecutor:
         self._send_to_all(path, self._shared_files[path])
 
     def add_file(self, stores: Stores, name: str, content: Iterable[bytes]) -> Path:
-        """Send the content to the stores' machines; the path only identifies it."""
+        """Send `content` to the stores' machines, and return a path by which jobs can refer to it.
+
+        No local file is created at that path.
+        """
         path = Path(f"{name}-{len(self._added_files)}")
         self._added_files[path] = b"".join(content)
         self._send_to_all(path, self._added_files[path])
@@ -154,9 +160,7 @@ class DaskExecutor:
         self._dispatch(own)
 
     def cancel(self) -> None:
-        """Ask all remote processes to stop backing up; jobs that do not stop in
-        time are abandoned.
-        """
+        """Ask all remote processes to stop their jobs, and abandon jobs that take too long."""
         self._stopped_at = time.monotonic()
         for own in self._readers:
             own.waiting.clear()
@@ -164,8 +168,9 @@ class DaskExecutor:
                 run_in_daemon_thread(agent.cancel)
 
     def wait(self, timeout: float | None = None) -> list[PoolEvent]:
-        """Wait up to `timeout` seconds for events; raise WorkerDiedError if the
-        scheduler is lost.
+        """Wait up to `timeout` seconds for events, and return them.
+
+        Raise WorkerDiedError if the Dask scheduler is lost.
         """
         events: list[PoolEvent] = []
         until = None if timeout is None else time.monotonic() + timeout
@@ -197,8 +202,7 @@ class DaskExecutor:
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> ScanTask:
-        """Determine the outcome of the transaction locks in the key `ranges` before they are
-        scanned.
+        """Determine the outcome of the transaction locks in the key `ranges`, before the scan.
 
         The coordinator does this, because no single machine can read all stores. `task` is returned
         unchanged.
@@ -288,7 +292,7 @@ class DaskExecutor:
     def reopen_stores(
         self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
     ) -> Stores:
-        """Open some stores again; raise SourceError if one of them cannot be opened."""
+        """Take new snapshots of the stores `earlier`; raise SourceError if that fails."""
         wanted = [source.agent.store for source in earlier if isinstance(source, RemoteSource)]
         if any(store not in self._stores or store.id in self._unopened for store in wanted):
             raise SourceError(
@@ -312,12 +316,19 @@ class DaskExecutor:
         return stores
 
     def _report_left_out(self, failed: StoreFailedError) -> None:
-        """Warn that the run continues without a store, which only `_can_leave_out` allows."""
+        """Warn that the run continues without a store that could not be opened.
+
+        This does nothing here. A subclass whose `_can_leave_out` allows skipping stores overrides
+        it.
+        """
 
     def _storage_for(
         self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None
     ) -> StorageSpec:
-        """Return how an agent's machine opens a storage; `staging` is set if it writes files."""
+        """Return the settings with which the remote process `agent` opens the storage `spec`.
+
+        `staging` is the directory for unfinished files, or None if the job stages no files.
+        """
         return spec
 
     # Running.
@@ -339,9 +350,7 @@ class DaskExecutor:
     # Losing and gaining workers.
 
     def _update_workers(self, events: list[PoolEvent]) -> None:
-        """Handle workers that have joined or left, and fail the jobs of stores left without a
-        worker.
-        """
+        """Handle Dask workers that joined or left; fail the jobs of stores with no worker."""
         if self._scheduler.is_lost:
             raise WorkerDiedError(
                 f"the connection to the Dask scheduler {self._scheduler.address} broke; the "
@@ -390,9 +399,7 @@ class DaskExecutor:
         self._sent.lose(agent, why, events)
 
     def _start_extra_agents(self, own: Readers) -> None:
-        """Start a reader process for one store on each untried Dask worker that can access the
-        store.
-        """
+        """Start a process that reads one store on each untried Dask worker with access to it."""
         for worker in self._scheduler.workers if own.can_be_joined else ():
             if own.store.id in worker.slots and worker.address not in own.tried:
                 own.tried.add(worker.address)
@@ -432,8 +439,6 @@ def _has_all_quorums(stores: Stores) -> bool:
 
 @contextlib.contextmanager
 def dask_executor(address: str, stores: Sequence[ClusterStore]) -> Iterator[DaskExecutor]:
-    """Connect to the Dask scheduler at `address` (tcp:// or tls://), and yield
-    an executor for it.
-    """
+    """Yield an executor connected to the Dask scheduler at `address` (tcp:// or tls://)."""
     with Scheduler(address) as scheduler:
         yield DaskExecutor(scheduler, stores)

@@ -41,7 +41,10 @@ _T = TypeVar("_T")
 
 
 class JobQueue(Generic[_T]):
-    """A first-in, first-out queue whose jobs can prefer some stores, named by their addresses."""
+    """A first-in, first-out queue of jobs, each of which can prefer the hosts of certain stores.
+
+    Stores are identified by their addresses.
+    """
 
     def __init__(self) -> None:
         self._jobs: OrderedDict[int, tuple[_T, Collection[str]]] = OrderedDict()
@@ -75,7 +78,7 @@ class JobQueue(Generic[_T]):
 
 
 class _Attempts(Struct):
-    """The messages of a `StoreJob` that is running, and how often it has been lost."""
+    """The buffered messages of a running `StoreJob`, and how often its worker has been lost."""
 
     messages: list[Emitted]
     lost: int = 0
@@ -84,9 +87,10 @@ class _Attempts(Struct):
 class HostPool:
     """A pool of worker processes on several hosts, with the interface `Workers`.
 
-    It has an agent for each store, which does not open that store. A host that is lost is left out
-    with a warning. Its `RangeJob`s are reported as lost. Its `StoreJob`s run again elsewhere, so
-    their messages arrive only when they end. All methods must be called from one thread.
+    The pool starts one remote process (agent) per TiKV store, but opens no store. A host that is
+    lost is left out with a warning. That host's `RangeJob`s are reported as lost, and its
+    `StoreJob`s run again elsewhere. The messages of a `StoreJob` are therefore delivered only when
+    the job ends. All methods must be called from one thread.
 
     `lost_jobs` counts the jobs that were started again. They may still be running on the lost host.
     """
@@ -101,7 +105,10 @@ class HostPool:
         *,
         is_low_priority: bool = True,
     ) -> None:
-        """Start the agents. Raise BkctlError if one cannot create a directory in `work_dir`."""
+        """Start a remote process (agent) on the host of each of the `stores`.
+
+        Raise BkctlError if an agent cannot create a directory in `work_dir`.
+        """
         self._is_low_priority = is_low_priority
         self._scheduler, self._storage_for, self._warn = scheduler, storage_for, warn
         self._sent = SentJobs(scheduler)
@@ -155,7 +162,7 @@ class HostPool:
 
     @property
     def agents(self) -> int:
-        """The number of agents that take part, each of which has a directory of its own."""
+        """The number of remote agent processes in the pool, each with its own work directory."""
         return len(self._agents)
 
     def host_of(self, worker: int) -> str:
@@ -165,9 +172,11 @@ class HostPool:
     # Choosing the hosts.
 
     def keep_readers(self, spec: StorageSpec, names: Sequence[str]) -> str:
-        """Do as `keep` does, for the hosts that read the objects `names` as this machine does.
+        """Remove from the pool the hosts that cannot read the storage `spec` directly.
 
-        They then open that storage themselves. Any other directory is relayed by this machine.
+        A host stays if it sees the same objects `names` there as this machine does, and then opens
+        that storage itself. Directories that were not checked this way are relayed by this machine.
+        Return "", or the reason if no host is left.
         """
         self._readable.add(spec)
         return self.keep(_check_storage, _StorageCheck(spec, _fingerprints(spec, names)))
@@ -178,10 +187,10 @@ class HostPool:
         return spec in self._readable and worker.address in addresses
 
     def keep(self, check: Callable[[Any], None], argument: Any) -> str:
-        """Call a picklable function on every host, and leave out those where it raises BkctlError.
+        """Call `check(argument)` on every host, and drop the hosts where it raises BkctlError.
 
-        `argument` is a struct, as in a `StoreJob`. Return "", or the reason if no host passes; the
-        pool is then closed. No job may be running.
+        `check` must be picklable, and `argument` is a struct, as in a `StoreJob`. Return "", or the
+        reason if no host passes; the pool is then closed. No job may be running.
         """
         jobs = {agent: StoreJob(0, "", _Check(check), argument) for agent in self._agents}
         for agent, job in jobs.items():
@@ -217,7 +226,10 @@ class HostPool:
 
     @property
     def has_room(self) -> bool:
-        """Whether more queued jobs would help each host to find jobs that are near it."""
+        """Whether the job queue is short enough for the caller to submit more jobs.
+
+        Several jobs per worker are queued, so that each host can pick the jobs that prefer it.
+        """
         return len(self._queue) < self.jobs_in(0) * _QUEUED_PER_WORKER
 
     def share_file(self, path: Path) -> None:
@@ -241,9 +253,10 @@ class HostPool:
         return max(1, min(self.jobs_in(0), parts))
 
     def submit(self, job: RangeJob | StoreJob, near: Collection[str] = ()) -> None:
-        """Queue a job, which `wait` starts, if possible next to one of the stores `near`.
+        """Queue a job for `wait` to start, if possible on the host of one of the stores `near`.
 
-        These are addresses as PD has them. The `view` of a `StoreJob` is 0, and its `place` is "".
+        `near` has store addresses as PD reports them. A `StoreJob` reads no store here, so its
+        `view` is 0 and its `place` is "".
         """
         self._queue.add(job, near)
 
@@ -271,7 +284,7 @@ class HostPool:
     # Running.
 
     def _dispatch(self) -> None:
-        """Give each free worker a job that is near it, and the remaining workers any job."""
+        """Give each free worker a job that prefers its host, and the remaining workers any job."""
         for is_near in (True, False):
             free = sorted(self._agents, key=self._sent.running_on)
             while self._queue and free:
@@ -335,7 +348,7 @@ class HostPool:
 
 
 class _Check(Struct, frozen=True):
-    """Runs a check as a job, whose only message is the problem, or ""."""
+    """A job that calls the function `check` on a host, and emits its error message or ""."""
 
     check: Callable[[Any], None]
 

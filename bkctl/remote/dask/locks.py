@@ -33,15 +33,15 @@ class _RangeDecisions(Struct, frozen=True):
 class RemoteLockDecisions:
     """The outcomes of the transactions whose locks block a distributed backup.
 
-    In each key range, one lock stands for all locks of its transaction. The outcomes hold for any
-    part of that range, and for any replica.
+    Each key range records only one lock per transaction, because all locks of a transaction have
+    the same outcome. The outcomes hold for any part of that range, and for any replica.
     """
 
     def __init__(self, ranges: Iterable[_RangeDecisions]) -> None:
         self._ranges = sorted(ranges, key=lambda each: each.start)
 
     def within(self, ranges: Iterable[BackupRange]) -> Decisions:
-        """Return the outcomes for the locks that can be within `ranges`."""
+        """Return the outcomes of the transactions that may hold locks within the key `ranges`."""
         numbers: set[int] = set()
         for start, end in map(span_of, ranges):
             first = bisect_right(self._ranges, start, key=lambda each: each.end)

@@ -67,9 +67,7 @@ class Refused(Struct, frozen=True):
         return cls(next(known, "BkctlError"), str(error))
 
     def as_error(self, where: str = "") -> BkctlError:
-        """Rebuild the exception, with its message prefixed by `where`, which names the remote
-        machine.
-        """
+        """Rebuild the exception, with the remote machine's name `where` before its message."""
         return (_own_error(self.error) or BkctlError)(f"{where}{self.text}")
 
 

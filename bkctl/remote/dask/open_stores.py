@@ -96,7 +96,10 @@ class Readers(Struct, eq=False):
 
     @property
     def can_be_joined(self) -> bool:
-        """Whether further agents can read the store; they would lack borrowed Raft entries."""
+        """Whether more Dask workers can help to read the store, each from its own snapshot.
+
+        They cannot if the first snapshot may include Raft entries from other stores.
+        """
         return not (self.options.salvages or self.options.borrows)
 
 
@@ -132,9 +135,7 @@ class RemoteStores(Stores):
         return replace(regions, refused=refused)
 
     def close(self) -> None:
-        """Stop all remote processes that read the stores, including those that
-        are still starting.
-        """
+        """Stop all remote processes that read the stores, even those that are still starting."""
         agents: list[RemoteAgent] = []
         for own in self.readers:
             own.is_over = True
@@ -150,8 +151,8 @@ class RemoteStores(Stores):
 class RemoteOpener:
     """Opens stores on their machines, and keeps the healthy ones open if one of them fails.
 
-    Call `close` to release the snapshots that no `open` has returned. `quorum_hint` is added to the
-    refusal of a Region without a quorum.
+    Call `close` to release the snapshots that no call of `open` has returned. `quorum_hint` is a
+    sentence to add to the error about a Region without a Raft quorum.
     """
 
     def __init__(
@@ -242,7 +243,7 @@ class RemoteOpener:
         return Readers(store, options, source, best.slots[store.id], agents=[source.agent])
 
     def stores_of(self, readers: Sequence[Readers]) -> RemoteStores:
-        """Return an object that holds the agents of stores from several calls."""
+        """Combine separately opened remote stores into one object, which can close them all."""
         return RemoteStores(self._scheduler, readers, None, allow_minority=False)
 
     def _share_entries(self, sources: Sequence[RemoteSource], each: Each) -> None:
@@ -284,8 +285,9 @@ def _find_workers(
     grace: float,
     is_cancelled: Callable[[], bool],
 ) -> dict[int, list[DaskWorker]]:
-    """Map each store ID to its Dask workers; raise StoreFailedError if one has none after `grace`
-    seconds.
+    """Map each store ID to the Dask workers that can read the store.
+
+    Raise StoreFailedError if a store has no worker after `grace` seconds.
     """
     until = time.monotonic() + grace
     pause = threading.Event()

@@ -115,9 +115,7 @@ class RemoteAgent:
         self._scheduler.run([self.worker.address], bridge.cancel, self.place)
 
     def release(self) -> None:
-        """Let Dask stop the remote agent, without contacting the agent, which
-        may no longer exist.
-        """
+        """Let Dask stop the remote agent, which is not contacted because it may be gone."""
         self._lease.release()
 
 
@@ -147,7 +145,8 @@ class RemoteSource:
     def __init__(self, agent: RemoteAgent, options: SourceOptions, alone_because: str = "") -> None:
         """Ask the remote agent to snapshot the store, and raise its error if that fails.
 
-        With `alone_because`, a damaged store is opened without its Raft log, and is then finished.
+        `alone_because` is the reason, if any, to open a damaged store without its Raft log. The
+        store is then ready to be read, without a call of `finish`.
         """
         self.agent, self.place = agent, agent.place
         prover, options = options.prover, for_agent(options)
@@ -197,12 +196,13 @@ class RemoteSource:
         self.agent.ask(WorkerStore.borrow, lender, excerpts)
 
     def is_running(self) -> bool:
-        """Return `is_live`, which is known before `finish`."""
+        """Ask the remote agent whether the store's TiKV is running; this works before `finish`."""
         return self.agent.ask(WorkerStore.is_live)
 
     def finish(self) -> None:
-        """Finish opening the store and fetch its properties; raise SourceError if its ID is
-        unexpected.
+        """Finish opening the store, and fetch its properties.
+
+        Raise SourceError if its store ID is unexpected.
         """
         self.is_finished, self._read = True, None
         self._take(self.agent.ask(WorkerStore.finish))
@@ -269,7 +269,11 @@ class RemoteSource:
             return 0
 
     def keep_only(self, needs: Needs) -> ReleaseCause | None:
-        """Pass `needs` on to the agent of a running store, and return its answer if it has one."""
+        """Tell the remote snapshot which keys are still needed, so that it can close other files.
+
+        Return the reason if low disk space made it give up all files. Return None otherwise, and
+        also if TiKV is stopped or the remote agent is lost.
+        """
         if not self.is_live or self._is_lost:
             return None
         try:
@@ -294,20 +298,21 @@ class RemoteSource:
         """Do nothing: the remote process releases the store's idle resources itself."""
 
     def close(self) -> None:
-        """Do nothing: the remote processes of all stores are stopped together,
-        by `close_agents`.
-        """
+        """Do nothing: `close_agents` stops the remote processes of all stores together."""
 
 
 class RemoteLockWatch:
-    """A watch for the end of locks in a store on another machine."""
+    """A watcher that detects when transaction locks are released in a store on another machine."""
 
     def __init__(self, agent: RemoteAgent) -> None:
         self._agent: RemoteAgent | None = agent
         self._is_started = False
 
     def look(self, query: LockQuery) -> LockNews:
-        """Return the agent's news; if the agent is lost, anything may have happened."""
+        """Return whether the store has changed since the last call, and which locks were released.
+
+        If the remote agent is lost, the store is reported as changed in an unknown way.
+        """
         if self._agent is None:
             return LockNews()
         try:
@@ -371,7 +376,10 @@ def _replica_position(status: ReplicaStatus) -> tuple[object, ...]:
 
 
 def for_agent(options: SourceOptions) -> SourceOptions:
-    """Return options that can be sent; warnings about the remote key files are not forwarded."""
+    """Return a picklable copy of a store's `options`, to send to the store's machine.
+
+    Warnings about the encryption key files on that machine are discarded.
+    """
     return replace(options, warn=_ignore_warning, prover=None)
 
 

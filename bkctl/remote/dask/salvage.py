@@ -26,7 +26,10 @@ _T = TypeVar("_T")
 
 
 class RemoteSalvagedStores(SalvagedStores):
-    """Stores opened in salvage mode on their own machines; `remote` holds their agents."""
+    """Remote stores that were opened in salvage mode, which tolerates corrupt files.
+
+    `remote` holds the processes that read them on their own machines.
+    """
 
     remote: RemoteStores
 
@@ -55,7 +58,7 @@ class RemoteSalvagedStores(SalvagedStores):
 
 
 class RemoteSalvager:
-    """The steps of `salvage_stores` for stores on other machines.
+    """Opens possibly damaged stores on other machines, on behalf of `salvage_stores`.
 
     A failure that says nothing about a store's files, such as a lost host, is raised as
     StoreFailedError.

@@ -85,9 +85,7 @@ class Scheduler:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Disconnect from the Dask scheduler, which drops this client's tasks
-        and remote processes.
-        """
+        """Disconnect, so that Dask drops this client's tasks and remote processes."""
         self._ended.set()
         with contextlib.suppress(Exception), _silence():
             self._client.close(timeout=_LOOK_SECONDS * 5)
@@ -148,7 +146,7 @@ class Scheduler:
         )
 
     def report_waiting(self, workers: Iterable[str]) -> None:
-        """Tell the user, if that is due, that the command is waiting for these Dask workers."""
+        """Tell the user, at intervals, that the command is waiting for these Dask workers."""
         hosts = {each: self.host_names.get(each, each) for each in workers}
 
         def starved() -> list[str]:
@@ -202,9 +200,7 @@ class Scheduler:
         return {}
 
     def ask_about(self, worker: DaskWorker) -> bridge.About:
-        """Return a worker's versions and host; raise UsageError unless it runs
-        this bkctl version.
-        """
+        """Return a worker's versions and host; raise UsageError if its bkctl version differs."""
         answer = self.run([worker.address], bridge.about).get(worker.address)
         version: object = answer.version if isinstance(answer, bridge.About) else None
         if isinstance(answer, Exception):

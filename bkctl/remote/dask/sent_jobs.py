@@ -53,7 +53,7 @@ class SentJobs:
         return self._running[agent]
 
     def number(self, agent: RemoteAgent) -> None:
-        """Give a new agent the numbers of its worker processes, and one for its files' names."""
+        """Assign a new remote agent its worker indexes, and a unique number for its file names."""
         agent.first_worker = self._processes
         self._processes += agent.slots
         # Unique among agents, and unlikely to repeat in another run.
@@ -65,7 +65,11 @@ class SentJobs:
     def send(
         self, job: RangeJob | StoreJob, agent: RemoteAgent, as_sent: RangeJob | StoreJob
     ) -> None:
-        """Have `agent` run `as_sent`, and report its events as those of `job`."""
+        """Start `job` on the remote process `agent`.
+
+        `as_sent` is the copy of the job that is adapted to the agent's machine, and is what
+        actually runs. Events refer to the original `job`.
+        """
         self._tokens += 1
         token = self._tokens
         future = agent.run(as_sent, self._topic, token)
@@ -131,7 +135,10 @@ class SentJobs:
 def adapted(
     job: RangeJob | StoreJob, agent: RemoteAgent, storage_for: StorageFor, rate_share: int
 ) -> RangeJob | StoreJob:
-    """Return a job with the storages that apply to one agent, and its share of the rate limit."""
+    """Return a copy of `job` with the storage settings for the machine of `agent`.
+
+    `storage_for` converts the settings of each storage. The rate limit is divided by `rate_share`.
+    """
     if isinstance(job, StoreJob):
         storages = {
             name: storage_for(agent, value, None)

@@ -1,6 +1,4 @@
-"""Hold a store open in its remote agent, answer the coordinator's requests, and
-adapt jobs to it.
-"""
+"""Hold a store open in its remote agent, answer the coordinator, and adapt jobs to the store."""
 
 from __future__ import annotations
 
@@ -98,7 +96,10 @@ class WorkerStore:
         return self._replayer is not None
 
     def open_alone(self, options: SourceOptions, place: str, why: str) -> RemoteStoreFacts:
-        """Open only the KV RocksDB of a damaged store, instead of `open` and `finish`."""
+        """Open only the KV RocksDB of a damaged store, without its Raft log, for the reason `why`.
+
+        Call this instead of `open` and `finish`. `place` is a unique ID for this process.
+        """
         self._place = place
         self._source = open_alone(options, why, self._is_cancelled, check_store)
         self._held.callback(self._source.close)
@@ -118,7 +119,10 @@ class WorkerStore:
     def call(
         self, function: Callable[[SourceOptions, Callable[[], bool]], Any], options: SourceOptions
     ) -> Any:
-        """Call a function that opens the store itself; it needs no `open`."""
+        """Return the result of `function`, which opens the store itself from its `options`.
+
+        No earlier call of `open` is needed.
+        """
         return function(options, self._is_cancelled)
 
     def log_ends(self) -> tuple[int, dict[int, LogEnd]]:
@@ -126,7 +130,11 @@ class WorkerStore:
         return self._replayer.log_ends()
 
     def begin_loan(self, keep_from: Mapping[int, int], wanted: Mapping[int, LogEnd]) -> None:
-        """Start to lend Raft entries; call `lend` until it returns no more."""
+        """Prepare to send the Raft entries that another store lacks; `lend` returns the batches.
+
+        By Region ID, `wanted` says where the other store's logs end, and `keep_from` has the first
+        index that this or a later call needs. Call `lend` until it returns an empty list.
+        """
         assert self._replayer is not None
         self._loan = self._replayer.lend(keep_from, wanted)
 
@@ -193,7 +201,7 @@ class WorkerStore:
         return self._source.keep_only(needs)
 
     def watch_locks(self) -> None:
-        """Start to watch for the end of locks, from the time of the snapshot."""
+        """Start to watch for transaction locks that TiKV has released since the store snapshot."""
         self._watch = LockWatch(self._source.options, self._source.mark)
         self._held.callback(self._watch.close)
 
@@ -211,9 +219,9 @@ class WorkerStore:
     ) -> list[tuple[list[tuple[bytes, bytes]], str]]:
         """Return for each key range the transaction locks that block a read at `end_ts`.
 
-        Each lock is a key-value pair of the lock column family. A transaction can have millions of
-        locks, so only its first is returned. With them comes the corruption that ended the list, or
-        "" if it is complete.
+        Each result is (locks, error). A lock is a key-value pair of the lock column family. A
+        transaction can have millions of locks, so only its first is returned. The error describes
+        the corruption that ended the list, or is "" if the list is complete.
         """
         answers = []
         for span in spans:
@@ -231,7 +239,10 @@ class WorkerStore:
         return answers
 
     def undecided_keys(self, job: RangeJob) -> list[KeyRange]:
-        """Return the keys in the job's ranges whose locks `job.decided` does not resolve."""
+        """Return the job's keys that are locked by transactions of unknown outcome.
+
+        The known outcomes are in `job.decided`.
+        """
         task = self._local_task(job.task, job.ranges[0][1].view)
         return list_undecided_keys(structs.replace(job, task=task), self._is_cancelled)
 
@@ -303,7 +314,11 @@ class WorkerStore:
         return self._writing_here(task, source.db_dir.parent, source.options.work_dir)
 
     def _writing_here(self, task: ScanTask, own: Path, work_dir: Path | None) -> ScanTask:
-        """Return `task` with its rate limit's file in `own`, and its staging in `work_dir`."""
+        """Return the scan settings `task` with temporary paths that are valid on this machine.
+
+        The rate limiter's state file goes in the directory `own`. Files that must be uploaded are
+        staged under `work_dir`.
+        """
         storage, staging = task.storage, task.staging
         if storage.rate_limit is not None:
             limit = structs.replace(storage.rate_limit, state=own / "rate-limit")

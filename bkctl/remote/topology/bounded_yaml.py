@@ -44,7 +44,7 @@ def _error(event: yaml.Event, problem: str) -> InvalidYamlError:
 
 
 class _ValueBuilder:
-    """Builds values from events, and counts them as if each alias were written out."""
+    """Builds Python values from YAML events, and limits their size with aliases expanded."""
 
     def __init__(self, events: Iterator[yaml.Event]) -> None:
         self._events = events

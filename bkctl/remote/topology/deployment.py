@@ -108,7 +108,7 @@ class _Session:
             self._plan = await installer.plan(self.host, await self._open_shell(), lack)
 
     async def install(self, installer: Installer) -> None:
-        """Start a copy of bkctl on a checked host that has no usable installation."""
+        """Copy bkctl to the host and start it, if `check` found no usable installation there."""
         if self._plan is None or self.shell is None:
             return
         with self._recording_failure():
@@ -120,7 +120,7 @@ class _Session:
                 )
 
     async def _start_installed(self) -> str:
-        """Start the first usable bkctl that is installed. Return what the host lacks, or ""."""
+        """Start the first usable bkctl installed on the host; return "", or why there is none."""
         programs, lack = self._request.ssh.login.programs, ""
         found = f"tried: {', '.join(programs)}"
         while programs:
@@ -137,7 +137,7 @@ class _Session:
         return lack or f"bkctl {__version__} is not installed ({found})"
 
     async def _greet(self, *call: str) -> str:
-        """Replace the shell with bkctl. Return why that bkctl cannot be used, or ""."""
+        """Execute bkctl in the host's SSH shell; return "", or why that bkctl cannot be used."""
         assert self.shell is not None
         reply = await self.shell.call(*call, *self._request.required_modules)
         try:
@@ -191,7 +191,7 @@ class _Session:
 
 
 class _HostWorker(Process):
-    """The worker of a checked host, in the form in which `SpecCluster` starts and stops workers."""
+    """An adapter through which Dask's `SpecCluster` starts and stops the worker on one host."""
 
     def __init__(
         self, scheduler: str, session: _Session, credentials: Credentials, name: str

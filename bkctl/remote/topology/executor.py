@@ -68,9 +68,9 @@ class RemoteCluster(Struct, frozen=True):
 class TopologyExecutor(DaskExecutor):
     """A Dask executor whose workers bkctl has started itself.
 
-    A store that cannot be reached is left out with a warning; replica selection then refuses any
-    Region without a quorum. So is a damaged store that no quorum needs. A directory
-    that a host cannot use directly is relayed over SSH.
+    A store that cannot be reached is left out with a warning, and so is a damaged store that no
+    Raft quorum needs. Replica selection then refuses any Region without a quorum. A directory that
+    a host cannot use directly is relayed over SSH.
     """
 
     reaches_local_files = True
@@ -120,8 +120,8 @@ class TopologyExecutor(DaskExecutor):
     ) -> dict[Path, _T]:
         """Call a picklable function with each store's options on its host, all at once.
 
-        Return the results by the paths of `RemoteCluster`. A host that is lost has none, and is
-        left out from then on.
+        Return the results by store location (HOST:DIRECTORY). The stores of a lost host have no
+        result, and are left out from then on.
         """
         scheduler, found = self._scheduler, {}
         scheduler.look()

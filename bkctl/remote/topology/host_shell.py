@@ -35,7 +35,10 @@ done
 
 
 class HostShell:
-    """A shell on a host. Each function that is called answers once, with `reply`."""
+    """A shell on a remote host, in which shell functions can be called over SSH.
+
+    Each function must answer exactly once, through the shell function `reply`.
+    """
 
     def __init__(self, process: asyncssh.SSHClientProcess[bytes], functions: str) -> None:
         self.process = process
@@ -46,13 +49,13 @@ class HostShell:
 
     @classmethod
     async def open(cls, connection: asyncssh.SSHClientConnection, functions: str) -> HostShell:
-        """Start a shell that knows `functions`."""
+        """Start a shell over an SSH connection, and define the shell `functions` in it."""
         return cls(await connection.create_process(_COMMAND, encoding=None), functions)
 
     async def call(
         self, *words: object, data: Iterable[bytes] = (), seconds: float = REPLY_SECONDS
     ) -> str:
-        """Call a function with `data` as its input, and return its reply.
+        """Call a shell function on the host with `data` as its input, and return its reply.
 
         Raise HostDownError if the host makes no progress for `seconds`.
         """

@@ -1,4 +1,4 @@
-"""Copy the single file to the hosts that do not have this version of bkctl."""
+"""Copy bkctl's single-file executable to the hosts that do not have this version of bkctl."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ _TIKV_RESERVE_SHARE = 0.05
 
 
 class InstallPlan(Struct, frozen=True):
-    """The file for a host, and the ID of the SSH user there."""
+    """The bkctl executable to copy to a host, and the ID of the SSH user there."""
 
     file: SingleFile
     user_id: str
 
 
 class _Root(Struct, frozen=True):
-    """A directory for copies. `may_be_memory` says whether a tmpfs is acceptable for it."""
+    """A host's directory for copies of bkctl; `may_be_memory` says whether it may be a tmpfs."""
 
     path: str
     may_be_memory: bool = True
@@ -69,9 +69,10 @@ class Installer:
         return find_single_files()
 
     async def plan(self, host: Host, shell: HostShell, lack: str) -> InstallPlan:
-        """Select the file for `host` without changing anything there.
+        """Select the bkctl executable to copy to `host`, without changing anything there.
 
-        Raise UsageError if no file runs there. `lack` says why the host needs one.
+        Raise UsageError if no available executable can run there. `lack` says, for that message,
+        why the host has no usable bkctl.
         """
         machine, user_id, missing, libc = _fields(await shell.call("describe"), 4)
         file = self._files.get(machine)
@@ -99,9 +100,10 @@ class Installer:
         raise UsageError(f"host {host}: {lack}, and {problem}")
 
     async def install(self, host: Host, shell: HostShell, plan: InstallPlan) -> None:
-        """Make an intact, unpacked copy the one that `shell` starts, and remove old copies.
+        """Copy and unpack bkctl on a host, so that `shell` can start it, and remove old copies.
 
-        Raise UsageError if no directory on the host can hold it.
+        An intact copy that is already there is reused. Raise UsageError if no directory on the host
+        can hold the copy.
         """
         file, roots = plan.file, self._roots(plan.user_id)
         name = f"{file.version}-{file.machine}-{file.build}"
@@ -133,7 +135,10 @@ class Installer:
         return [_Root(_HOME_ROOT), *chosen, *temporary]
 
     async def _complete(self, host: Host, shell: HostShell, file: SingleFile, root: _Root) -> str:
-        """Copy and unpack the file as far as needed. Return the reason for a failure, or ""."""
+        """Copy the bkctl executable `file` into `root` and unpack it, skipping finished steps.
+
+        Return the reason for a failure, or "".
+        """
         if file.path not in self._contents:
             self._contents[file.path] = asyncio.ensure_future(asyncio.to_thread(_measure, file))
         sha256, is_unpacked = _fields(await shell.call("examine", seconds=_SLOW_STEP_SECONDS), 2)
@@ -167,13 +172,16 @@ def _fields(reply: str, count: int) -> list[str]:
 
 
 def _glibc_version(text: str) -> tuple[int, int] | None:
-    """Return the version in the output of getconf or ldd, or None if the host has neither."""
+    """Parse glibc's (major, minor) version from getconf or ldd output; return None if absent."""
     match = re.search(r"libc.* (\d+)\.(\d+)", text, re.IGNORECASE)
     return None if match is None else (int(match[1]), int(match[2]))
 
 
 def _lack_of_space(reply: str, needed: int, root: _Root) -> str:
-    """Return why the file system that `reply` describes must not take `needed` bytes, or ""."""
+    """Return why a host's directory `root` cannot hold `needed` more bytes, or "" if it can.
+
+    `reply` is the host's report of the type and free space of that file system.
+    """
     *numbers, kind, is_shared = _fields(reply, 5)
     if not all(map(str.isdecimal, numbers)):
         return "its free space is unknown"
@@ -219,7 +227,7 @@ def _read(file: SingleFile) -> Iterator[bytes]:
 
 
 def search_directories() -> list[Path]:
-    """Return the directories in which single files are looked for, in order.
+    """Return the directories to search, in order, for bkctl executables to copy to the hosts.
 
     The first is that of the running program. The working directory is not among them, because
     what is found runs on every host.
@@ -231,9 +239,10 @@ def search_directories() -> list[Path]:
 
 
 def find_single_files() -> dict[str, SingleFile]:
-    """Return the files by architecture: the running one, and others whose names start with bkctl.
+    """Return the single-file bkctl executables on this machine, by CPU architecture.
 
-    A file that another user could have put there is ignored.
+    The candidates are the running executable, and files whose names start with "bkctl". A file that
+    another user could have put there is ignored.
     """
     running = running_single_file()
     found = {} if running is None else {running.machine: running}

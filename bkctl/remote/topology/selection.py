@@ -58,7 +58,10 @@ def select_instances(
 
 
 def quorum_hint(listed: Topology, selected: Topology) -> str:
-    """Return a sentence on the skipped offline stores for a missing quorum's error, or ""."""
+    """Return a sentence that names the scaled-in stores that were skipped, or "" if none were.
+
+    It is added to the error about a Region without a Raft quorum.
+    """
     kept = {each.address for host in selected.hosts for each in host.instances}
     instances = (each for host in listed.hosts for each in host.instances)
     skipped = [each.address for each in instances if each.is_offline and each.address not in kept]

@@ -88,7 +88,7 @@ class SshClient(Struct, frozen=True):
 
 
 class _HostKeyCheck(asyncssh.SSHClient):
-    """Decides about a host key that is not among the known ones; `refusal` explains a rejection."""
+    """Accepts or rejects an SSH host key that is not in known_hosts; `refusal` has the reason."""
 
     def __init__(self, client: SshClient, host: Host) -> None:
         self._client, self._host = client, host

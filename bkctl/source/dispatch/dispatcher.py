@@ -101,7 +101,12 @@ class FairShares:
         return []
 
     def _take(self, view: int, limit: int) -> list[BackupRange]:
-        """Remove at least one range of a store, and at most a fair share of its count and bytes."""
+        """Dequeue and return the next batch of key ranges of the store with index `view`.
+
+        The batch has at least one range, and exceeds `limit` only if its ranges are small. It is
+        limited to a fraction of the store's remaining ranges and bytes, to leave work for the other
+        workers.
+        """
         left, shares = self._left[view], self._executor.jobs_in(view) * _SHARES
         fair = -(-len(left) // shares)
         if self._size_of is None:
@@ -146,7 +151,11 @@ class BackupRun:
         needed: NeededFiles | None = None,
         chain: Excerpts | None = None,
     ) -> None:
-        """`chain` has the backups that the task reads, or else those that it compares with."""
+        """Prepare to scan the key ranges that `progress` hands out, on the workers of `pool`.
+
+        `chain` finds each job's files in a backup chain. That is the chain to read if the scan has
+        no stores, and otherwise the base backups with which the stores are compared.
+        """
         self._pool, self._task, self._progress = pool, task, progress
         self._needed, self._chain = needed, chain
         self._listener = listener
@@ -197,7 +206,10 @@ class BackupRun:
         return RangeJob(self._task, numbered, excerpts=self._excerpts(ranges))
 
     def _excerpts(self, ranges: Iterable[BackupRange]) -> tuple[ChainExcerpt, ...]:
-        """Return the parts of the chain that a job needs, so that no worker loads backupmeta."""
+        """Return lists of the backup chain's files that a worker needs to scan `ranges`.
+
+        The lists are sent with the job, so that no worker has to load backupmeta.
+        """
         if self._chain is None:
             return ()
         reading = (each for each in ranges if each.is_compared or self._task.chain is not None)

@@ -25,7 +25,7 @@ from bkctl.store.open_store import SourceOptions
 
 
 class NotTheStoreError(SourceError):
-    """A directory holds no store or another one, which is a mistake and not damage."""
+    """A directory is not the expected TiKV store, which indicates a wrong path, not corruption."""
 
 
 class StoreJob(Struct, frozen=True):
@@ -45,10 +45,13 @@ class StoreJob(Struct, frozen=True):
 
 
 class Workers(Runner, Protocol):
-    """A `Runner` that says how many jobs it can run. A backup chain counts as the store 0."""
+    """An interface for a worker pool that reports how many jobs it can run for each store.
+
+    If a backup chain is read instead of stores, it has the store index 0.
+    """
 
     def share_file(self, path: Path) -> None:
-        """Make a file of this machine available to the tasks that have its path in a field."""
+        """Make the local file `path` readable by the workers whose jobs refer to that path."""
 
     def jobs_in(self, view: int) -> int:
         """Return how many jobs can run concurrently for the store with index `view`, at least 1."""
@@ -64,8 +67,7 @@ class Workers(Runner, Protocol):
 
 
 class Executor(Workers, Protocol):
-    """An interface that opens TiKV stores and runs backup jobs on them, locally or on other
-    machines.
+    """An interface that opens TiKV stores and runs backup jobs on them, locally or remotely.
 
     Each job backs up key ranges of a single store.
     """
@@ -74,9 +76,10 @@ class Executor(Workers, Protocol):
     """Whether the workers can write to any directory of this machine."""
 
     def add_file(self, stores: Stores, name: str, content: Iterable[bytes]) -> Path:
-        """Create a temporary file for the tasks that have the returned path in a field.
+        """Write `content` to a temporary file for the workers; return the path to put in jobs.
 
-        It lasts as long as `stores`, and is not written in plaintext if a store is encrypted.
+        The file exists until `stores` are closed, and is not written in plaintext if a store is
+        encrypted.
         """
 
     def open_stores(
@@ -95,14 +98,14 @@ class Executor(Workers, Protocol):
     def reopen_stores(
         self, earlier: Sequence[OpenStore], options: SourceOptions, is_cancelled: Callable[[], bool]
     ) -> Stores:
-        """Take new snapshots of only the stores of `earlier`, and select replicas among them.
+        """Take new snapshots of a subset of the stores, `earlier`, and select replicas among them.
 
-        `options` are those of any of the cluster's stores. Without a quorum, only committed entries
-        are applied.
+        `options` are the settings for opening any one of the cluster's stores. If the subset has no
+        Raft quorum for a Region, only the log entries known to be committed are applied.
         """
 
     def watch_locks(self, source: OpenStore) -> StoreLockWatch:
-        """Start to watch for the end of the transaction locks that are in a store snapshot."""
+        """Return a watcher that detects when the transaction locks in a snapshot are released."""
 
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int

@@ -90,9 +90,7 @@ class LocalExecutor:
         self._elect = elect
 
     def electing(self, elect: Elect) -> LocalExecutor:
-        """Return an executor with the same workers that calls `elect` to select each Region's
-        replica.
-        """
+        """Return an executor on the same workers that selects Region replicas with `elect`."""
         return LocalExecutor(self.pool, self._jobs, elect)
 
     @property

@@ -16,11 +16,12 @@ class ReaderLostError(WorkerDiedError):
 
 
 def despite_lost_readers(attempt: Callable[[], _T], notify: Callable[[str], None]) -> _T:
-    """Return the result of `attempt`, which opens the stores, and repeat it if a reader is lost.
+    """Return the result of `attempt`, retrying it if a process that reads a remote store is lost.
 
-    Opening leaves out the hosts that are down, where the executor allows that, and replica
-    selection then refuses any Region without a quorum. Raise WorkerDiedError if readers keep being
-    lost; an enclosing call of this function does not repeat that.
+    `attempt` must open the stores itself. That leaves out the hosts that are down, where the
+    executor allows it, and replica selection then refuses any Region without a Raft quorum. Raise
+    WorkerDiedError if such processes keep being lost; an enclosing call of this function does not
+    retry on that error.
     """
     retries = 0
     while True:

@@ -30,7 +30,10 @@ _MOST_LOCKS = 100_000
 
 
 class UnfinishedRanges:
-    """Tracks the unfinished ranges of a run on the snapshots `sources`, by store index."""
+    """Tracks the key ranges that a scan has yet to read from each store snapshot in `sources`.
+
+    A snapshot can then close the SST files that TiKV has deleted and the scan no longer needs.
+    """
 
     def __init__(
         self,
@@ -46,7 +49,7 @@ class UnfinishedRanges:
 
         - `resolves_at`: the timestamp of the read, if it looks up the primary keys of locks.
         - `outputs`: the local directories that the run writes to.
-        - `keeps_all`: whether the snapshots are read at other keys later, and are only watched.
+        - `keeps_all`: whether the snapshots must keep all files, because other keys are read later.
         """
         self._sources, self._keeps_all = sources, keeps_all
         self._families = families
@@ -61,9 +64,11 @@ class UnfinishedRanges:
             self._primaries = list(self._find_primaries(resolves_at))
 
     def _find_primaries(self, end_ts: int) -> Iterator[tuple[int, KeyRange, KeyRange]]:
-        """Yield each blocking transaction's store index, locked keys and primary key's versions.
+        """Yield the key ranges needed to resolve each transaction that blocks a read at `end_ts`.
 
-        The locks in remote stores are resolved before the run.
+        Each item is (store index, the range that spans the transaction's locks, the range of all
+        MVCC versions of its primary key). Remote stores are skipped, because their locks are
+        resolved before the scan.
         """
         for view, (source, left) in enumerate(zip(self._sources, self._left, strict=True)):
             if source.place or not left:
@@ -84,15 +89,16 @@ class UnfinishedRanges:
         self._ended.append(brange)
 
     def release_of(self, view: int) -> ReleaseCause | None:
-        """Return why a store's ranges could not be read any more at the last update, if so.
+        """Return why the snapshot of store `view` gave up its files to free disk space, or None.
 
-        If the run's own files fill one store's volume, that ends the ranges of every store.
+        The answer is as of the last `update`. If this command's own output has filled any store's
+        volume, that cause is returned for every store.
         """
         final = (each for each in self._releases.values() if not each.is_renewable)
         return next(final, self._releases.get(view))
 
     def poll(self) -> None:
-        """Call `update` if it is due."""
+        """Tell the store snapshots which keys are still needed, unless that was done recently."""
         if time.monotonic() >= self._update_at:
             self.update()
 

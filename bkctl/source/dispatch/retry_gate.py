@@ -22,9 +22,10 @@ _SIGNLESS_SECONDS = 60.0
 
 
 class RetryGate:
-    """The state of one wait for locks. Stores are identified by their index in `watches`.
+    """Decides when key ranges that failed on transaction locks are worth retrying.
 
-    `stores` are those that the retry which is due has to open.
+    When a retry is due, `stores` has the indexes of the stores that need a new snapshot. They are
+    positions in the constructor's `watches`.
     """
 
     def __init__(
@@ -38,12 +39,14 @@ class RetryGate:
         homes: Callable[[BackupRange], set[int]] = lambda brange: {0},
         has_cluster_stopped: Callable[[], bool] | None = None,
     ) -> None:
-        """Prepare to watch the stores for the read that `query` describes.
+        """Prepare to watch the stores for the release of the locks that block the read `query`.
 
-        - `ask`: has the running cluster resolve locks.
-        - `bypassed`: the growing set of transactions that are known to commit only later.
-        - `homes`: returns the stores from which a range was read.
-        - `has_cluster_stopped`: asks PD, whose answer lets a retry infer outcomes.
+        - `watches`: for each store, an object that reports its new writes and released locks.
+        - `ask`: asks the running cluster to resolve locks.
+        - `bypassed`: the growing set of transactions that can commit only after the read timestamp.
+        - `homes`: returns the indexes of the stores from which a key range was read.
+        - `has_cluster_stopped`: asks PD whether all stores are stopped, in which case a retry can
+          infer the outcome of unfinished transactions.
         """
         self._watches, self._query, self._clock, self._ask = watches, query, clock, ask
         self._bypassed, self._homes, self._has_stopped = bypassed, homes, has_cluster_stopped
@@ -57,7 +60,7 @@ class RetryGate:
         self.stores: frozenset[int] = frozenset()
 
     def close(self) -> None:
-        """End the watches."""
+        """Stop watching the stores for released transaction locks."""
         for watch in self._watches:
             watch.close()
 
@@ -74,7 +77,11 @@ class RetryGate:
         return self._decide(locked, hopeful, is_last, is_freed=not any(answers))
 
     def is_applied(self, freed: Sequence[RangeFailure], is_last: bool) -> bool:
-        """Do the same as `is_due`, for ranges whose locks the cluster has just resolved."""
+        """Return whether to retry the key ranges `freed`, whose locks the cluster has resolved.
+
+        A store may apply the resolution only later. If the result is True, the caller must retry
+        now. `is_last` means that the time for waiting is up.
+        """
         return self._decide(freed, freed, is_last, is_freed=True)
 
     def _decide(
@@ -130,7 +137,11 @@ class RetryGate:
         return is_bypassed or lock in self._witnesses
 
     def _witness_of(self, failure: RangeFailure) -> set[int]:
-        """Return a store that has seen a lock end, unless a store of the range itself has."""
+        """Return the extra store that a retry must open to see that a range's lock was released.
+
+        The result is a set of one store index. It is empty if no store shows the release, or if a
+        store from which the range was read shows it.
+        """
         seen = self._witnesses.get(failure.lock, set()) if failure.lock else set()
         return set() if not seen or seen & self._homes(failure.backup_range) else {min(seen)}
 

@@ -36,8 +36,7 @@ def balance(
     min_piece_size: int = MIN_PIECE_SIZE,
     blobs: Sequence[BlobFileMeta] = (),
 ) -> list[BackupRange]:
-    """Split large key ranges so that `jobs` workers get similar amounts of data, and return all
-    ranges.
+    """Return all key ranges, with large ones split to give `jobs` workers similar loads.
 
     Sizes are estimated from the SST `files` and their Titan blob files, `blobs`. Ranges with a
     content digest are not split, and nothing is split if there is only one job.
@@ -77,7 +76,11 @@ def subdivided(
 
 
 def _piece_sizes(sizes: Sequence[int], jobs: int, least: int) -> Iterator[int]:
-    """Yield the size of the pieces into which to split each of the consecutive `sizes`."""
+    """Yield, for each of the byte `sizes` in processing order, the size to split that data into.
+
+    The results shrink towards the end, so that `jobs` workers finish at about the same time. No
+    result is below `least` bytes.
+    """
     left = sum(sizes)
     most = left // (jobs * _PIECES_PER_JOB)
     for size in sizes:
@@ -135,15 +138,11 @@ class Sizes:
         return [max(0, int(size)) for size in accumulate(rises[:-1])]
 
     def of(self, brange: BackupRange) -> int:
-        """Estimate a key range's size in bytes, as the total size of the SST files that start in
-        it.
-        """
+        """Estimate a key range's bytes as the total size of the SST files that start in it."""
         return self.between(brange.data_start_key, brange.data_end_key)
 
     def between(self, start: bytes, end: bytes) -> int:
-        """Estimate the bytes stored in [start, end), from the SST files whose
-        first key is in it.
-        """
+        """Estimate the bytes stored in [start, end), from the SST files that start there."""
         return self._before[bisect_left(self.keys, end)] - self._before[self._first(start)]
 
     def split_keys_within(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:

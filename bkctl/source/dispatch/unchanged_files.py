@@ -99,9 +99,7 @@ FindChanges = Callable[[OpenStore, Sequence[BackupRange], int, int], Changes]
 def find_changes_here(
     source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
 ) -> Changes:
-    """Find the SST files and key ranges of a local store that can have commits
-    in the time range.
-    """
+    """Find a local store's SST files and key ranges that can have commits in the time range."""
     assert isinstance(source, Source)
     return find_changes(source, ranges, start_ts, end_ts)
 

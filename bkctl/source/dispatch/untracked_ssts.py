@@ -28,7 +28,7 @@ _DELETIONS = (0x00, 0x07)
 
 
 class _Sample(Struct, frozen=True):
-    """The column family of an SST file, some keys that have values, and their newest sequence."""
+    """A sample of an SST file's keys with values, with their CF and newest sequence number."""
 
     family: str
     keys: list[bytes]
@@ -98,7 +98,11 @@ def _sample(path: Path, source: RaftSource) -> _Sample | None:
 
 
 def _absent_key(sample: _Sample, held: KeySet, source: RaftSource) -> bytes | None:
-    """Return a sampled key that the store needs, and of which it does not even have a deletion."""
+    """Return a key sampled from an untracked SST file that the store has lost, or None.
+
+    A key is lost if the store has no record of it, not even a RocksDB delete. Only TiKV's local
+    metadata keys and the data keys in `held` are checked.
+    """
     from bkctl.store.scan.decoded_blocks import UnreadableError
     from bkctl.store.scan.point_lookup import Lookup
     from bkctl.store.scan.table_cache import Tables
@@ -120,7 +124,10 @@ def _absent_key(sample: _Sample, held: KeySet, source: RaftSource) -> bytes | No
 
 
 def _salvage(path: Path, held: KeySet, source: RaftSource) -> None:
-    """Add an untracked file to the snapshot if it is valid, and record its keys as uncertain."""
+    """Add an SST file that the MANIFEST does not list to the store snapshot, if the file is valid.
+
+    In either case, record that its rows within the keys `held` may be missing or outdated.
+    """
     from bkctl.sst.check.salvage import find_damage
     from bkctl.store.rescue.survey import survey_sst
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class RunContext(Struct, frozen=True):
-    """The services that a source uses while it is read.
+    """The workers and callbacks that a command uses while it reads stores or a backup chain.
 
     - `executor`: opens the stores, and runs the scans in worker processes.
     - `listener`: receives progress events.
@@ -49,7 +49,7 @@ class RunContext(Struct, frozen=True):
 
     @property
     def workers(self) -> Workers:
-        """The workers that scan the source."""
+        """The worker pool that scans the stores or the backup chain."""
         return self.executor if self.hosts is None else self.hosts
 
 
@@ -133,7 +133,7 @@ class ReadPlan(Struct, frozen=True):
 
     @property
     def is_damaged(self) -> bool:
-        """Whether any of the requested keys are lost or uncertain."""
+        """Whether damage has made any requested keys unreadable, or possibly outdated."""
         return bool(self.lost or self.uncertain)
 
     @property

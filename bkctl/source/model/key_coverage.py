@@ -21,9 +21,7 @@ _GAP = "no region in the region map covers these keys"
 
 
 class Cover(Struct, frozen=True):
-    """The requested keys of a backup, divided into those that it contains and
-    those that it omits.
-    """
+    """The requested keys of a backup, divided into included keys and omitted keys."""
 
     covered: tuple[CoveredKeys, ...]
     uncovered: tuple[UncoveredKeys, ...]
@@ -101,8 +99,7 @@ def limited_to(plan: Plan, wanted: KeySet, is_raw: bool) -> Plan:
 def _with_nearby_keys(
     ranges: Iterable[BackupRange], keys: KeySet, is_raw: bool
 ) -> Iterator[tuple[BackupRange, KeySet, KeySet]]:
-    """Yield each backup range with the small part of `keys` that lies near it, for fast
-    intersection.
+    """Yield each backup range with the part of `keys` that lies near it, for fast intersection.
 
     Each item is (the range, the range as a KeySet, the nearby part of `keys`). The nearby part
     includes everything in `keys` that overlaps the range. Both sets use the key encoding of Region

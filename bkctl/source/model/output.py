@@ -49,9 +49,10 @@ class ScanOutput(Struct, frozen=True):
     consumer: Consumer | None = None
 
     def task(self, scope: Scope, staging: Path, limit_dir: Path) -> ScanTask:
-        """Return the workers' settings for `scope`, to which the caller adds what they read.
+        """Return the settings with which workers scan the time range of `scope` into this output.
 
-        The workers share the rate limit through a file in `limit_dir`.
+        The caller must add the store snapshots or the backup chain to read. The workers write their
+        files in `staging` first, and share the rate limit through a file in `limit_dir`.
         """
         spec = self.spec
         if self.rate_limit is not None:
@@ -76,7 +77,10 @@ class ScanOutput(Struct, frozen=True):
 
     @property
     def staging_name(self) -> str:
-        """The name of the staging directory. Writers with their own checkpoints each have one."""
+        """The name of the directory for files that are not saved yet.
+
+        Runs with separate checkpoint directories, such as per-store backups, get different names.
+        """
         return self.name if self.records == CHECKPOINT_FOLDER else f"{self.name}/{self.records}"
 
     @contextlib.contextmanager

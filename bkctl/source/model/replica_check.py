@@ -88,9 +88,10 @@ class ReplicaCheck(Struct, frozen=True):
     of_all_voters: KeySet = NO_KEYS
 
     def record(self, records: CheckRecords, cluster_id: int, *, hides_keys: bool) -> None:
-        """Record the outvoted replicas, and clear earlier findings where all replicas now agree.
+        """Save in the repository's `records` which replicas differ from their Region's majority.
 
-        With `hides_keys`, as for encrypted backups, a finding applies to all keys and names none.
+        Earlier findings are cleared where all replicas now agree. With `hides_keys`, as for
+        encrypted backups, a finding is saved for the entire key space, so that it reveals no key.
         """
         subject, now = replicas_subject(cluster_id), time.time()
         found = [
@@ -113,12 +114,12 @@ class ReplicaCheck(Struct, frozen=True):
 
     @property
     def differing_keys(self) -> KeySet:
-        """The key ranges of all differences."""
+        """The key ranges in which replicas differ."""
         return KeySet.of(each.keys for each in self.differences)
 
     @property
     def damaged_stores(self) -> dict[int, str]:
-        """By ID, a message for each store that a majority contradicts or that cannot be read."""
+        """A message, by store ID, for each store that is unreadable or differs from a majority."""
         regions: dict[int, set[int]] = {}
         for each in self.differences:
             for store_id in each.differing if each.is_decided else ():
@@ -138,7 +139,7 @@ class ReplicaCheck(Struct, frozen=True):
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """The result in a few messages, for the report of a backup."""
+        """A few messages that summarize the replica comparison, for the report of a backup."""
         keys = sum(each.count for each in self.differences)
         differ = "1 key differs" if keys == 1 else f"{keys:,} keys differ"
         verdict = differ if self.differences else "they agree"
@@ -148,13 +149,21 @@ class ReplicaCheck(Struct, frozen=True):
         return (note, self.gaps) if self.gaps else (note,)
 
     def doubts(self, store_id: int, held: KeySet) -> Iterator[UncoveredKeys]:
-        """Yield the key ranges in which a store with replicas of `held` cannot be trusted."""
+        """Yield the key ranges in which the replica comparison casts doubt on a store's data.
+
+        There, the store is unreadable or differs from the majority, or no majority agrees. `held`
+        are the keys of which the store has replicas.
+        """
         for each in self.differences:
             if store_id in each.differing or (not each.is_decided and held.meets(each.keys)):
                 yield UncoveredKeys(each.keys, each.region_id, str(each))
 
     def last_resort(self, store_id: int) -> KeySet:
-        """Return the keys for which any other store is a better source than this one."""
+        """Return the keys that should be read from this store only if no other replica has them.
+
+        The comparison found the store's replica unreadable or different there. Where no majority
+        agrees, the store with the newest versions is exempt.
+        """
         return KeySet.of(
             each.keys
             for each in self.differences

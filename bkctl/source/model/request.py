@@ -98,21 +98,28 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
 
     @property
     def skips_damaged(self) -> bool:
-        """Whether the user accepts lost and uncertain keys (--skip-damaged).
+        """Whether the user accepts missing or outdated rows from damaged stores (--skip-damaged).
 
-        The stores are then opened in salvage mode (`SourceOptions.salvages`). With `repairs`, they
-        are too, but no key may be lost.
+        The stores are then opened in salvage mode (`SourceOptions.salvages`), which tolerates
+        corrupt files. The field `repairs` selects that mode too, but accepts no loss of keys.
         """
         return self.source.salvages
 
     def with_replicas(self, check: ReplicaCheck | None) -> Self:
-        """Return the request with the result of a comparison, whose differences count as damage."""
+        """Return a copy of the request that includes `check`, the result of comparing replicas.
+
+        If any replicas differ, `repairs` is set, so that those keys are read from an intact
+        replica.
+        """
         if check is None:
             return self
         return replace(self, replicas=check, repairs=self.repairs or bool(check.differences))
 
     def for_stores(self, stores: Stores) -> Self:
-        """Return the request with the defaults that depend on the opened stores."""
+        """Return the request with lock resolution turned on if all `stores` are stopped.
+
+        It is returned unchanged unless `resolves_if_stopped` is set.
+        """
         if self.resolves_if_stopped and not any(each.is_live for each in stores.sources):
             return replace(self, resolve_locks=True)
         return self

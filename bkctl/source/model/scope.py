@@ -53,8 +53,7 @@ class Scope(Struct, frozen=True):
         return structs.replace(self, api_version=api_version, start_key=start, end_key=end)
 
     def checked_of(self, api_version: int, store: Path) -> Scope:
-        """Return this scope adjusted to a store's API version, after checking that the store
-        supports it.
+        """Check that a store supports this scope, and return it adjusted to the API version.
 
         Raise UsageError if `start_ts` is set for RawKV data that has no timestamps.
         """

@@ -32,7 +32,10 @@ def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int])
 
 
 def describe_stopped_stores(is_live: Mapping[int, bool]) -> tuple[str, ...]:
-    """Return a warning for each store that is stopped while others run, given by store ID."""
+    """Return a warning for each stopped store, unless all stores are stopped.
+
+    `is_live` maps each store ID to whether its TiKV is running.
+    """
     if not any(is_live.values()):
         return ()
     return tuple(

@@ -38,7 +38,7 @@ def reassigned(
 
 
 def refuse_doubtful(plan: Plan, assignment: Assignment) -> Iterator[Mismatch]:
-    """Yield the planned keys that no store has both current and undamaged, as errors."""
+    """Yield an error for each planned key range that has no up-to-date, undamaged replica."""
     if not ((assignment.lost or assignment.uncertain) and plan.ranges):
         return
     lost, uncertain = KeyReasons(assignment.lost), KeyReasons(assignment.uncertain)

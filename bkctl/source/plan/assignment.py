@@ -118,7 +118,11 @@ class _Replica(Struct, frozen=True):
 
 
 class _Rest(Struct, frozen=True):
-    """The keys of a Region that no `current` replica has intact."""
+    """The keys of a Region that no up-to-date replica has intact, and that still need a store.
+
+    `selected` is the index of the selected replica's store, and `current` are the indexes of all
+    up-to-date stores. `doubt` explains why no replica is provably up to date, or is "".
+    """
 
     keys: KeySet
     region_id: int
@@ -128,7 +132,7 @@ class _Rest(Struct, frozen=True):
 
 
 class _Assigner:
-    """Builds an Assignment, one Region at a time."""
+    """Decides, one Region at a time, from which of several damaged stores each key is read."""
 
     def __init__(
         self,
@@ -223,7 +227,11 @@ class _Assigner:
         )
 
     def _adopt(self, gaps: KeySet) -> KeySet:
-        """Assign the keys without a Region that a damaged store may have had, and return them."""
+        """Choose stores for keys whose Region record may have been lost, and return those keys.
+
+        `gaps` are the keys that no known Region covers. Only the gaps that a damaged store can
+        explain are assigned.
+        """
         causes = [*self._absent, *(e.reason for f in self._findings for e in f.uncertain)]
         adopted = (
             gaps
@@ -235,7 +243,7 @@ class _Assigner:
         return adopted
 
     def _doubt(self, choice: Choice) -> str:
-        """Return a message on the damage that leaves a Region no provably current replica.
+        """Describe the damage because of which no replica of a Region is provably up to date.
 
         Return "" if there is no such damage.
         """
@@ -269,7 +277,11 @@ class _Assigner:
         )
 
     def _current_replicas(self, choice: Choice) -> list[int]:
-        """Return the store of the selected replica, then those that have applied as much."""
+        """Return the indexes of the stores that have an up-to-date replica of a Region.
+
+        The selected replica's store comes first. The other stores have applied the Raft log at
+        least as far.
+        """
         if choice.best is None:
             return []
         best, selected = choice.best.replica_status, choice.best.number
@@ -287,7 +299,12 @@ class _Assigner:
     def _assign(
         self, keys: KeySet, region_id: int, selected: int, current: Sequence[int], doubt: str
     ) -> None:
-        """Assign the keys of one Region, given the stores with a `current` replica of it."""
+        """Assign each of a Region's `keys` to an up-to-date store that has the key intact.
+
+        `current` are the indexes of the up-to-date stores, and `selected` is the index of the
+        selected replica's store. Keys that remain are queued for `_assign_rests`, together with
+        `doubt`, the reason why no replica is provably up to date.
+        """
         left = keys
         intact = {n: _minus(keys, self._lost_in[n], self._unsure_in[n]) for n in current}
         # Prefer a replica that has lost no value here, since resolving a lock may need any value.
@@ -307,7 +324,10 @@ class _Assigner:
         return keys
 
     def _assign_rests(self) -> None:
-        """Assign the remaining keys, after comparing the stores where one has lost WAL writes."""
+        """Choose stores for the keys that no up-to-date replica has intact.
+
+        Where a store has lost WAL writes, the stores are first ranked by how much data they have.
+        """
         is_several = len(self._stores.sources) > 1
         unlogged = self._unlogged & self._scope.asked if is_several else NO_KEYS
         ranges = [keys for rest in self._rests for keys in _common(rest.keys, unlogged).ranges]
@@ -324,7 +344,11 @@ class _Assigner:
                 self._assign_rest(replace(rest, keys=others), None)
 
     def _assign_rest(self, rest: _Rest, order: Sequence[int] | None) -> None:
-        """Assign keys as uncertain or lost; `order` ranks the stores, if they were compared."""
+        """Choose a damaged or lagging replica for the keys of `rest`, and record them as uncertain.
+
+        Keys that no store can read are recorded as lost. `order` has the store indexes, the most
+        complete store first, or is None if the stores were not ranked.
+        """
         keys = left = rest.keys
         region_id, current, doubt = rest.region_id, rest.current, rest.doubt
         damage = [
@@ -355,7 +379,10 @@ class _Assigner:
         self._lost += _explained(left, region_id if doubt else 0, [*lost, *fallback])
 
     def _other_replicas(self, keys: KeySet, region_id: int) -> Iterator[tuple[int, KeySet]]:
-        """Yield each store that has data of any age for some of `keys`, the newest first."""
+        """Yield (store index, subset of `keys`) for each store that may have data for `keys`.
+
+        Lagging replicas are included, and the most up-to-date replica comes first.
+        """
         found: list[tuple[tuple[int, int, int], int, KeySet]] = []
         for replica in self._replicas_near(keys):
             number, status, held = replica.number, replica.status, keys & replica.keys
@@ -372,7 +399,7 @@ class _Assigner:
                 yield number, _common(keys, self._unsure_in[number])
 
     def _replicas_near(self, keys: KeySet) -> Iterable[_Replica]:
-        """Return the replicas with data that overlap the same Regions or gaps as `keys`."""
+        """Return the replicas that may hold some of `keys`, judging by Region boundaries alone."""
         if self._replicas_at is None:
             self._replicas_at = [[] for _ in self._pieces]
             for number, statuses in enumerate(self._statuses):
@@ -408,7 +435,7 @@ def _minus(keys: KeySet, *others: KeySet) -> KeySet:
 
 
 def _joined(ranges: Iterable[UncoveredKeys]) -> tuple[UncoveredKeys, ...]:
-    """Join the adjacent ranges of a Region that have the same reason."""
+    """Merge adjacent lost or uncertain key ranges that have the same Region and reason."""
     found: list[UncoveredKeys] = []
     for each in ranges:
         start_key = each.keys.start_key
@@ -425,6 +452,9 @@ def _joined(ranges: Iterable[UncoveredKeys]) -> tuple[UncoveredKeys, ...]:
 def _explained(
     keys: KeySet, region_id: int, reasons: Sequence[UncoveredKeys]
 ) -> Iterator[UncoveredKeys]:
-    """Yield the pieces of `keys`, each with the first of `reasons` that applies to it."""
+    """Split `keys` into ranges, and yield each with the reason why it is lost or uncertain.
+
+    The reason is taken from the first entry of `reasons` that covers the range.
+    """
     for each in disjoint_lost_keys(reasons, keys):
         yield UncoveredKeys(each.keys, region_id, each.reason)

@@ -166,7 +166,7 @@ def plan_reads(
 
 
 def _is_needed(failure: RangeFailure, asked: KeySet) -> bool:
-    """Return False for corruption that affects none of the requested keys."""
+    """Return whether a failed range must be reported; corruption outside `asked` need not be."""
     return failure.kind != CorruptionError.kind or asked.meets(_raw_keys(failure.backup_range))
 
 
@@ -175,7 +175,7 @@ def _raw_keys(brange: BackupRange) -> KeyRange:
 
 
 def _with_damage(read: ReadPlan, job: Reading, regions: Regions) -> ReadPlan:
-    """Return the plan with its uncertain keys, and the findings about damaged stores."""
+    """Return the plan `read`, adding the stores' damage and the keys that may be outdated."""
     uncertain = list(job.request.uncertain)
     if (found := regions.assignment) is not None:
         uncertain = [*(found.uncertain if regions.skips_damaged else ()), *uncertain]
@@ -197,9 +197,7 @@ def _with_damage(read: ReadPlan, job: Reading, regions: Regions) -> ReadPlan:
 
 
 def may_have_schemas(files: Iterable[LiveFile]) -> bool:
-    """Return whether any of the SST files can contain TiDB meta keys, judging
-    by key range alone.
-    """
+    """Return whether the key range of any of the SST files overlaps TiDB's meta keys."""
     start, end = (b"z" + encode(key) for key in (META, META_END))
     return any(
         file.family == "write" and file.largest_key >= start and file.smallest_key < end

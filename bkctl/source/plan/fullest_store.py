@@ -36,7 +36,11 @@ def rank_stores(
     scope: Scope,
     is_cancelled: Callable[[], bool],
 ) -> list[tuple[KeyRange, list[int]]]:
-    """Divide the sorted `ranges`; return each piece with the stores' indexes, the best first."""
+    """Rank damaged stores by how much data they still have in the sorted key `ranges`.
+
+    The ranges are split at SST file boundaries. Return (subrange, store indexes) pairs, in which
+    the most complete store comes first.
+    """
     found = stores.inspect(partial(_file_bounds, scope), is_cancelled)
     bounds = sorted({key for keys in found for key in keys})
     bounds = bounds[:: len(bounds) // _MOST_BOUNDS + 1]
@@ -53,7 +57,12 @@ def rank_stores(
 def _ranked(
     piece: KeyRange, counts: Sequence[KnownKeyCount], totals: Sequence[int]
 ) -> list[tuple[KeyRange, list[int]]]:
-    """Rank the stores for one piece, in which the best one comes last where it lacks values."""
+    """Return the subranges of the key range `piece`, each with the store indexes, best first.
+
+    `counts` are each store's key counts in `piece`, and `totals`, its counts in all ranges, break
+    ties. The store with the most keys is best, but moves to the end for keys whose values it has
+    lost and the second-best store has not.
+    """
     merits = [(e.known, e.newest_ts, total) for e, total in zip(counts, totals, strict=True)]
     best, *others = sorted(range(len(counts)), key=merits.__getitem__, reverse=True)
     lacking = KeySet.of(counts[best].lacking)

@@ -27,7 +27,11 @@ _ALL_UNCERTAIN = UncoveredKeys(
 
 
 def accept_gc_passed(request: _Request, error: GcPassedError) -> _Request:
-    """Return `request` with all keys uncertain; without --skip-damaged, raise `error` instead."""
+    """Handle `error`, which says that GC has passed the timestamp to read at.
+
+    With --skip-damaged, return `request` with all keys marked as possibly missing or outdated.
+    Otherwise raise `error`.
+    """
     if not request.source.salvages:
         raise GcPassedError(
             f"{error}. To get the versions that are still on disk, as uncertain keys, use "
@@ -37,5 +41,5 @@ def accept_gc_passed(request: _Request, error: GcPassedError) -> _Request:
 
 
 def has_accepted_gc(request: SourceRequest) -> bool:
-    """Return whether `request` already treats all keys as uncertain because of GC."""
+    """Return whether `request` already accepts that GC may have removed versions of any key."""
     return _ALL_UNCERTAIN in request.uncertain

@@ -20,14 +20,10 @@ if TYPE_CHECKING:
 
 
 class RenewableStores:
-    """A context manager that holds open `stores` and can replace their
-    snapshots with newer ones.
-    """
+    """A context manager that holds open `stores`, and can take new snapshots of them."""
 
     def __init__(self, open_stores: Callable[[], Stores]) -> None:
-        """Open the TiKV stores by calling `open_stores`, which is called again
-        for new snapshots.
-        """
+        """Open the TiKV stores with `open_stores`, which is called again for new snapshots."""
         self._open_stores = open_stores
         self.stores = open_stores()
 
@@ -38,8 +34,7 @@ class RenewableStores:
         self.stores.close()
 
     def renew(self) -> bool:
-        """Take new snapshots of the stores; return False, and do nothing, if none of them is
-        running.
+        """Take new snapshots if any of the stores is running, and return whether that was done.
 
         Raise SourceError if a directory now holds a different store, and any error of opening a
         store.
@@ -134,7 +129,7 @@ def _open_or_repair(
 
 
 def _is_blocked_by_raft_logs(stores: Stores) -> bool:
-    """Return whether Regions are refused while some Raft log cannot be applied."""
+    """Return whether replica selection has rejected a Region, and some Raft log is unusable."""
     statuses = (status for source in stores.sources for status in source.replica_statuses)
     return any(each.trouble for each in statuses) and bool(
         stores.regions and stores.regions.refused

@@ -92,9 +92,7 @@ def _note(replica_status: ReplicaStatus) -> ReplicaNote:
 def chosen_notes(
     plan: Plan, choices: Mapping[int, Choice], sources: Sequence[RegionRecordSource]
 ) -> tuple[ReplicaNote, ...]:
-    """Describe, for the backup report, which replica was selected for each
-    planned Region, and why.
-    """
+    """Return report notes on which replica was selected for each planned Region, and why."""
     notes: dict[int, ReplicaNote] = {}
     for brange in plan.ranges:
         choice = choices.get(brange.region.id)

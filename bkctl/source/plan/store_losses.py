@@ -29,9 +29,12 @@ if TYPE_CHECKING:
 class StoreDamage(Struct, frozen=True):
     """The damage in one store, as an input for deciding from which store each key is read.
 
-    `touched` and `incomplete` are the results of `touched_keys` and `incomplete_keys`. `unlogged`
-    are the keys that may lack writes of the WAL. `doubts` are the reasons for uncertainty, in the
-    order in which they were found. `StoreFindings` describes the other fields.
+    - `touched`: the keys of which the store may have lost any record.
+    - `incomplete`: the readable keys of which it is known to have lost records.
+    - `unlogged`: the keys that may lack writes of the WAL.
+    - `doubts`: the reasons why keys may be outdated, in the order in which they were found.
+
+    `StoreFindings` describes the other fields.
     """
 
     lost: tuple[UncoveredKeys, ...]
@@ -84,7 +87,7 @@ def _unlogged_keys(scope: Scope, source: Source) -> KeySet:
 
 
 def incomplete_keys(scope: Scope, source: Source) -> KeySet:
-    """Return the uncertain keys of which a store is known to have lost records."""
+    """Return the key ranges that a damaged store can read, but in which it has lost records."""
     found = (each for each in source.damage.uncertain if each.has_lost_records)
     return KeySet.of(each.keys for each in _as_raw(found, scope))
 

@@ -179,8 +179,8 @@ def _data_bounds(start: bytes, end: bytes) -> tuple[bytes, bytes]:
 def latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes, ts: int = MAX_TS) -> Pairs:
     """Yield (raw user key, value) for each key in [start, end), by the newest commit in any store.
 
-    That is the commit of the selected replica, or of another one if no replica was selected.
-    Commits after `ts` are ignored.
+    All `sources` are read, so no replica needs to be selected first. Commits after `ts` are
+    ignored.
     """
     newest: dict[bytes, _Version] = {}
     for source in sources:

@@ -44,7 +44,10 @@ _NO_VALUES = ByteStrings.of(())
 
 
 class _Batch(Struct):
-    """Visible versions. `long_values` has the values of those that `is_long` marks."""
+    """A batch of keys with their visible values.
+
+    `is_long` marks the keys whose values are in the default CF; `long_values` has those values.
+    """
 
     keys: ByteStrings
     values: ByteStrings
@@ -92,9 +95,11 @@ def summarize_replica(
     database: Database,
     advance: Callable[[int, int], None],
 ) -> ReplicaSummary:
-    """Describe a replica's data in a range; raise CorruptionError if it cannot be read.
+    """Return the digests or the key list by which the replicas of a key range are compared.
 
-    In chunks and key lists, a version whose value is missing counts as absent.
+    `detail` selects one digest, a digest per chunk of keys, or a list of all keys. In chunks and
+    key lists, a version whose value is missing counts as absent. Raise CorruptionError if the range
+    cannot be read.
     """
     lost: list[bytes] = []
     batches = _counted(_batches(task, detail, brange, database, lost), advance)
@@ -129,7 +134,10 @@ def _counted(batches: Iterator[_Batch], advance: Callable[[int, int], None]) -> 
 def _batches(
     task: ScanTask, detail: Detail, brange: BackupRange, database: Database, lost: list[bytes]
 ) -> Iterator[_Batch]:
-    """Yield the visible versions; for a key list, add those without a value to `lost`."""
+    """Yield the visible MVCC versions or the RawKV pairs of a key range, in batches.
+
+    With `Detail.KEYS`, the keys of versions whose values are missing are appended to `lost`.
+    """
     lower, upper = brange.data_start_key, brange.data_end_key
     if task.is_raw:
         raw = RawScanner(database, task.family, lower, upper, task.raw_layout)
@@ -199,7 +207,7 @@ def _key_states(
 
 
 class ReplicaSummarizer(StoredRangeConsumer, frozen=True):
-    """A consumer that describes the data visible at `end_ts`, and the locks that block it."""
+    """Summarizes a replica's data and blocking locks at `end_ts` in a worker, for comparison."""
 
     detail: Detail = Detail.RANGE
 

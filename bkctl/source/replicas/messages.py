@@ -40,7 +40,10 @@ class ReplicaKeyState(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def shown(self) -> tuple[int | None, int, int, int]:
-        """The part that is the same on all intact replicas at one Raft index."""
+        """The fields that must be equal on all intact replicas at the same Raft index.
+
+        They are (commit timestamp, value checksum, lock timestamp, lock checksum).
+        """
         return self.commit_ts, self.checksum, self.lock_ts, self.lock_checksum
 
 

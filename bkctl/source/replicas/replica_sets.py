@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 class ReplicaSet(Struct, frozen=True):
     """A key range, and the indexes of the stores with a replica of it.
 
-    - `level`: the most replicas that are at one Raft index.
-    - `others`: the replicas that are at another index.
+    - `level`: the largest group of stores whose replicas are at the same applied Raft index.
+    - `others`: the stores whose replicas are at another index.
     - `absent`: the stores that belong to the Region, but have no intact replica of the range.
     """
 
@@ -40,7 +40,7 @@ class ReplicaSet(Struct, frozen=True):
 
     @property
     def views(self) -> tuple[int, ...]:
-        """All stores that have a replica."""
+        """The indexes of all stores that have a replica of the key range."""
         return tuple(sorted((*self.level, *self.others)))
 
     @property
@@ -58,7 +58,10 @@ class ReplicaSet(Struct, frozen=True):
 def replica_sets(
     stores: Stores, regions: Regions, wanted: KeySet, *, is_raw: bool
 ) -> Iterator[ReplicaSet]:
-    """Yield the replicas of each Region's keys in `wanted`, without those known to be damaged."""
+    """Split the keys `wanted` by Region, and yield each range with the stores that replicate it.
+
+    Replicas that are known to be damaged in a range are not counted for that range.
+    """
     plan = plan_regions(replace(regions, assignment=None), (b"", b""), None, is_raw=is_raw)
     statuses = [{each.region_id: each for each in own.replica_statuses} for own in stores.sources]
     numbers = {source.ident.store_id: view for view, source in enumerate(stores.sources)}
@@ -79,7 +82,10 @@ def replica_sets(
 def _by_damage(
     brange: BackupRange, damaged: Sequence[KeySet]
 ) -> Iterator[tuple[BackupRange, frozenset[int]]]:
-    """Split a range into pieces, each with the stores that are damaged in all of it."""
+    """Split a key range, and yield each subrange with the indexes of the stores damaged in it.
+
+    `damaged` has the damaged keys of each store.
+    """
     whole = KeyRange(brange.raw_start_key, brange.raw_end_key)
     pieces: dict[frozenset[int], KeySet] = {frozenset(): KeySet((whole,))}
     for view, keys in enumerate(damaged):

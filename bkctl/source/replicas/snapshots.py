@@ -64,7 +64,7 @@ class DroppedTables:
         self._by_keyspace: dict[bytes, _Indexes] = {}
 
     def has(self, raw_key: bytes) -> bool:
-        """Return whether a key is a row or an index entry that no schema accounts for."""
+        """Return whether a key is a row of a dropped table, or an entry of a dropped index."""
         prefix, part = raw_key[: self._prefix_size], part_of(raw_key[self._prefix_size :])
         if part is None:
             return False
@@ -102,7 +102,8 @@ class DroppedTables:
 class RangeComparison(Struct, frozen=True):
     """The result of comparing the replicas of one key range.
 
-    `unequal` are the stores at another Raft index whose data differs, which proves nothing.
+    `unequal` are the stores whose data differs, but which are at another Raft index. They may
+    merely be ahead or behind, so they do not count as damaged.
     """
 
     replicas: ReplicaSet
@@ -112,9 +113,9 @@ class RangeComparison(Struct, frozen=True):
 
 
 class _ReplicaAnswers(Struct):
-    """By range and store index, the summaries and the messages about corruption.
+    """The workers' summaries of replica data and corruption errors, by key range and store index.
 
-    `interruption` says why further summaries need new snapshots.
+    `interruption` is the error, if any, that has made the store snapshots unreadable.
     """
 
     summaries: defaultdict[KeyRange, dict[int, ReplicaSummary]] = field(
@@ -147,7 +148,7 @@ class SnapshotComparison:
         self._dropped = DroppedTables(job.stores.sources, job.scope.end_ts, covered)
 
     def screen(self, sets: Sequence[ReplicaSet]) -> Iterator[tuple[ReplicaSet, bool]]:
-        """Yield each range with whether all of its replicas have the same digest."""
+        """Compare replicas by digest, and yield (key range, whether all of its replicas agree)."""
         joined: list[tuple[BackupRange, list[ReplicaSet]]] = []
         for run in with_same_stores(sets):
             view, members = run[0].views[0], iter(run)
@@ -164,7 +165,7 @@ class SnapshotComparison:
             raise answers.interruption
 
     def narrow(self, sets: Sequence[ReplicaSet]) -> Iterator[RangeComparison]:
-        """Yield the verdict for each range, with the keys that differ."""
+        """Find the keys in which replicas differ, and yield the result for each key range."""
         for batch in _batches(sets, _RANGES_AT_A_TIME):
             answers = self._ask(Detail.CHUNKS, [(each.brange, each.views) for each in batch])
             for each in batch:
@@ -209,7 +210,10 @@ class SnapshotComparison:
     def _ask(
         self, detail: Detail, wanted: Iterable[tuple[BackupRange, Sequence[int]]]
     ) -> _ReplicaAnswers:
-        """Have the workers summarize each range in each of its stores."""
+        """Have the workers compute digests or key lists of replicas, and return the results.
+
+        `wanted` has pairs of a key range and the indexes of the stores in which to read it.
+        """
         ranges = [replace(brange, view=view) for brange, views in wanted for view in views]
         answers = _ReplicaAnswers()
         if not ranges:

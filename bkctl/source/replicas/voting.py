@@ -23,9 +23,11 @@ _MOST_PER_REGION = 64
 def differing_spans(
     chunks: Mapping[int, Sequence[Chunk]], level: Sequence[int], upper: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the data key ranges in which the replicas `level` differ, given each store's `chunks`.
+    """Yield the (start, end) data keys of the ranges in which the replicas' digests differ.
 
-    No store has more than one chunk of data in such a range.
+    `chunks` has the digests of consecutive key ranges up to the key `upper`, by store index. Only
+    the stores in `level`, which are at the same Raft index, are compared. No yielded range spans
+    more than one chunk of any store.
     """
     spans = [
         {
@@ -44,7 +46,7 @@ def differing_spans(
 
 
 class _DifferingRun(Struct):
-    """Consecutive differing keys of one table with the same verdict, by store index."""
+    """Consecutive keys of one table in which the same stores, identified by index, disagree."""
 
     first: bytes
     last: bytes
@@ -56,9 +58,9 @@ class _DifferingRun(Struct):
 
 
 class VoteCollector:
-    """Collects the differing keys of one range, which must arrive in order.
+    """Collects the keys of one range in which replicas differ; keys must be added in order.
 
-    `has_dropped` says that keys of dropped tables or indexes differ, which is no finding.
+    `has_dropped` says that keys of dropped tables or indexes differ, which is not damage.
     """
 
     def __init__(
@@ -69,7 +71,10 @@ class VoteCollector:
         self.has_dropped = False
 
     def add(self, listed: Mapping[int, Sequence[ReplicaKeyState]]) -> None:
-        """Compare the stores' lists of the keys in one span."""
+        """Compare the replicas of one key range key by key, and record the keys that differ.
+
+        `listed` has the state of each key in that range, by store index.
+        """
         level = self._replicas.level
         sets = [set(listed[view]) for view in level]
         unequal = {each.key for each in set.union(*sets) - set.intersection(*sets)}
@@ -114,7 +119,7 @@ class VoteCollector:
             run.examples.append(DifferingKey(raw_key, tuple(versions)))
 
     def differences(self) -> Iterator[Difference]:
-        """Yield the differences, in key order."""
+        """Yield the key ranges in which the replicas differ, in key order."""
         ids, level = self._store_ids, self._replicas.level
         for run in self._runs:
             is_decided = bool(run.majority.intersection(level))
@@ -130,10 +135,11 @@ class VoteCollector:
 
 
 def _majority(states: Mapping[int, ReplicaKeyState], level: Sequence[int]) -> frozenset[int]:
-    """Return the stores that agree on a key, if they are more than half of those with a vote.
+    """Return the indexes of the majority of stores that agree on a key, or an empty set.
 
-    A replica at another Raft index has a vote only for the newest record among `level`. If it has
-    an older one, it may merely not have received the write that another replica has lost.
+    `states` has the key's state in each store. The stores in `level` are at the same Raft index,
+    and always vote. Any other store votes only if it has the newest record that those stores have.
+    With an older record, it may merely not have received the write that another replica has lost.
 
     A replica that has a write record without its value is known to be damaged, so it never belongs
     to the majority. Its vote goes to the replicas that have that version.

@@ -37,7 +37,7 @@ _UNDECIDED = (
 def omit_unreadable_keys(
     result: RunResult, job: Reading, task: ScanTask, read: ReadPlan, context: RunContext
 ) -> RunResult:
-    """Retry the failed ranges without the keys that caused the failures, which are then lost."""
+    """Retry failed key ranges without their unreadable keys, and report those keys as lost."""
     undecided = _OmitUndecided(job, task, read, context)
     corrupt = _OmitFailedKeys(undecided.again, with_locked=_omits_locked_keys(job))
     return retry_failures(result, (undecided, _OmitMissingValues(undecided), corrupt))
@@ -57,7 +57,10 @@ def has_unreadable_keys(job: Reading, result: RunResult) -> bool:
 
 
 def _omits_locked_keys(job: Reading) -> bool:
-    """Return whether a lock that stays unresolved is a loss, because no cluster will resolve it."""
+    """Return whether keys with unresolved transaction locks are omitted and reported as lost.
+
+    That applies only if no running cluster will resolve the locks.
+    """
     is_running = any(source.is_live for source in job.stores.sources)
     return job.request.resolve_locks and not (is_running and job.request.cluster)
 
@@ -74,7 +77,10 @@ class _OmitUndecided:
         return scan_once(self._job, self._task, ranges, self._context)
 
     def omit_values(self, most_listed: int) -> None:
-        """Have the workers of all further scans omit the keys whose values cannot be read."""
+        """Have the workers of all further scans omit the keys whose values cannot be read.
+
+        The workers list at most `most_listed` runs of omitted keys for each key range.
+        """
         self._task = replace(self._task, most_omitted=most_listed, writes_checkpoints=False)
 
     def treats(self, failure: RangeFailure) -> bool:

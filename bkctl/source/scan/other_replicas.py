@@ -18,9 +18,10 @@ from bkctl.source.scan.retry import Remedy, ranges_of
 
 
 def other_replicas(current: Sequence[KeySet], again: Again) -> list[Remedy]:
-    """Return, for each store, a remedy that retries failed ranges on that store's replicas.
+    """Return one retry strategy per store, which reads corrupt key ranges from that store.
 
-    `current` lists, by store index, the keys for which the store is up to date.
+    `current` lists, by store index, the keys for which the store is up to date. `again` is the
+    function that scans ranges.
     """
     return [_OtherReplica(view, keys, again) for view, keys in enumerate(current)]
 

@@ -24,7 +24,10 @@ _MIN_RENEWED_PIECE_SIZE = 256 << 10
 def with_file_sections(
     read: ReadPlan, job: Reading, task: ScanTask, context: RunContext
 ) -> ReadPlan:
-    """Return the plan with the large SST files of local stores divided, for size estimates."""
+    """Return the plan with each large local SST file listed as several smaller sections.
+
+    The sections give finer size estimates, so that a key range can be split inside a file.
+    """
     if (job.base.contents or job.base.sums) and job.split_factor <= 1:
         return read  # The ranges keep the bounds of the base backup's digests.
     if task.cipher is not None:
@@ -38,10 +41,11 @@ def with_file_sections(
 
 
 def _division(job: Reading, task: ScanTask, view: int, context: RunContext) -> tuple[int, int]:
-    """Return the number of workers for which to split a store's ranges, and the least piece size.
+    """Return (worker count, minimum bytes per subrange) for splitting a store's key ranges.
 
-    A running store's ranges are split for one worker too, because only a finished range releases
-    its files and survives a new snapshot.
+    `view` is the store's index. A running store's ranges are split even if there is only one
+    worker: a finished range lets the snapshot close its files, and need not be scanned again if a
+    new snapshot is taken.
     """
     jobs, piece_size = context.executor.jobs_in(view), job.request.piece_size
     if task.cipher is not None:
@@ -83,8 +87,6 @@ def balance_ranges(
 
 
 def size_estimator(read: ReadPlan) -> Callable[[BackupRange], int]:
-    """Return a function that estimates the size of a range, in bytes, in the
-    store it is read from.
-    """
+    """Return a function that estimates a key range's bytes in the store it is read from."""
     sizes = [Sizes(each.files, each.blobs) for each in read.reads]
     return lambda brange: sizes[brange.view].of(brange)

@@ -28,10 +28,11 @@ if TYPE_CHECKING:
 
 
 def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Remedy]:
-    """Return the remedies for the failures of a scan, the most urgent first.
+    """Return the strategies for retrying the failed key ranges of a scan, the most urgent first.
 
-    `is_salvaged` means that the stores are in salvage mode already. Without `renews`, the caller
-    starts again if the snapshots release their files.
+    `is_salvaged` means that the stores are already open in salvage mode, which tolerates corrupt
+    files. `renews` adds a retry for snapshots that gave up their files because disk space ran low;
+    without it, the caller must start again in that case.
     """
     job, context = rescan.job, rescan.context
     if job.is_part:
@@ -67,7 +68,10 @@ class _OtherHosts:
 
 
 class _Repair:
-    """Reads corrupt ranges from the stores in salvage mode, which all later retries keep."""
+    """Retries corrupt key ranges after reopening the stores in salvage mode.
+
+    That mode reads damaged keys from other replicas. All later retries use it too.
+    """
 
     def __init__(self, rescan: Rescan) -> None:
         self._rescan = rescan
@@ -121,9 +125,11 @@ def retry_locked(
     timeout: Timeout | None,
     is_cancelled: Callable[[], bool],
 ) -> tuple[RunResult, Timeout | None]:
-    """Have locks resolved or wait for them, and call `again` whenever `gate` finds it worthwhile.
+    """Retry the key ranges that failed on transaction locks, and return (result, time left).
 
-    Return the result of the retries, and what remains of `timeout`.
+    With `ask`, the running cluster is asked to resolve the locks. With `timeout`, their
+    transactions are waited for. `again` scans ranges in new store snapshots, and `gate` decides
+    when that is worthwhile.
     """
 
     def resolved(result: RunResult) -> RunResult:
@@ -163,7 +169,11 @@ def open_gate(
     ask: AskCluster | None,
     homes: Callable[[BackupRange], set[int]] = lambda brange: {0},
 ) -> RetryGate:
-    """Return the `RetryGate` that decides when to retry locked ranges; it owns `watches`."""
+    """Return a `RetryGate`, which decides when to retry key ranges that failed on locks.
+
+    `watches` report the released locks of each store, and are closed with the gate. `homes` returns
+    the indexes of the stores from which a range was read.
+    """
     return RetryGate(
         watches,
         LockQuery(frozenset(), end_ts, request.resolve_locks),

@@ -40,7 +40,7 @@ STALLED = (
 
 
 class Renewals:
-    """Counts a run's new snapshots, so that it stops if they bring no progress.
+    """Counts how often low disk space forces new store snapshots, to stop a run that is stuck.
 
     `split_factor` is how many times smaller the ranges must be to finish within one snapshot.
     """
@@ -51,7 +51,12 @@ class Renewals:
         self.split_factor = 1
 
     def begin(self, reason: str, *, has_progressed: bool) -> bool:
-        """Announce a new snapshot and return True, or return False if it would be of no use."""
+        """Return whether to take another store snapshot, and if so tell the user the `reason`.
+
+        `has_progressed` says whether any work was finished in the previous snapshot. Without
+        progress, the key ranges are made smaller, and after several such snapshots the result is
+        False.
+        """
         self._stalls = 0 if has_progressed else self._stalls + 1
         if self._stalls >= _MOST_STALLS:
             return False
@@ -67,7 +72,8 @@ class Renewals:
 class NewSnapshots:
     """Retries ranges in new store snapshots, after the old ones released files to free space.
 
-    `again` scans ranges in new snapshots, divided with the given split factor.
+    `again` scans ranges in new snapshots. Its split factor says how many times smaller than usual
+    to make the ranges.
     """
 
     def __init__(
@@ -93,16 +99,19 @@ class NewSnapshots:
 
 
 def released_before(ranges: Iterable[BackupRange], error: LowSpaceError) -> RunResult:
-    """Return the result for `ranges` if their snapshots were released before the scan began."""
+    """Return a scan result in which all `ranges` have failed with the low disk space `error`.
+
+    This is for store snapshots that gave up their files before the scan began.
+    """
     members = (member for brange in ranges for member in members_of(brange))
     return RunResult(failures=[RangeFailure(each, error.kind, str(error)) for each in members])
 
 
 def despite_releases(attempt: Callable[[bool], _T], notify: Callable[[str], None]) -> _T:
-    """Call `attempt`, which opens the stores, again whenever a snapshot releases its files.
+    """Return the result of `attempt`, retrying it if low disk space ends a store snapshot.
 
-    `attempt` gets True in a repetition, and must then call `require_gc_held`. It may raise
-    LowSpaceError only before it has stored anything.
+    `attempt` must open the stores itself. Its argument is True in a retry, and it must then call
+    `require_gc_held`. It may raise LowSpaceError only before it has stored anything.
     """
     renewals, reason = Renewals(notify, has_plain_keys=False), ""
     while True:
@@ -118,7 +127,7 @@ def despite_releases(attempt: Callable[[bool], _T], notify: Callable[[str], None
 
 
 def have_released(stores: Stores) -> bool:
-    """Return whether a store snapshot has released its files before any scan of it started."""
+    """Return whether low disk space made a store snapshot give up its files before any scan."""
     return any(source.keep_only(Needs(is_everything=True)) for source in stores.sources)
 
 
@@ -127,14 +136,15 @@ def _given_up(failures: list[RangeFailure], message: str) -> RunResult:
 
 
 class UnprotectedError(UsageError):
-    """New store snapshots may lack versions that the first ones had."""
+    """A scan cannot continue in new store snapshots, as GC may have removed needed versions."""
 
 
 def require_gc_held(job: Reading, stores: Stores, *, is_claimed: bool = True) -> None:
-    """Raise UnprotectedError unless the new snapshots `stores` surely have the needed versions.
+    """Raise UnprotectedError if GC may have removed needed versions from the new snapshots.
 
-    A safe point that was given or fetched at the start says nothing about a later snapshot.
-    `is_claimed` means that there is an unfinished backup or export to resume.
+    A GC safe point that was specified or fetched at the start says nothing about `stores`, which
+    were opened later. `is_claimed` means that an unfinished backup or export exists, so that the
+    error can advise --resume.
     """
     request, scope = job.request, job.scope
     is_held = request.gc_hold is not None and request.gc_hold.is_set

@@ -55,7 +55,10 @@ class Rescan(Struct):
     def __call__(
         self, ranges: list[BackupRange], stores: frozenset[int] = frozenset()
     ) -> RunResult:
-        """Scan `ranges`. `stores` are the indexes of the stores that may be enough for them."""
+        """Scan the key `ranges` in new store snapshots, and return the files and failures.
+
+        If `stores` has store indexes, only those stores are reopened, provided that they suffice.
+        """
         try:
             return despite_lost_readers(partial(self._attempt, ranges, stores), self.context.notify)
         except LowSpaceError as e:  # while the new snapshots were being opened

@@ -12,20 +12,20 @@ from bkctl.source.results import RangeFailure, RunResult
 
 
 class Remedy(Protocol):
-    """One way to get around one kind of failure. It limits its own attempts."""
+    """A strategy for retrying key ranges with one kind of failure; it limits its own attempts."""
 
     def treats(self, failure: RangeFailure) -> bool:
-        """Return whether `apply` may still get around `failure`."""
+        """Return whether this strategy applies to a failed key range, and has attempts left."""
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         """Try the ranges of `failed` again, and return the result for these ranges alone."""
 
 
 def retry_failures(result: RunResult, remedies: Sequence[Remedy]) -> RunResult:
-    """Apply the first remedy that treats a failure of `result`, as long as there is one.
+    """Retry the failed key ranges of `result` until none of the strategies `remedies` applies.
 
-    A retry can fail for another reason than the attempt before it, so all remedies are considered
-    again each time. Return `result` merged with the results of the retries.
+    The first applicable strategy is used each time. All are considered again after a retry, because
+    it can fail for a new reason. Return `result` merged with the results of the retries.
     """
     while not result.cancelled:
         remedy = next((each for each in remedies if any(map(each.treats, result.failures))), None)

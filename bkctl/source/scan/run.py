@@ -52,8 +52,9 @@ def scan_plan(
 ) -> RunResult:
     """Scan the ranges of the plan `read` into `output`, and return the files and the failures.
 
-    `finished` are the keys that an interrupted run has already written, which are skipped. Without
-    `renews`, ranges whose snapshots have released their files stay failed.
+    `finished` are the keys that an interrupted run has already written, which are skipped. With
+    `renews`, new store snapshots are taken if low disk space ends the current ones. Without it, the
+    affected ranges fail.
     """
     scope = job.scope
     with output.staging(job.request.source.work_dir) as staging:

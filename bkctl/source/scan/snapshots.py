@@ -45,7 +45,10 @@ def build_task(job: Reading, read: ReadPlan, output: ScanOutput, staging: Path) 
 
 
 def bypassed_transactions(job: Reading) -> tuple[int, ...]:
-    """Return the start_ts of the transactions that, as the cluster said, can only commit later."""
+    """Return the start_ts of the transactions whose locks the scan may ignore.
+
+    The cluster has confirmed that they can commit only after the scan's end timestamp.
+    """
     cluster = job.request.cluster
     return () if cluster is None else tuple(sorted(cluster.bypassed_at(job.scope.end_ts)))
 
@@ -89,8 +92,7 @@ def within(ranges: Iterable[BackupRange], keys: KeySet, job: Reading) -> list[Ba
 
 
 def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
-    """Return each Region's key range, labeled with the store to consult for transaction status
-    there.
+    """Return each Region's key range, with the store to consult for transaction status there.
 
     That is the store whose replica was selected for backup. Regions outside the backup's key range
     are included, because a transaction's primary key can be anywhere. Regions without a Raft quorum

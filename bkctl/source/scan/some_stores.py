@@ -1,4 +1,4 @@
-"""Open only the stores that a retry needs, if the first snapshots vouch for their replicas."""
+"""Reopen only the stores that a retry needs, if the first snapshots show that they suffice."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ def stores_of(first: Stores, brange: BackupRange) -> set[int]:
 def renumbered(
     failures: Sequence[RangeFailure], retried: Stores, first: Stores
 ) -> list[RangeFailure]:
-    """Return the failures of a retry, with the indexes that their stores have in `first`."""
+    """Return the `failures` of a retry, with store indexes that refer to the original stores.
+
+    The retry opened the stores `retried`, which may be a subset of the original stores, `first`.
+    """
     known = {source.ident: number for number, source in enumerate(first.sources)}
     views = [known.get(source.ident, 0) for source in retried.sources]
     return [
@@ -56,10 +59,11 @@ def open_for_retry(
     executor: Executor,
     is_cancelled: Callable[[], bool],
 ) -> Stores:
-    """Return new snapshots from which `ranges` can be read; raise as `open_request` does.
+    """Take and return new store snapshots in which the failed key `ranges` can be retried.
 
-    They are of the stores with the indexes `numbers` in `first`. If that is empty, or those stores
-    turn out not to be enough, they are of all stores.
+    `numbers` are the indexes of the stores to reopen, among the original stores `first`. If it is
+    empty, or those stores turn out not to suffice, all stores are reopened. Raise the same errors
+    as `open_request`.
     """
     is_plain = not (isinstance(first, SalvagedStores) or request.repairs)
     if 0 < len(numbers) < len(first.sources) and is_plain:

@@ -45,7 +45,7 @@ class ChainView(Database):
         }
 
     def select(self, excerpts: Sequence[ChainExcerpt]) -> None:
-        """Show the keys of these excerpts from now on. No others may be scanned."""
+        """Limit further scans to `excerpts`, which are key ranges with their backup files."""
         for records in self._opened.values():
             records.select(excerpts)
 
@@ -81,8 +81,9 @@ class ChainView(Database):
     def checked(
         self, brange: BackupRange, write: Callable[[], list[PendingFile]], saver: Saver
     ) -> list[PendingFile]:
-        """Return the files of `write`, which scans `brange`, if the range's files are intact.
+        """Call `write`, which scans `brange` in the backup chain, and return its output files.
 
+        If a backup file that was read has a wrong hash, discard the output and raise an error.
         Hashes are computed during the scan, so that a file is downloaded only once.
         """
         try:
@@ -119,7 +120,11 @@ class ChainColumns(ColumnScan):
     """A scan that reads one column family of a backup chain in batches of keys and values."""
 
     def __init__(self, start: Callable[[bytes], ChainScan], lower: bytes, advice: str) -> None:
-        """Scan from `lower`; `start` returns the records from a data key on."""
+        """Prepare a scan from the data key `lower`.
+
+        `start` is a function that returns the backup chain's records from a given data key on.
+        `advice` is the remedy to name in errors about corrupt files.
+        """
         self._start, self._advice = start, advice
         self._rows = start(lower)
 

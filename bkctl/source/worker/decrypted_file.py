@@ -1,6 +1,4 @@
-"""Decrypt a staged file in memory, so that it can be uploaded without plaintext
-on the local disk.
-"""
+"""Decrypt a staged file in memory, to upload it without writing plaintext to the local disk."""
 
 from __future__ import annotations
 
@@ -16,9 +14,7 @@ _CHUNK = 1 << 20
 
 
 class DecryptedBackupFile:
-    """A context manager that decrypts a staged backup file into memory, and
-    exposes it at `path`.
-    """
+    """A context manager that decrypts a staged backup file into memory, readable at `path`."""
 
     def __init__(self, staged: FinishedSst, staging_cipher: Cipher) -> None:
         """Decrypt the file `staged`; raise StorageError if it cannot be read."""

@@ -48,9 +48,7 @@ class RangeFiles:
 
     @property
     def room(self) -> int:
-        """The uncompressed bytes left in the current file; at most 0 if the next batch needs a new
-        file.
-        """
+        """The uncompressed bytes left in the current file; 0 or less if the file is full."""
         return self._writer.room
 
     @property
@@ -123,9 +121,7 @@ class RangeFiles:
         self._writer = self._begin(cut_key)
 
     def _cut_between(self, part: TablePart | None) -> None:
-        """End the current file and start one for the table or index `part` (None for non-table
-        keys).
-        """
+        """Start a new file for the table or index `part`, which is None for non-table keys."""
         # One batch can span thousands of small tables, whose files take minutes to save.
         heartbeat.beat()
         if heartbeat.is_cancelled():

@@ -21,9 +21,7 @@ _Route = tuple[bytes, bytes, int]
 
 
 def encode_routes(ranges: Iterable[BackupRange]) -> Iterator[bytes]:
-    """Yield the lines of a text file that maps each key range to the index of the store that has
-    it.
-    """
+    """Yield the lines of a text file that maps each key range to its store's index."""
     for start, end, view in _sorted(ranges):
         yield f"{start.hex()},{end.hex()},{view}\n".encode("ascii")
 
@@ -60,9 +58,7 @@ class Routes:
             return cls((bytes.fromhex(s), bytes.fromhex(e), int(view)) for s, e, view in lines)
 
     def view_of(self, raw_key: bytes) -> int | None:
-        """Return the index of the store in which to look up a key, or None if
-        no range contains it.
-        """
+        """Return the index of the store in which to look up a key, or None if none has it."""
         number = bisect_right(self._starts, raw_key) - 1
         if number < 0 or (self._ends[number] and raw_key >= self._ends[number]):
             return None

@@ -90,9 +90,10 @@ class _Opened:
         return self._databases[view], self._storage, self._saver
 
     def base(self, excerpts: Sequence[ChainExcerpt]) -> BaseChain:
-        """Return the earlier backups with which the job that has `excerpts` compares its data.
+        """Return a reader of the base backups, with which an incremental backup compares data.
 
-        Call this only after the `get` method has opened the stores for the current backup.
+        `excerpts` list the backup files that the current job needs. Call this only after the `get`
+        method has opened the stores for the current backup.
         """
         assert self._base is not None
         self._base.excerpts = excerpts
@@ -122,9 +123,10 @@ class _Opened:
         return LockDecider(open_stores, find_store)
 
     def bypass(self, task: ScanTask, own_view: int) -> Bypass:
-        """Return the transactions whose locks a scan of the store `own_view` ignores.
+        """Return the transactions whose locks are ignored in the store with index `own_view`.
 
-        Primary locks are looked up in that store, and in the others unless they are remote.
+        They can commit only after the end timestamp. Their primary locks are looked up in that
+        store, and in the other stores unless those are remote.
         """
         others = [n for n, view in enumerate(task.views) if n != own_view and not view.place]
         return Bypass(
@@ -181,8 +183,7 @@ def _record(
     scanned: Sequence[_Scanned],
     saved: Sequence[tuple[int, tuple[BackupFile, ...]]],
 ) -> None:
-    """Write a checkpoint for each key range whose files are saved, so that a resumed run can skip
-    it.
+    """Checkpoint each key range whose files are saved, so that a resumed run can skip it.
 
     `saved` lists these ranges as pairs: (index of the range in `scanned`, the range's files).
     """
@@ -214,9 +215,7 @@ class _Saves:
         self._pipe: tuple[int, int] | None = None
 
     def open(self) -> None:
-        """Create the pipe if necessary. Call this after forking, so that each
-        worker has its own.
-        """
+        """Create the pipe if necessary; call this after forking, to get one pipe per worker."""
         if self._pipe is None:
             self._pipe = os.pipe()
             for end in self._pipe:
@@ -360,9 +359,7 @@ class JobRun:
         gc.collect(0)
 
     def report_saved(self, *, wait: bool) -> None:
-        """Report the ranges whose files are all saved; with `wait`, block until all ranges are
-        saved.
-        """
+        """Report the ranges whose files are saved; with `wait`, block until all are saved."""
         while self._saving:
             scanned, pending = self._saving[0]
             if not wait and not pending.done():
@@ -399,7 +396,10 @@ class JobRun:
 def _failure(
     number: int, error: BkctlError | OSError | MemoryError, system_kind: str = "other"
 ) -> RangeFailed:
-    """Return the event for a failed range; `system_kind` is the kind of a built-in exception."""
+    """Return the event that reports that key range `number` has failed with `error`.
+
+    `system_kind` is the error category to report if `error` is an OSError or a MemoryError.
+    """
     if isinstance(error, BkctlError):
         is_shortage = isinstance(error, ShortageError)
         lock = error.lock if isinstance(error, BlockedError) else None

@@ -151,13 +151,11 @@ class ScanTask(Struct, frozen=True):
         return self.sst.compression.reused_codec if self.consumer is None else ""
 
     def store_id(self, view: int) -> int:
-        """Return the ID of the store whose data the ranges with index `view` have."""
+        """Return the TiKV store ID for the store index `view`."""
         return self.views[view].store_id if self.chain is None else self.chain.store_id
 
     def note_current_store(self, view: int) -> None:
-        """Record the path of store number `view`, so that a RocksDB crash can
-        be reported with it.
-        """
+        """Record the path of store number `view`, for the message about a RocksDB crash."""
         if self.chain is None:
             heartbeat.note(str(self.views[view].source))
 
@@ -202,7 +200,8 @@ class RangeAdvanced(Struct, frozen=True):
 class Omitted(Struct, frozen=True):
     """The raw user keys of a range that were omitted because their values cannot be read.
 
-    Every key in the ranges `lost` was omitted. So were `rest_count` of the keys in `rest`.
+    Every key in the ranges `lost` was omitted. If there were too many to list, `rest_count` further
+    keys were omitted somewhere within `rest`.
     """
 
     lost: tuple[KeyRange, ...] = ()

@@ -30,8 +30,7 @@ Advance = Callable[[int, int], None]
 
 
 def is_unchanged(task: ScanTask, brange: BackupRange, database: Database, advance: Advance) -> bool:
-    """Return whether a range's key-value pairs match the digest from the base backup, if it has
-    one.
+    """Return whether a range's key-value pairs match the base backup's digest, if there is one.
 
     Raise the same errors as `backup_raw`.
     """

@@ -25,9 +25,7 @@ from bkctl.sst.write.writer import FinishedSst, SstWriter
 
 
 class FamilyFile:
-    """A backup SST file for one column family, which is created when its first
-    record is written.
-    """
+    """A backup SST file for one column family, created when its first record is written."""
 
     def __init__(
         self,
@@ -71,8 +69,7 @@ class FamilyFile:
         self._sst.write_columns(keys, values)
 
     def bounded(self, end_key: bytes) -> bytes:
-        """Return `end_key`, replacing an empty (unbounded) one with a key just past this file's
-        data.
+        """Return `end_key`, or if it is empty (unbounded), a key just past this file's data.
 
         The result is recorded as the SST file's end key in the backup metadata.
         """
@@ -84,8 +81,7 @@ class FamilyFile:
         )
 
     def save(self, end_key: bytes) -> list[PendingFile]:
-        """Start saving the SST file to the storage, recording `end_key` as the end of its key
-        range.
+        """Start saving the SST file to the storage, with `end_key` as the end of its key range.
 
         Return a list with the pending file, or an empty list if no record was written.
         """
@@ -120,9 +116,7 @@ class FamilyFile:
 
 
 class BackupWriter:
-    """A writer of one pair of backup SST files (write CF and default CF), from
-    `raw_start_key` on.
-    """
+    """A writer of one write CF and one default CF backup file, from `raw_start_key` on."""
 
     def __init__(
         self, task: ScanTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
@@ -148,14 +142,11 @@ class BackupWriter:
         return self._limit - self.total_bytes
 
     def need_split_keys(self) -> bool:
-        """Return whether the files have reached the size limit, so that the next batch needs new
-        ones.
-        """
+        """Return whether the SST files are full, so that the next batch needs new files."""
         return self.room <= 0
 
     def fitting(self, entries: EntrySegment, long_values: ByteStrings) -> int:
-        """Return how many of the MVCC `entries` to write to the current SST files before starting
-        new ones.
+        """Return how many of the MVCC `entries` fit into the current SST files.
 
         The count includes the entry that reaches the size limit. A batch without `long_values`
         (values in the default CF) is small, and is never split.

@@ -50,7 +50,7 @@ raises to cancel.
 class BaseChain:
     """The earlier backups with which a worker compares key ranges during an incremental backup.
 
-    The files that can be read are those of `excerpts`, which each job replaces.
+    Only the backup files listed in `excerpts` can be read. Each job sets its own list.
     """
 
     def __init__(self, storage: Storage, task: ScanTask) -> None:
@@ -74,9 +74,10 @@ class BaseChain:
         return self._records[family]
 
     def mark(self, earlier: Segments, store_id: int) -> StoreMark | None:
-        """Return a store's position when the base backup read a range from it, or None.
+        """Return a store's MANIFEST position at the time when the base backup read a key range.
 
-        For a range without a mark, the base backup's report has the position of a local store.
+        `earlier` is the base backup's record of that range. If it has no position, the position in
+        the base backup's report is used. Return None if none is known for the store `store_id`.
         """
         if earlier.mark is not None:
             return earlier.mark if earlier.store_id == store_id else None
@@ -102,9 +103,7 @@ class Ranges:
         numbered: Sequence[tuple[int, BackupRange]],
         open_base: Callable[[], BaseChain],
     ) -> None:
-        """Store the job's ranges; `open_base` returns the base backup chain to
-        compare them with.
-        """
+        """Store the job's ranges; `open_base` returns the base backups to compare them with."""
         self._task, self._open_base = task, open_base
         self._numbers = [number for number, _ in numbered]
         self._ranges = [brange for _, brange in numbered]
@@ -130,8 +129,7 @@ class Ranges:
         decided: list[DecidedLock] | None = None,
         bypass: Bypass | None = None,
     ) -> list[PendingFile]:
-        """Back up the key range at index `place`, and return its files, which may still be
-        uploading.
+        """Back up the key range at index `place`; return its files, which may still be uploading.
 
         A range without visible data has no files. Otherwise the files cover it and do not overlap.
 
@@ -261,8 +259,7 @@ class Ranges:
         self.content = encode_segments(found, brange.data_end_key)
 
     def _begin(self, place: int, database: Database) -> None:
-        """Start a scan that the job's key range number `place` shares with the adjacent ranges
-        after it.
+        """Start one scan for the job's key range number `place` and the adjacent ranges after it.
 
         Only ranges without transaction locks share a scan. No scan is started if fewer than two
         ranges can share it.

@@ -23,7 +23,7 @@ _MOST_LISTED = 1000
 
 
 def find_undecided_locks(job: RangeJob) -> Iterator[list[KeyRange]]:
-    """Yield, in batches, the raw user keys in the job's ranges that such a lock blocks."""
+    """Yield, in batches, the job's raw user keys whose transaction locks cannot be resolved."""
     task = job.task
     with ExitStack() as stack:
 
@@ -51,9 +51,10 @@ def find_undecided_locks(job: RangeJob) -> Iterator[list[KeyRange]]:
 def _undecided_runs(
     store: Database, brange: BackupRange, end_ts: int, decider: Decider, numbers: Iterator[int]
 ) -> Iterator[KeyRange]:
-    """Yield the blocked keys of a range, which `numbers` counts.
+    """Yield a key range for each key in `brange` that an unresolvable transaction lock blocks.
 
-    Once there are many, those with no other key between them share one key range.
+    `numbers` is a running count of such keys. Once it is large, consecutive blocked keys share one
+    range, to keep the list short.
     """
     scan = store.scan("lock", brange.data_start_key, brange.data_end_key)
     run: KeyRange | None = None
@@ -78,7 +79,7 @@ def _undecided_runs(
 
 
 def _are_neighbors(store: Database, first: bytes, second: bytes) -> bool:
-    """Return whether no key between two data keys has a version."""
+    """Return whether the store has no MVCC version of any key between two data keys."""
     try:
         return not store.scan("write", first + encode_ts(0) + b"\0", second, readahead=0).take(1)
     except CorruptionError:

@@ -41,9 +41,7 @@ _T = TypeVar("_T")
 
 
 class Saved(Struct, frozen=True):
-    """The backup files that were saved to the storage, and the seconds spent finishing and saving
-    them.
-    """
+    """The backup files saved to the storage, and the seconds spent finishing and saving them."""
 
     files: tuple[BackupFile, ...]
     seconds: float
@@ -114,8 +112,7 @@ class Saver:
     def save(
         self, sst: UnfinishedFile, describe: Callable[[FinishedSst], BackupFile]
     ) -> PendingFile:
-        """Finish the SST file `sst` and save it to the backup storage; return a future for the
-        result.
+        """Finish the SST file `sst` and save it to the storage; return a future for the result.
 
         The local file is removed whether or not saving succeeds. The future raises StorageError if
         saving fails.
@@ -181,8 +178,7 @@ class Saver:
         ranges: Sequence[Sequence[PendingFile]],
         record: Recorder,
     ) -> PendingRanges:
-        """Wait in the background until the files of several key ranges are saved, then checkpoint
-        them.
+        """Checkpoint several key ranges in the background, once their files are saved.
 
         `record` writes the checkpoints. Return a future with one result per range: its saved files,
         or the error.
