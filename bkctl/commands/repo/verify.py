@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -207,7 +208,7 @@ class _Run:
         backup that fails does not stop the others, unless it `is_alone` in the run.
         """
         chains, known = verifier.catalog.chains, {e.name: e for e in verifier.catalog.backups}
-        wanted = set(names)
+        wanted, hosts = set(names), verifier.workers.hosts
 
         def verified(name: str, bases: list[str] | None = None) -> dict[str, object]:
             if name not in self._done:
@@ -216,8 +217,9 @@ class _Run:
                     verifier.verify, against=against if is_named else None, needs_key=is_named
                 )
                 found = self._attempt(name, check, is_alone=is_alone and is_named)
-                for base in bases or ():
-                    verified(base)
+                with nullcontext() if hosts is None else hosts.place_set_aside():
+                    for base in bases or ():
+                        verified(base)
                 if bases is not None:
                     found = found.with_bases([self._done[base][0] for base in bases])
                 if is_named or bases is not None:
@@ -225,7 +227,7 @@ class _Run:
                 verifier.record(found)
                 if is_named and bases is None and name in known:
                     found = self._noting_bases(found, chains, known[name], wanted)
-                found = _with_place(self._with_tables(found, spec), verifier.workers.hosts)
+                found = _with_place(self._with_tables(found, spec), hosts)
                 self._done[name] = found, self._report(found)
             return self._done[name][1]
 

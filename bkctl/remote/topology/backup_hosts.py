@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -98,6 +99,16 @@ class BackupHosts:
         place = ReadPlace(tuple(self._used), "; ".join(self._reasons))
         self._used, self._reasons = {}, {}
         return place
+
+    @contextmanager
+    def place_set_aside(self) -> Iterator[None]:
+        """Hide where the earlier work has run from the calls of `take_place` in the block."""
+        used, reasons = self._used, self._reasons
+        self._used, self._reasons = {}, {}
+        try:
+            yield
+        finally:
+            self._used, self._reasons = used | self._used, reasons | self._reasons
 
 
 def sample_objects(backup_dir: BackupDir, files: Sequence[BackupFile] = ()) -> list[str]:

@@ -118,7 +118,12 @@ def outcome(done):
     """Return the exit code and the JSON without the fields that may differ between runs."""
     documents = done.document if isinstance(done.document, list) else [done.document]
     varying = "seconds", "to", *ON_HOSTS
-    return done.code, [{k: v for k, v in e.items() if k not in varying} for e in documents]
+
+    def stable(document):
+        bases = list(map(stable, document.get("bases", ())))
+        return {k: v for k, v in document.items() if k not in varying} | {"bases": bases}
+
+    return done.code, list(map(stable, documents))
 
 
 def place_of(document):
@@ -269,7 +274,6 @@ def test_the_hosts_read_and_write_object_storage(made, endpoints, tmp_path):
         assert place_of(done.document) == ON_HOSTS
 
 
-@soak
 def test_a_comparison_with_the_stores_needs_no_relay(made, read_here, tmp_path):
     with deployed(tmp_path / "home", [made.store]) as run:
         done = run("verify", "--storage", made.backups, *KEY)
