@@ -182,7 +182,7 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
 
 
 class _Run:
-    """One run of the command: prints each verification when it is done, and then the outcome."""
+    """One run of `bkctl verify`, which prints each backup's result, and then a final outcome."""
 
     def __init__(
         self, options: VerifyOptions, stores: ComparedStores, cipher: Cipher | None
@@ -202,10 +202,11 @@ class _Run:
         *,
         is_alone: bool,
     ) -> None:
-        """Verify the backups `names`, and the entire chains of `newest`.
+        """Verify the backups `names`, and the backups `newest` with all their base backups.
 
-        The first of `newest` is also in `names`, and its JSON object holds those of the others. A
-        backup that fails does not stop the others, unless it `is_alone` in the run.
+        `newest` are the backups that `latest` stands for. The first of them is also in `names`, and
+        its JSON object includes the results of the rest. An error in one backup does not end the
+        run, unless it is the only item to verify (`is_alone`).
         """
         chains, known = verifier.catalog.chains, {e.name: e for e in verifier.catalog.backups}
         wanted, hosts = set(names), verifier.workers.hosts
@@ -250,7 +251,10 @@ class _Run:
     def _noting_bases(
         self, found: Verification, chains: Chains, backup: BackupSummary, read: set[str]
     ) -> Verification:
-        """Say so if some base backups of `backup` are not among those that this run has `read`."""
+        """Return the result `found`, with a notice if base backups of `backup` were not verified.
+
+        `read` has the names of the backups that this run verifies.
+        """
         unread = [each for each in chains.ancestry(backup) if each.name not in read]
         if not unread or (found.differences is not None and not found.differences.alone):
             return found
@@ -273,7 +277,11 @@ class _Run:
         *,
         is_alone: bool,
     ) -> None:
-        """Verify the log backups `names` in the repository, and `compare` them."""
+        """Verify the br log backups `names` in the repository, and record their results.
+
+        `compare`, if set, compares a log backup with later backups or stores. An error ends the run
+        only if there is nothing else to verify (`is_alone`).
+        """
         from bkctl.commands.repo.verify_log import spec_within
 
         def check(name: str, listener: Listener) -> Verification:
@@ -305,7 +313,7 @@ class _Run:
         names: list[str] | None,
         against: Against | None,
     ) -> _Compare:
-        """Return the function that compares a log with the backups `names` and with the stores."""
+        """Return a function that compares a log backup with the backups `names` and the stores."""
         from bkctl.commands.repo.verify_log import with_comparisons
         from bkctl.verify.log_comparison import LogRequest
 
@@ -321,7 +329,7 @@ class _Run:
         return compare
 
     def add(self, found: Verification) -> None:
-        """Keep a verification for the outcome, and print it unless the output is JSON."""
+        """Record one backup's verification result, and print it unless the output is JSON."""
         self._documents.append(self._report(found))
 
     def _report(self, found: Verification) -> dict[str, object]:
@@ -364,7 +372,10 @@ class _Run:
         return structs.replace(found, level=Level.ROWS, seconds=seconds)
 
     def _with_tables(self, found: Verification, spec: StorageSpec) -> Verification:
-        """Load the backup's table names if the output needs them, and add the damaged tables."""
+        """Return the verification result `found`, with the tables that its damage affects.
+
+        The backup's table names are loaded only if the output needs them.
+        """
         has_rows = found.damaged_keys or found.lost or found.uncertain
         has_keys = found.status != "ok" or found.holes or found.uncovered
         if has_rows or (has_keys and not self._options.output.json):
@@ -375,7 +386,7 @@ class _Run:
 
 
 def _with_place(found: Verification, hosts: BackupHosts | None) -> Verification:
-    """Add where the files were read, if there are hosts that could have read them."""
+    """Return the result `found` with the machines that read the files, if `hosts` is set."""
     if hosts is None:
         return found
     if found.log_range is not None and found.checked_bytes:
@@ -386,7 +397,10 @@ def _with_place(found: Verification, hosts: BackupHosts | None) -> Verification:
 def _chosen(
     verifier: Verifier, names: list[str] | None, store_id: int | None, *, every: bool
 ) -> tuple[list[str], list[str]]:
-    """Return the backups that were asked for, each once, and those whose chains are to be read."""
+    """Return (the distinct backups to verify, the backups to verify with all their bases).
+
+    The second list has the backups that `latest` stands for. `every` is the value of --all.
+    """
     chosen, newest = verifier.all_names(store_id) if every else names or [LATEST], []
     if LATEST in chosen:
         newest = verifier.newest(store_id, of_each_chain=not names)
@@ -412,8 +426,7 @@ def _targets(
 
 
 def _record_outcome(found: list[Verification], document: object, name: str) -> None:
-    """Log whether each backup passed verification, and record the totals for the user's hooks and
-    the metrics file.
+    """Log each backup's verification result, and record the totals for hooks and the metrics file.
 
     `document` is the command's JSON output.
     """

@@ -22,9 +22,10 @@ if TYPE_CHECKING:
 
 
 class BackupHosts:
-    """The hosts' workers, which start when they are first needed. The caller must call `close`.
+    """Workers on a cluster's hosts that read backup files in place of this machine.
 
-    A host that cannot read a storage is left out. If none can, this machine does all further work.
+    They start when they are first needed, and the caller must call `close`. A host that cannot read
+    a storage is left out. If no host can, this machine does all further work.
     """
 
     def __init__(
@@ -32,7 +33,10 @@ class BackupHosts:
         start: Callable[[], contextlib.AbstractContextManager[HostPool]],
         notify: Callable[[str], None],
     ) -> None:
-        """`notify` receives the message that this machine takes over."""
+        """Store `start`, the function that starts the hosts' workers when they are needed.
+
+        `notify` receives a message if this machine has to read the backups instead.
+        """
         self._start, self._notify = start, notify
         self._open = contextlib.ExitStack()
         self._obstacle = ""
@@ -45,7 +49,10 @@ class BackupHosts:
         self._open.close()
 
     def reaching(self, *wanted: tuple[StorageSpec, Sequence[str]]) -> HostPool | None:
-        """Return the hosts that read each storage's named objects, or None if there are none."""
+        """Return a pool of the hosts that can read all `wanted` storages, or None if no host can.
+
+        Each of `wanted` is a storage, with the names of the objects on which to test access.
+        """
         for spec, names in wanted:
             new = [name for name in names if (spec, name) not in self._checked]
             if new and not self._obstacle:
@@ -91,11 +98,11 @@ class BackupHosts:
         self.close()
 
     def note_local_work(self, reason: str) -> None:
-        """Record why this machine reads some files, whatever the hosts can reach."""
+        """Record the `reason` why this machine reads some backup files even if the hosts could."""
         self._reasons[reason] = None
 
     def take_place(self) -> ReadPlace:
-        """Return where the work has run since the last call."""
+        """Return which machines have read backup files since the last call."""
         place = ReadPlace(tuple(self._used), "; ".join(self._reasons))
         self._used, self._reasons = {}, {}
         return place
@@ -120,5 +127,5 @@ def sample_objects(backup_dir: BackupDir, files: Sequence[BackupFile] = ()) -> l
 
 
 def chain_samples(backups: Iterable[LoadedBackup]) -> list[str]:
-    """Return the `sample_objects` of all backups of a chain."""
+    """Return the objects with which to test whether a host can read every backup of a chain."""
     return [name for each in backups for name in sample_objects(each.backup_dir, each.meta.files)]
