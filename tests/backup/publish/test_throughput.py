@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from bkctl.backup.publish.throughput import PaceNotes
 from msgspec import Struct
 
+from bkctl.backup.publish.throughput import PaceNotes
 from bkctl.process.events import DoneRange, PhaseSeconds
 
 

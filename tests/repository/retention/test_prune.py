@@ -10,10 +10,10 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from bkctl.backup.publish.resume import check_same_settings
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from bkctl.backup.publish.resume import check_same_settings
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir, list_backups
 from bkctl.repository.retention.policy import RetentionPolicy
