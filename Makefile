@@ -45,7 +45,7 @@ soak: $(STAMP)  ## run all tests with every combination and more random rounds (
 
 # BKCTL_CLUSTER_BIN names the programs to test; see CONTRIBUTING.md.
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
-	$(BIN)/pytest tests/integration -n 0 -vv -rsf
+	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest tests/integration -n 0 -vv -rsf
 
 # SETS selects data sets; see examples/real/README.md.
 real-data: $(STAMP)  ## record examples/real again, with the programs in BKCTL_CLUSTER_BIN

@@ -203,7 +203,10 @@ class LogComparer:
         """
         stores = source.stores
         if not self._log.is_of_cluster(stores.ident.cluster_id):
-            raise UsageError(f"the stores are of another cluster, {stores.ident.cluster_id}")
+            raise UsageError(
+                f"the stores have the cluster ID {stores.ident.cluster_id}, but the log backup "
+                "is of another cluster"
+            )
         active_ts = min(last_active_ts(each, source.start_time) for each in stores.sources)
         found, counts = self._with_stores_at(against, base, meta, source, active_ts)
         if 0 < counts.newest_ts < min(active_ts, counts.ahead_ts + IN_FLIGHT):

@@ -60,7 +60,7 @@ def collect_garbage(cluster: Cluster) -> None:
 
 def _call(address: str, method: str, request: bytes) -> None:
     with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
-        channel.unary_unary(method)(request, timeout=300)
+        channel.unary_unary(method)(request, timeout=1800)
 
 
 def _message(fields: dict[int, int | bytes]) -> bytes:

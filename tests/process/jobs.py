@@ -79,7 +79,7 @@ def wait_for_long(job: Any, emit: Callable[[Any], None], cancelled: Callable[[],
 
 
 def beat_elsewhere(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Hang while another thread is busy, as one that saves files would be."""
+    """Start a thread that keeps sending heartbeats, like an upload thread, and then hang."""
     threading.Thread(target=_beat_for_ever, daemon=True).start()
     emit(os.getpid())
     signal.pause()

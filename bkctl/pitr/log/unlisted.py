@@ -296,7 +296,7 @@ class _PartInfo:
         starts = [_start_ts(value) for _, value in records if value]
         families = {"default" if each is None else "write" for each in starts} | {info.cf}
         if len(families - {""}) > 1:
-            raise CorruptionError("a part has records of two column families")
+            raise CorruptionError("a section of the log file mixes records of two column families")
         oldest = [each for each in starts if each is not None]
         if info.number_of_entries:
             keys += info.start_key, info.end_key

@@ -113,6 +113,9 @@ def recovery_point_warnings(
 ) -> Iterator[str]:
     """Yield a warning if a backup that ends later was skipped for its earlier recovery point.
 
+    The recovery point is the time up to which a backup surely has all writes, and can be before
+    its end timestamp.
+
     `oldest_first` are all backups that could have been chosen. The last backup of a crashed cluster
     can be such a backup, and still have writes that `chosen` does not have.
     """

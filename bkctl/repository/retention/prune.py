@@ -118,7 +118,10 @@ def plan_prune(
     check_is_repository(storage)
     catalog = read_catalog(storage)
     if catalog.checks_error:
-        raise StorageError(f"cannot prune without the findings of checks: {catalog.checks_error}")
+        raise StorageError(
+            "cannot prune, because the saved results of verifications, which say which backups "
+            f"are corrupt, cannot be read: {catalog.checks_error}"
+        )
     others = [
         _judge_unfinished(storage, backup, leftovers_after, now, store_id)
         for backup in catalog.backups

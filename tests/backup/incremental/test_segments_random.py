@@ -197,7 +197,7 @@ def test_chain_equals_the_store_after_any_history(tmp_path, ways):
 
 @pytest.fixture
 def nights(tmp_path, ways):
-    """A full backup of large files, and of one put that is only in the WAL."""
+    """A full backup of large files, and of one put in a small file of its own."""
     made = Nights(tmp_path, resolve_locks=True)
     fill(made)
     made.put(b"k05", 9, b"recent")
