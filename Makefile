@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
 
-.PHONY: azurite demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-publish bench-production bench-docs reference picture rescue rescue-lock proto clean
+.PHONY: azurite demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -78,23 +78,23 @@ $(BASELINE): examples/benchmark/refscan.cc
 bench: $(STAMP)  ## run the benchmark; add options with BENCH="--codec all --runs 5"
 	PYTHONDONTWRITEBYTECODE= PATH="$(abspath $(dir $(BASELINE))):$$PATH" $(BIN)/bkctl bench $(BENCH)
 
-# TPCC and COMPACTED are the data directories of the real stores; see docs/benchmark.md.
-bench-publish: $(STAMP) $(BASELINE)  ## measure docs/benchmark.json, on a quiet machine
-	PYTHONDONTWRITEBYTECODE= REFSCAN="$(BASELINE)" $(BIN)/bkctl bench \
-		--output docs/benchmark.json --update \
-		--db "TPC-C, as TiKV left it=$(TPCC)" \
-		--db "TPC-C, compacted to LZ4=$(COMPACTED)" \
-		--store own,shop,versions --rows 3000000 \
-		--measure incremental $(BENCH)
+# STORES is the directory of the benchmark's real stores. BKCTL_CLUSTER_BIN names the programs.
+STORES ?= dist/stores
+MEASURE := PYTHONDONTWRITEBYTECODE= REFSCAN="$(BASELINE)" $(BIN)/bkctl bench --output docs/benchmark.json --update
 
-# EARLIER is the executable of the release to compare with. The store needs 15 GiB.
-bench-production: $(STAMP)  ## measure the production-shaped store for docs/benchmark.json
-	PYTHONDONTWRITEBYTECODE= $(BIN)/bkctl bench --output docs/benchmark.json --update \
-		--store production --rows 20000000 --runs 1 --baseline "$(EARLIER)" $(BENCH)
+bench-stores: $(STAMP)  ## write the benchmark's real stores
+	$(BIN)/python -m tests.integration.benchmark_stores write "$(STORES)"
 
-bench-docs: $(STAMP)  ## generate the benchmark page's tables and chart from docs/benchmark.json
+bench-publish: $(STAMP) $(BASELINE)  ## measure the data of docs/benchmark.md, on a quiet machine
+	$(MEASURE) --db "real tables=$(STORES)/imported" --db "real tables in LZ4=$(STORES)/compacted" \
+		--store own,versions --rows 3000000 --measure incremental,restore,verify,export,scan $(BENCH)
+	$(MEASURE) --store production --rows 2000000 --runs 1
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.integration.benchmark_stores measure "$(STORES)" docs/benchmark-incremental.json
+
+bench-docs: $(STAMP)  ## generate the figures of the benchmark page and the README from that data
 	$(BIN)/bkctl bench --from docs/benchmark.json --chart docs/benchmark.svg \
 		--page docs/benchmark.md >/dev/null
+	$(BIN)/python -m tests.docs.figures
 
 reference: $(STAMP)  ## generate docs/reference.md from the --help output
 	$(BIN)/python -m tests.docs.reference

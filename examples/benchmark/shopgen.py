@@ -5,7 +5,7 @@
 
 The tables have text of many lengths, decimals, times and secondary indexes. With 1000000 orders,
 they have 3.25 million rows and become 5.75 million key-value pairs. The same arguments always give
-the same files. docs/benchmark.md shows how to import them.
+the same files. `make bench-stores` imports them.
 """
 
 from __future__ import annotations
