@@ -68,7 +68,7 @@ Key = Annotated[
 ]
 
 
-class BackupChoice(Backups, frozen=True):
+class BackupChoiceOptions(Backups, frozen=True):
     """Repository
 
     The --storage and --store-id options, together with --at to select a backup by time.
@@ -115,7 +115,7 @@ def get(
     *,
     key: Key,
     backup: Backup = None,
-    backups: BackupChoice,
+    backups: BackupChoiceOptions,
     log_backup: LogOptions,
     key_format: FormatOfKey = KeyFormat.HEX,
     keyspace: Keyspace = None,
@@ -191,7 +191,7 @@ def check_choice(backup: str | None, at: int | None, log_backup: LogOptions) -> 
 @contextmanager
 def open_reader(
     name: str | None,
-    backups: BackupChoice,
+    backups: BackupChoiceOptions,
     log_backup: LogOptions,
     cipher: Cipher | None,
     window: Callable[[NamedKeys], tuple[bytes, bytes]],
@@ -203,10 +203,9 @@ def open_reader(
     With --log, the log backup is first applied to the key range that the function `window` returns.
     `skips_damaged` is the value of --skip-damaged, or None if the command has no such option.
     """
-    from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
 
-    backup = BackupChoice(backups.spec(cipher), name, backups.at, backups.store_id, cipher)
+    backup = BackupChoiceOptions(backups.spec(cipher), name, backups.at, backups.store_id, cipher)
     with ExitStack() as stack:
         if log_backup.log_url is not None:
             from bkctl.pitr.replay.backup import ReplayRequest, select_keys
@@ -215,7 +214,9 @@ def open_reader(
             replay = stack.enter_context(
                 replayed(log_backup, request, allow_gaps=True, skips_damaged=skips_damaged)
             )
-            backup = BackupChoice(replay.storage, replay.name, None, backups.store_id, cipher)
+            backup = BackupChoiceOptions(
+                replay.storage, replay.name, None, backups.store_id, cipher
+            )
         reader = backup.open(stack.enter_context(open_storage(backup.storage)))
         warn_of_skipped(reader.passed_over, reader.warnings)
         yield reader

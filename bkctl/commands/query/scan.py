@@ -19,7 +19,7 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.query.get import (
     NOT_COVERED,
     Backup,
-    BackupChoice,
+    BackupChoiceOptions,
     check_choice,
     open_reader,
     row_reader,
@@ -84,7 +84,7 @@ _MAX_SHOWN = 50
 def scan(
     *,
     backup: Backup = None,
-    backups: BackupChoice,
+    backups: BackupChoiceOptions,
     log_backup: LogOptions,
     keys: KeysOfKeyspace,
     limit: Limit = 100,

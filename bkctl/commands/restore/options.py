@@ -28,7 +28,7 @@ from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
-from bkctl.commands.query.get import BackupChoice
+from bkctl.commands.query.get import BackupChoiceOptions
 from bkctl.commands.restore.to_cluster import IntoCluster
 from bkctl.commands.restore.to_directory import IntoDirectory
 from bkctl.commands.restore.to_tidb import IntoTidb
@@ -120,7 +120,7 @@ class RestoreOptions(OptionGroup, frozen=True):
 
     backup: Backup = None
     name: Name = None
-    backups: BackupChoice = BackupChoice()
+    backups: BackupChoiceOptions = BackupChoiceOptions()
     log_backup: LogOptions = LogOptions()
     directory: IntoDirectory = IntoDirectory()
     cluster: IntoCluster = IntoCluster()
