@@ -203,9 +203,10 @@ def open_reader(
     With --log, the log backup is first applied to the key range that the function `window` returns.
     `skips_damaged` is the value of --skip-damaged, or None if the command has no such option.
     """
+    from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
 
-    backup = BackupChoiceOptions(backups.spec(cipher), name, backups.at, backups.store_id, cipher)
+    backup = BackupChoice(backups.spec(cipher), name, backups.at, backups.store_id, cipher)
     with ExitStack() as stack:
         if log_backup.log_url is not None:
             from bkctl.pitr.replay.backup import ReplayRequest, select_keys
@@ -214,9 +215,7 @@ def open_reader(
             replay = stack.enter_context(
                 replayed(log_backup, request, allow_gaps=True, skips_damaged=skips_damaged)
             )
-            backup = BackupChoiceOptions(
-                replay.storage, replay.name, None, backups.store_id, cipher
-            )
+            backup = BackupChoice(replay.storage, replay.name, None, backups.store_id, cipher)
         reader = backup.open(stack.enter_context(open_storage(backup.storage)))
         warn_of_skipped(reader.passed_over, reader.warnings)
         yield reader
