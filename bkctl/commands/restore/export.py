@@ -18,6 +18,7 @@ from bkctl.commands.options.store_choice import overridden_options, with_default
 from bkctl.commands.options.topology import pd_of_topology, remote_workers
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.restore.export_options import ExportOptions, check_source_options, reads_stores
+from bkctl.commands.restore.export_schemas import read_schemas
 from bkctl.commands.restore.export_sources import (
     open_chain_contents,
     open_store_contents,
@@ -122,8 +123,8 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
         open_storage(folder) as storage,
     ):
         destination = Destination(storage, name)
-        borrowed = options.schemas.read(
-            request, options.access, options.encryption, destination, stop.is_asked
+        borrowed = read_schemas(
+            options.schemas, request, options.access, options.encryption, destination, stop.is_asked
         )
         request = replace(request, borrowed=borrowed, is_now=is_from_stores and options.at is None)
         with (

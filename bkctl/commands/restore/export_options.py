@@ -35,7 +35,6 @@ from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.parsing.storage_url import parse_storage_option
-from bkctl.commands.restore.export_schemas import SchemaSource
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.errors import (
     UsageError,
@@ -187,6 +186,33 @@ SkipDamaged = Annotated[
         ),
     ),
 ]
+
+
+class SchemaSource(OptionGroup, frozen=True):
+    """Schemas
+
+    The options that take the table definitions from another source than the rows.
+    """
+
+    schemas_from: Annotated[
+        str | None,
+        option(
+            "--schemas-from",
+            metavar="URL|PATH",
+            help=(
+                "Take the table definitions from a backup repository, br archive or store of the "
+                "same cluster. Rows of tables that it does not have are exported by table ID."
+            ),
+        ),
+    ] = None
+    schemas_backup: Annotated[
+        str | None,
+        option(
+            "--schemas-backup",
+            metavar="NAME",
+            help="Name of the backup to use in the --schemas-from repository (default: latest).",
+        ),
+    ] = None
 
 
 class ExportOptions(OptionGroup, frozen=True):

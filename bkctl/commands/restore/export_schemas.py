@@ -1,4 +1,4 @@
-"""Declare and open `export --schemas-from`, which takes TiDB's schemas from another source."""
+"""Open `export --schemas-from`, which takes TiDB's schemas from another source."""
 
 from __future__ import annotations
 
@@ -6,12 +6,10 @@ import glob
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.commands.framework.declare import option
-from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.store import SourceAccess
 from bkctl.commands.parsing.storage_url import parse_storage_option
@@ -20,78 +18,53 @@ from bkctl.errors import BkctlError, CancelledError, UsageError
 
 if TYPE_CHECKING:
     from bkctl.commands.options.encryption import Encryption
+    from bkctl.commands.restore.export_options import SchemaSource
     from bkctl.export.model.request import ExportRequest
     from bkctl.export.model.schemas import BorrowedSchemas
     from bkctl.export.output.destination import Destination
     from bkctl.storage.url import StorageSpec
 
 
-class SchemaSource(OptionGroup, frozen=True):
-    """Schemas
+def read_schemas(
+    source: SchemaSource,
+    request: ExportRequest,
+    access: SourceAccess,
+    encryption: Encryption,
+    destination: Destination,
+    is_cancelled: Callable[[], bool],
+) -> BorrowedSchemas | None:
+    """Return the schemas of --schemas-from, or None if it is not set.
 
-    The options that take the table definitions from another source than the rows.
+    Raise UsageError if that source has no TiDB schemas, and the errors of reading it.
     """
+    where = source.schemas_from
+    if source.schemas_backup is not None and (where is None or _is_store(where)):
+        raise UsageError(
+            "--schemas-backup requires a backup repository; specify it with --schemas-from"
+        )
+    if where is None:
+        return None
+    from bkctl.export.sources.borrowed_schemas import schemas_of_backup
 
-    schemas_from: Annotated[
-        str | None,
-        option(
-            "--schemas-from",
-            metavar="URL|PATH",
-            help=(
-                "Take the table definitions from a backup repository, br archive or store of the "
-                "same cluster. Rows of tables that it does not have are exported by table ID."
-            ),
-        ),
-    ] = None
-    schemas_backup: Annotated[
-        str | None,
-        option(
-            "--schemas-backup",
-            metavar="NAME",
-            help="Name of the backup to use in the --schemas-from repository (default: latest).",
-        ),
-    ] = None
-
-    def read(
-        self,
-        request: ExportRequest,
-        access: SourceAccess,
-        encryption: Encryption,
-        destination: Destination,
-        is_cancelled: Callable[[], bool],
-    ) -> BorrowedSchemas | None:
-        """Return the schemas of --schemas-from, or None if it is not set.
-
-        Raise UsageError if that source has no TiDB schemas, and the errors of reading it.
-        """
-        where = self.schemas_from
-        if self.schemas_backup is not None and (where is None or _is_store(where)):
-            raise UsageError(
-                "--schemas-backup requires a backup repository; specify it with --schemas-from"
-            )
-        if where is None:
-            return None
-        from bkctl.export.sources.borrowed_schemas import schemas_of_backup
-
-        try:
-            if _is_store(where):
-                found = _of_stores(where, request, access, destination, is_cancelled)
-            else:
-                cipher = encryption.cipher()
-                spec = parse_storage_option(where, cipher)
-                _check_apart(request, spec)
-                found = schemas_of_backup(spec, self.schemas_backup, cipher)
-        except CancelledError:
-            raise
-        except BkctlError as e:
-            e.args = (f"cannot read --schemas-from: {e}",)
-            raise
-        if not found.schemas.tables:
-            raise UsageError(
-                f"--schemas-from {found.origin}: it has no TiDB schemas; specify another backup or "
-                "store, or export rows by table ID with --skip-damaged instead"
-            )
-        return found
+    try:
+        if _is_store(where):
+            found = _of_stores(where, request, access, destination, is_cancelled)
+        else:
+            cipher = encryption.cipher()
+            spec = parse_storage_option(where, cipher)
+            _check_apart(request, spec)
+            found = schemas_of_backup(spec, source.schemas_backup, cipher)
+    except CancelledError:
+        raise
+    except BkctlError as e:
+        e.args = (f"cannot read --schemas-from: {e}",)
+        raise
+    if not found.schemas.tables:
+        raise UsageError(
+            f"--schemas-from {found.origin}: it has no TiDB schemas; specify another backup or "
+            "store, or export rows by table ID with --skip-damaged instead"
+        )
+    return found
 
 
 def _is_store(where: str) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from msgspec import Struct
 
@@ -14,14 +14,18 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.store.db.open_database import open_database
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from bkctl.codec.cipher import Cipher
+    from bkctl.mvcc.entries.entry_batch import EntryBatch
     from bkctl.mvcc.format.lock import BlockingLock, DecidedLock, UnreadableStatus
+    from bkctl.mvcc.scan.default_cf_values import LongValues
     from bkctl.mvcc.scan.raw_scan import RawLayout
     from bkctl.process.events import OperationCounts, PhaseSeconds
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.backupmeta.meta import BackupFile
     from bkctl.repository.read.chain_excerpt import ChainExcerpt
-    from bkctl.source.consumer import Consumer
+    from bkctl.source.worker.uploader import PendingFile, Saver
     from bkctl.sst.write.writer import SstFormat
     from bkctl.storage.url import StorageSpec
     from bkctl.store.db.database import Database
@@ -58,6 +62,75 @@ class ChainRef(Struct, frozen=True):
     store_id: int = 0
     checks_hashes: bool = False
     advice: str = ""
+
+
+class RangeScan(Struct, frozen=True):
+    """The scan of one key range in a worker.
+
+    - `number`: identifies the range among all ranges of the command, including retries.
+    - `saver`: saves finished files in the task's storage.
+    - `advance`: takes the records and uncompressed bytes so far, and raises to cancel the scan.
+    """
+
+    task: ScanTask
+    number: int
+    brange: BackupRange
+    database: Database
+    saver: Saver
+    advance: Callable[[int, int], None]
+
+
+class RangeOutput(Protocol):
+    """An interface for writing the transactional data of one key range to files.
+
+    Call `finish` or `abandon` to close it.
+    """
+
+    @property
+    def room(self) -> int:
+        """The uncompressed bytes left in the current file; 0 or less if the file is full."""
+
+    @property
+    def total_kvs(self) -> int:
+        """The number of entries written so far, across all files."""
+
+    @property
+    def total_bytes(self) -> int:
+        """The uncompressed bytes written so far, across all files."""
+
+    def write(self, batch: EntryBatch, long_values: LongValues) -> None:
+        """Write a batch of MVCC entries, whose keys must follow those already written.
+
+        `long_values` supplies the values that are stored in the default CF.
+        """
+
+    def finish(self) -> list[PendingFile]:
+        """Save the last file, and return all files, which may still be uploading."""
+
+    def abandon(self) -> None:
+        """Delete the unfinished file."""
+
+    def discard(self) -> None:
+        """Delete the files that were already saved, because the range will be backed up again."""
+
+
+class Consumer(Struct, frozen=True):
+    """The base class of the objects that receive scanned data in a worker process.
+
+    By default, a consumer receives only the version of each key that is visible at the timestamp of
+    the scan.
+    """
+
+    is_resumable: ClassVar[bool] = False
+    """Whether the workers write a checkpoint for each finished range."""
+
+    def begin_range(self, scan: RangeScan) -> RangeOutput:
+        """Return the object that receives the transactional data of a key range."""
+        raise NotImplementedError
+
+    def write_raw(self, scan: RangeScan) -> list[PendingFile]:
+        """Read a key range of RawKV data, and return the files that were written for it."""
+        raise NotImplementedError
 
 
 class ScanTask(Struct, frozen=True):

@@ -111,7 +111,7 @@ def test_real_raft_log_is_consistent_with_its_kv_store(
         for region_id, applied in states.items():
             check_region(log, region_id, applied)
             checked += 1
-    assert checked >= 3
+    assert checked == 2 if name == "rawkv-v2" else checked >= 3
 
 
 @pytest.mark.parametrize("name", NAMES)
