@@ -224,6 +224,9 @@ class Cluster:
             lease = 10
             [replication]
             max-replicas = {self.settings.stores}
+            [schedule]
+            # With the default of 10 ms, an idle PD keeps checking the same few Regions.
+            patrol-region-interval = "200ms"
             [dashboard]
             enable-telemetry = false
         """
