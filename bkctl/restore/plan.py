@@ -6,14 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
-from bkctl.maintain.fetch.download import PlannedFile, plan_parts
+from bkctl.maintain.fetch.download import FetchSettings, PlannedFile, plan_parts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import ChainHole
@@ -29,7 +28,6 @@ from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss, losses_wi
 from bkctl.repository.read.repaired_chain import Repairs, Replacement
 from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end, tables_named_in
 from bkctl.storage.base import Storage
-from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
@@ -37,54 +35,28 @@ from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS
 from bkctl.verify.files.chain import load_checked_chain
 from bkctl.verify.files.file import DEFAULT, WRITE, Finding
 
-if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
-
-DEFAULT_JOBS = 4
-
 
 class RestoreRequest(Struct, frozen=True):
     """The options of a restore: which backup to restore, which of its keys, and where to.
 
     - `target`: the directory to restore into, which must be missing or empty.
-    - `name`, `at`: restore the backup of this name, or the newest that ends at or before this
-      timestamp. Without either, the newest backup is restored.
-    - `start_key`, `end_key`: the range of raw user keys to restore; empty for no limit.
-    - `verify`: check the backup's files.
-    - `jobs`: the number of files to fetch concurrently.
-    - `cipher`: decrypts encrypted files.
-    - `allow_gaps`: if the backup chain has gaps, restore its complete key ranges.
-    - `tables`: restore only the rows and indexes of these tables.
     - `update`: `target` may also hold an earlier restore of the same backup chain.
-    - `rate_limit`: the maximum bytes per second for all fetches together.
-    - `store_id`: selects the store if the repository has backups of several stores.
+    - `keys`: the range of raw user keys to restore.
+    - `tables`: restore only the rows and indexes of these tables.
+    - `allow_gaps`: if the backup chain has gaps, restore its complete key ranges.
     - `partial`: permit a backup of a corrupt store, in which keys are missing.
     - `skips_damaged`: restore what survives in corrupt files.
-    - `work_dir`: where the repaired copies of such files are kept during the restore.
     """
 
-    storage: StorageSpec
+    backup: BackupChoice
     target: Path
-    name: str | None = None
-    at: int | None = None
-    start_key: bytes = b""
-    end_key: bytes = b""
-    verify: bool = True
-    jobs: int = DEFAULT_JOBS
-    cipher: Cipher | None = None
-    allow_gaps: bool = False
-    tables: TableFilter | None = None
     update: bool = False
-    rate_limit: int | None = None
-    store_id: int | None = None
+    keys: KeyRange = KeyRange(b"", b"")
+    tables: TableFilter | None = None
+    fetching: FetchSettings = FetchSettings()
+    allow_gaps: bool = False
     partial: bool = False
     skips_damaged: bool = False
-    work_dir: Path | None = None
-
-    @property
-    def backup(self) -> BackupChoice:
-        """The options that select the backup and decrypt it."""
-        return BackupChoice(self.storage, self.name, self.at, self.store_id, self.cipher)
 
 
 class RestorePlan(Struct, frozen=True):
@@ -158,7 +130,8 @@ class RestorePlan(Struct, frozen=True):
 @contextmanager
 def planning(request: RestoreRequest, storage: Storage) -> Iterator[RestorePlan]:
     """Yield the plan of `make_restore_plan`; its repaired files exist until the block ends."""
-    repairs = PrivateFolder("bkctl-salvage-", request.work_dir) if request.skips_damaged else None
+    work_dir = request.fetching.work_dir
+    repairs = PrivateFolder("bkctl-salvage-", work_dir) if request.skips_damaged else None
     with repairs or nullcontext() as salvage_dir:
         yield make_restore_plan(request, storage, salvage_dir)
 
@@ -174,20 +147,20 @@ def make_restore_plan(
     Raise UsageError for an unusable backup or key range, and StorageError if the storage fails.
     """
     catalog = read_catalog(storage)
-    store_id = request.store_id
-    chain = catalog.resolve(request.name, request.at, store_id=store_id)
+    name, at, store_id = request.backup.name, request.backup.at, request.backup.store_id
+    chain = catalog.resolve(name, at, store_id=store_id)
     if chain[0].facts.is_partial and not request.partial:
         raise UsageError(
             f"{storage.url}: backup {chain[0].name} is partial: its store was corrupt, so keys "
             "are missing (bkctl show lists them). Add --partial to restore the remaining keys"
         )
-    loaded, findings = load_checked_chain(storage, chain, verify=request.verify)
-    loaded.check_key(request.cipher)
+    loaded, findings = load_checked_chain(storage, chain, verify=request.fetching.verify)
+    loaded.check_key(request.backup.cipher)
     coverage = loaded.coverage
-    requested = KeySet.of([KeyRange(request.start_key, request.end_key)])
+    requested = KeySet.of([request.keys])
     salvage, lost, file_findings = None, list[Loss](), list[Finding]()
     if salvage_dir is not None and not any(is_in_metadata(each) for each in findings):
-        salvage = ChainSalvage(ChainReader(loaded, request.cipher), salvage_dir)
+        salvage = ChainSalvage(ChainReader(loaded, request.backup.cipher), salvage_dir)
         findings, file_findings = [], findings
     if request.tables is not None and not findings:
         reader, lost = (None, []) if salvage is None else salvage.schema_reader()
@@ -237,11 +210,11 @@ def make_restore_plan(
         tuple(findings),
         loaded,
         schemas,
-        catalog.passed_over(chain, request.name, request.at, store_id=store_id),
+        catalog.passed_over(chain, name, at, store_id=store_id),
         holes,
         (coverage.uncovered & requested) - (NO_KEYS if request.tables else coverage.excluded),
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
-        warnings=catalog.choice_warnings(chain[-1], request.name, request.at, store_id=store_id),
+        warnings=catalog.choice_warnings(chain[-1], name, at, store_id=store_id),
         lost=tuple(lost),
         damage=() if salvage is None else tuple(salvage.warnings),
         requested=requested,
@@ -262,7 +235,7 @@ def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChai
     """
     assert request.tables is not None
     layers = [
-        (BackupSnapshot(each.backup_dir, each.meta.files, request.cipher), keys)
+        (BackupSnapshot(each.backup_dir, each.meta.files, request.backup.cipher), keys)
         for each, keys in zip(chain.backups, chain.coverage.usable, strict=True)
     ]
     is_plain = any(map(_has_plain_keys, chain.backups))

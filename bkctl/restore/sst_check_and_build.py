@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
-from bkctl.maintain.fetch.download import ReadyFile
+from bkctl.maintain.fetch.download import FetchSettings, ReadyFile
 from bkctl.process import heartbeat
 from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted, JobLost, PoolEvent, WorkerPool
@@ -30,6 +30,7 @@ from bkctl.verify.files.file import Finding
 if TYPE_CHECKING:
     from typing_extensions import Self
 
+
 _FILES_AT_ONCE = 512
 _JOB_BYTES = 8 << 20
 _JOB_SECONDS = 0.05
@@ -39,14 +40,14 @@ PRELOAD = "bkctl.sst.check.validation"
 class SstValidator:
     """Validates SST files in worker processes; use it as a context manager.
 
-    With `jobs=0`, validation is skipped.
+    Validation is skipped if the settings turn verification off.
     """
 
-    def __init__(self, jobs: int) -> None:
-        """Start `jobs` worker processes now, because forking is safe only before threads exist."""
+    def __init__(self, fetching: FetchSettings) -> None:
+        """Start the worker processes now, because forking is safe only before threads exist."""
         self._checks = WorkerPool(run_check, preload=PRELOAD)
-        self._validates = jobs > 0
-        self._checks.start_ahead(jobs)
+        self._validates = fetching.verify
+        self._checks.start_ahead(fetching.jobs if fetching.verify else 0)
 
     def __enter__(self) -> Self:
         return self
@@ -102,9 +103,9 @@ class SstValidator:
 class ValidatingStoreBuilder(SstValidator):
     """Validates fetched SST files, and builds a RocksDB store from them in a subprocess."""
 
-    def __init__(self, jobs: int) -> None:
+    def __init__(self, fetching: FetchSettings) -> None:
         self._builder = StoreBuilder()
-        super().__init__(jobs)
+        super().__init__(fetching)
 
     def __exit__(self, *error: object) -> None:
         super().__exit__(*error)

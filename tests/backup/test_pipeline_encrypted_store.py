@@ -19,6 +19,7 @@ from bkctl.process.events import DoneRange
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.source.worker.messages import ScanTask
@@ -93,7 +94,9 @@ def test_chain_matches_that_of_an_unencrypted_store(
     assert merged is not None
     assert counts(merged) == ("ok", made.full_at_end.kvs, made.full_at_end.bytes)
     target = tmp_path / "restored"
-    assert not restore(RestoreRequest(parse_storage(str(repository)), target)).findings
+    assert not restore(
+        RestoreRequest(BackupChoice(parse_storage(str(repository))), target)
+    ).findings
     again = backup(
         target,
         tmp_path / "again",

@@ -10,7 +10,9 @@ import pytest
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import KEY_SIZES, Cipher
 from bkctl.errors import UsageError
+from bkctl.keys import KeyRange
 from bkctl.maintain.merge.merge import MergeRequest, merge
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.sst.format.footer import is_magic
@@ -44,7 +46,9 @@ def verify(
 
 
 def restored(repository: Path, target: Path, cipher: Cipher | None, **options: Any) -> Any:
-    asked = RestoreRequest(parse_storage(str(repository)), target, cipher=cipher, **options)
+    asked = RestoreRequest(
+        BackupChoice(parse_storage(str(repository)), cipher=cipher), target, **options
+    )
     return restore(asked)
 
 
@@ -119,7 +123,7 @@ def repository(store: Path, tmp_path: Path) -> Path:
 
 
 def test_key_range_of_an_encrypted_backup_is_restored(repository: Path, tmp_path: Path) -> None:
-    result = restored(repository, tmp_path / "part", KEY, start_key=b"key 100", end_key=b"key 200")
+    result = restored(repository, tmp_path / "part", KEY, keys=KeyRange(b"key 100", b"key 200"))
     assert not result.findings
     assert result.plan.partial == 2
     report = backup(tmp_path / "part", tmp_path / "again", end_ts=50, load_regions=whole)

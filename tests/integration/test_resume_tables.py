@@ -7,6 +7,8 @@ from msgspec.structs import replace
 
 from bkctl.clients.sql import SqlServer
 from bkctl.errors import ClusterError
+from bkctl.maintain.fetch.download import FetchSettings
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.tidb.model import TablesRequest
@@ -58,7 +60,12 @@ def cluster(release, tmp_path_factory):
 
 def request_for(cluster, tables: str, database: str) -> TablesRequest:
     storage = parse_storage(str(cluster.home / "backups"))
-    what = RestoreRequest(storage, Path(), jobs=1, tables=TableFilter.parse([tables]))
+    what = RestoreRequest(
+        BackupChoice(storage),
+        Path(),
+        tables=TableFilter.parse([tables]),
+        fetching=FetchSettings(jobs=1),
+    )
     renames = Renames.parse([f"shop={database}"])
     return TablesRequest(ClusterRequest(what, cluster.pd), SqlServer.at(cluster.tidb), renames)
 

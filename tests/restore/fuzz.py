@@ -17,7 +17,9 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
+from bkctl.maintain.fetch.download import FetchSettings
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, RawRange, encode_meta
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.sst.read.reader import SstReader
@@ -48,7 +50,13 @@ def restore_one(folder: Path, sound: bytes, data: bytes, *, verify: bool) -> str
     """Restore a backup of the valid file `sound` and the mutated file `data`; name the outcome."""
     repository, target = folder / "repo", folder / "db"
     make_backup(repository, {"default": sound, "write": data})
-    result = restore(RestoreRequest(parse_storage(str(repository)), target, jobs=1, verify=verify))
+    result = restore(
+        RestoreRequest(
+            BackupChoice(parse_storage(str(repository))),
+            target,
+            fetching=FetchSettings(verify=verify, jobs=1),
+        )
+    )
     if result.findings:
         assert "write.sst" in str(result.findings[0]), result.findings
         assert sorted(folder.iterdir()) == [repository], "something is left"

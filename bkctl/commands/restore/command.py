@@ -96,6 +96,8 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
     """Run `bkctl restore`: restore a backup into a RocksDB directory, a TiKV cluster or a running
     TiDB, and print the result.
     """
+    from bkctl.keys import KeyRange
+
     options.check()
     options, remote = with_target_hosts(ctx, options)
     pd = options.cluster.pd
@@ -109,11 +111,11 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
         request, empty_indexes = ctx.with_resource(with_log(request, options, tls))
     if (fill_from := options.damage.fill_from) is not None:
         request = ctx.with_resource(with_older_keys(request, fill_from, options.keys))
-    first, last = restore_window(options.keys, request)
-    request = replace(request, start_key=first, end_key=last)
+    request = replace(request, keys=KeyRange(*restore_window(options.keys, request)))
     if pd is not None:
         into = options.cluster.request(request, pd, options.tls.make())
-        with nullcontext() if remote is None else host_workers(remote, request.storage) as pool:
+        storage = request.backup.storage
+        with nullcontext() if remote is None else host_workers(remote, storage) as pool:
             code = _into_running_cluster(options, replace(into, hosts=pool), empty_indexes)
         raise typer.Exit(code)
     as_json = options.output.json
@@ -213,14 +215,14 @@ def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes
     from bkctl.repository.read.chain_salvage import salvaging
     from bkctl.storage.url import open_storage
 
-    name, at, store_id = request.name, request.at, request.store_id
-    with open_storage(request.storage) as storage:
+    name, at, store_id = request.backup.name, request.backup.at, request.backup.store_id
+    with open_storage(request.backup.storage) as storage:
         if not keys.named:
             chain = read_catalog(storage).resolve(name, at, store_id=store_id)
             return keys.window_of(None, None, is_raw=chain[-1].facts.mode == "raw")
         reader = request.backup.open(storage)
-        skips_damaged = request.skips_damaged
-        with salvaging(reader, request.work_dir) if skips_damaged else nullcontext() as salvage:
+        work_dir = request.fetching.work_dir
+        with salvaging(reader, work_dir) if request.skips_damaged else nullcontext() as salvage:
             reader = reader if salvage is None else salvage.schema_reader()[0]
             return keys.resolve_named_range(reader.named_keys(*keys.named))
 
@@ -235,13 +237,14 @@ def with_older_keys(
 
     wanted = FillRequest(
         request.backup,
-        *locate_older(fill_from, request.storage),
+        *locate_older(fill_from, request.backup.storage),
         select_keys(request.tables, keys.window_among),
         request.skips_damaged,
-        request.work_dir,
+        request.fetching.work_dir,
     )
     with filled(wanted) as result:
-        yield replace(request, storage=result.storage, name=result.name, at=None)
+        backup = replace(request.backup, storage=result.storage, name=result.name, at=None)
+        yield replace(request, backup=backup)
 
 
 @contextmanager
@@ -255,7 +258,7 @@ def with_log(
     from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
 
     cluster, keys, has_tidb = options.cluster, options.keys, options.tidb.tidb is not None
-    if cluster.resume and request.at is None:
+    if cluster.resume and request.backup.at is None:
         raise UsageError(
             "--resume with --log requires --at, because the log's checkpoint may have advanced; "
             "specify the time that the interrupted restore used"
@@ -264,7 +267,7 @@ def with_log(
         request.backup,
         select_keys(request.tables, keys.window_among),
         Indexes.REBUILD if has_tidb else Indexes.READ,
-        request.work_dir,
+        request.fetching.work_dir,
     )
     can_skip = not (request.update or cluster.as_new)
     skips_damaged = request.skips_damaged if can_skip else None
@@ -283,5 +286,5 @@ def with_log(
         pd=cluster.pd,
         tls=tls,
     ) as replay:
-        replaced = replace(request, storage=replay.storage, name=replay.name, at=None)
-        yield replaced, replay.empty_indexes
+        backup = replace(request.backup, storage=replay.storage, name=replay.name, at=None)
+        yield replace(request, backup=backup), replay.empty_indexes

@@ -24,7 +24,7 @@ def warn_of_damage(request: RestoreRequest, plan: RestorePlan) -> None:
     for message in plan.damage:
         log.warning("note", message)
     if _listed(plan):
-        load_table_names(request.storage, plan.chain[-1].name, request.cipher)
+        load_table_names(request.backup.storage, plan.chain[-1].name, request.backup.cipher)
 
 
 def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
@@ -33,7 +33,7 @@ def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
 
     uncovered = plan.uncovered - keys_of(plan.losses.lost)  # Lost keys have their own list.
     if plan.holes or uncovered:
-        load_table_names(request.storage, plan.chain[-1].name, request.cipher)
+        load_table_names(request.backup.storage, plan.chain[-1].name, request.backup.cipher)
     for hole in plan.holes:
         log.warning("gaps", f"some keys are not restored: {hole}")
     if uncovered:
@@ -61,7 +61,7 @@ def report_corruption(request: RestoreRequest, findings: tuple[Finding, ...]) ->
     from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
     from bkctl.restore.plan import is_in_metadata
 
-    record_corrupt_files(request.storage, ((each.file, each.what) for each in findings))
+    record_corrupt_files(request.backup.storage, ((each.file, each.what) for each in findings))
     if findings and not (request.skips_damaged or any(map(is_in_metadata, findings))):
         first = "restore into a new directory without --update, and " if request.update else ""
         log.info("notice", f"the backup is corrupt; {first}{SKIP_DAMAGED_ADVICE}")

@@ -36,6 +36,7 @@ from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
+    from bkctl.maintain.fetch.download import FetchSettings
     from bkctl.restore.plan import RestoreRequest
 
 Backup = Annotated[
@@ -110,6 +111,13 @@ class Fetching(OptionGroup, frozen=True):
     ] = None
     work_dir: WorkDir = None
 
+    def settings(self) -> FetchSettings:
+        """Return the parsed settings, or raise UsageError for an invalid rate limit."""
+        from bkctl.maintain.fetch.download import DEFAULT_JOBS, FetchSettings
+
+        jobs, rate_limit = bounded_jobs(self.jobs, DEFAULT_JOBS), parse_rate_limit(self.rate_limit)
+        return FetchSettings(not self.no_verify, jobs, rate_limit, self.work_dir)
+
 
 class RestoreOptions(OptionGroup, frozen=True):
     """Options
@@ -159,10 +167,10 @@ class RestoreOptions(OptionGroup, frozen=True):
 
         Raise UsageError for options that do not fit that target.
         """
-        from bkctl.restore.plan import DEFAULT_JOBS, RestoreRequest
+        from bkctl.repository.read.chain_reader import BackupChoice
+        from bkctl.restore.plan import RestoreRequest
 
-        directory, backups, fetching = self.directory, self.backups, self.fetching
-        damage = self.damage
+        directory, backups, damage = self.directory, self.backups, self.damage
         exact = "--update" if directory.update else "--as-new" if self.cluster.as_new else ""
         is_explicit = damage.skip_damaged and not value_origin(ctx, "skip_damaged")
         # A configured value must not put a corrupt backup into a cluster, or replace intact data.
@@ -176,23 +184,16 @@ class RestoreOptions(OptionGroup, frozen=True):
                     f"{name} cannot be used with {exact}, which would replace intact data with an "
                     "incomplete copy. Restore into a new directory, or into new tables with --tidb"
                 )
-        cipher = self.encryption.cipher()
+        backup, cipher = self.backup or self.name, self.encryption.cipher()
         request = RestoreRequest(
-            storage=backups.spec(cipher),
+            BackupChoice(backups.spec(cipher), backup, backups.at, backups.store_id, cipher),
             target=Path() if pd is not None else required("--to", directory.to),
-            name=self.backup or self.name,
-            at=backups.at,
-            verify=not fetching.no_verify,
-            jobs=bounded_jobs(fetching.jobs, DEFAULT_JOBS),
-            cipher=cipher,
+            update=directory.update,
+            tables=table_filter(self.tables),
+            fetching=self.fetching.settings(),
             allow_gaps=self.allow_gaps,
             partial=damage.partial,
-            tables=table_filter(self.tables),
-            update=directory.update,
-            rate_limit=parse_rate_limit(fetching.rate_limit),
-            store_id=backups.store_id,
             skips_damaged=skips_damaged,
-            work_dir=fetching.work_dir,
         )
         _check_target_options(self.cluster, self.tidb, pd)
         return request

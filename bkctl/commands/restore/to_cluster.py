@@ -140,9 +140,7 @@ class IntoCluster(OptionGroup, frozen=True):
             resume=self.resume,
             checkpoint_storage=place,
             read_back=self.verify,
-            rate_limit=restore_request.rate_limit,
             region_size=region_size,
-            work_dir=restore_request.work_dir,
             disable_ttl=self.disable_ttl,
         )
 

@@ -127,7 +127,7 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
         )
         log.warning("incomplete", message, name=plan.chain[-1].name)
     if plan.limited_to is not None:
-        load_table_names(request.storage, plan.chain[-1].name, request.cipher)
+        load_table_names(request.backup.storage, plan.chain[-1].name, request.backup.cipher)
         keys = KeySet((plan.limited_to,))
         log.warning(
             "limited",

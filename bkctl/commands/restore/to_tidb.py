@@ -84,7 +84,7 @@ def into_tidb(
 
     what = request.what
     for name, is_given in (
-        ("--start-key and --end-key", what.start_key or what.end_key),
+        ("--start-key and --end-key", what.keys.start_key or what.keys.end_key),
         ("--into-nonempty", request.into_nonempty),
         ("--allow-gaps", what.allow_gaps),
     ):

@@ -48,6 +48,22 @@ if TYPE_CHECKING:
 _CHUNK = 4 << 20
 _MIN_CHUNK = 16 << 10
 _QUEUED_PER_JOB = 2
+DEFAULT_JOBS = 4
+
+
+class FetchSettings(Struct, frozen=True):
+    """How a restore transfers the backup's files.
+
+    - `verify`: check the files.
+    - `jobs`: the number of files to transfer concurrently.
+    - `rate_limit`: the maximum bytes per second in total, regardless of the number of replicas.
+    - `work_dir`: the directory for temporary files, such as repaired copies of corrupt files.
+    """
+
+    verify: bool = True
+    jobs: int = DEFAULT_JOBS
+    rate_limit: int | None = None
+    work_dir: Path | None = None
 
 
 class PlannedFile(Struct, frozen=True):

@@ -16,7 +16,7 @@ _SILENT = ("Disconnected", "Down")
 def selection_of(what: RestoreRequest, plan: RestorePlan) -> str:
     """Return `--name` and `--at` options that select this backup even after newer ones exist."""
     names = [each.name for each in plan.chain]
-    if not what.storage.overlay:
+    if not what.backup.storage.overlay:
         return f"--name {names[-1]}"
     # The last backup is a temporary one, of --log or --fill-from.
     at = f" --at {plan.end_ts}" if names[-1].startswith(LOG_PREFIX) else ""

@@ -58,7 +58,7 @@ class HostWork:
     @property
     def target(self) -> Target:
         """The addresses, TLS settings and limits with which the hosts connect to the cluster."""
-        pd, rate = self._stores.pd, self._request.rate_limit
+        pd, rate = self._stores.pd, self._request.what.fetching.rate_limit
         share = rate and max(1, rate // max(1, self._pool.agents))
         return Target(
             pd.members, pd.cluster_id, self._tls, self._layout, share, self._request.deadline
@@ -83,7 +83,7 @@ class HostWork:
     def _run(
         self, work: Callable[[HostContext, _A], _R], jobs: Iterator[tuple[bytes, _A]], lease: int
     ) -> Iterator[tuple[_A, _R]]:
-        pool, storage, target = self._pool, self._request.what.storage, self.target
+        pool, storage, target = self._pool, self._request.what.backup.storage, self.target
         addresses = {store.id: store.address for store in self._stores.pd.stores()}
 
         def submit(job: tuple[bytes, _A]) -> None:
@@ -128,13 +128,15 @@ def choose_route(
     work, repairs = HostWork(request, pool, stores, layout, fence), plan.repairs
     if repairs is not None and any(repairs.replacements):
         reason = "only it has the repaired copies of the damaged files"
-    elif problem := pool.keep_readers(request.what.storage, chain_samples(plan.loaded.backups)):
+    elif problem := pool.keep_readers(
+        request.what.backup.storage, chain_samples(plan.loaded.backups)
+    ):
         reason = f"no host can read the backup ({problem})"
     elif problem := pool.keep(check_target, work.target):
         reason = f"no host reaches the cluster ({problem})"
     else:
         reason = ""
-        if request.what.storage.overlay:
+        if request.what.backup.storage.overlay:
             reason = "it has the temporary backup for --log or --fill-from"
         elif repairs is not None:
             reason = "it checks the files for --skip-damaged"

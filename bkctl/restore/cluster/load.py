@@ -60,19 +60,20 @@ def load_here(
     `on_loaded` receives each ingested file. Stop at the first batch that has corrupt files, and
     return the findings about them. Return an empty tuple on success.
     """
-    local_root = Path(what.storage.path) if what.storage.scheme == "local" else None
-    size = what.jobs * _GROUPS_PER_JOB
+    backup, fetching = what.backup, what.fetching
+    local_root = Path(backup.storage.path) if backup.storage.scheme == "local" else None
+    size = fetching.jobs * _GROUPS_PER_JOB
     batches = (
         stage[at : at + size] for stage in _stages(groups) for at in range(0, len(stage), size)
     )
     loading: list[Future[Group]] = []
-    with host.loader.stores.pd.threads(what.jobs, "load") as threads:
+    with host.loader.stores.pd.threads(fetching.jobs, "load") as threads:
         # The final empty batch waits for the files that are still in flight.
         for batch in chain(batches, [[]]):
             fetcher = FileFetcher(
-                host.storage, local_root, host.folder, verify=what.verify, cipher=what.cipher
+                host.storage, local_root, host.folder, verify=fetching.verify, cipher=backup.cipher
             )
-            fetched = fetcher.fetch_all(list(chain.from_iterable(batch)), what.jobs)
+            fetched = fetcher.fetch_all(list(chain.from_iterable(batch)), fetching.jobs)
             ready = validator.validate_files(fetched, lambda size: None)
             # The next batch is fetched while this one is being ingested.
             for future in loading:
@@ -95,7 +96,7 @@ def load_on_hosts(
     """
     for stage in _stages(groups):
         jobs = (
-            (some[0][0].keys.start_key, _LoadJob(some, what.verify, what.cipher))
+            (some[0][0].keys.start_key, _LoadJob(some, what.fetching.verify, what.backup.cipher))
             for some in in_jobs(stage, lambda group: sum(each.file.size for each in group))
         )
         with closing(hosts.run(_load_on_host, jobs)) as results:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -27,7 +26,6 @@ class ClusterRequest(Struct, frozen=True):
     - `resume`: continue an interrupted restore.
     - `checkpoint_storage`: where its progress is recorded, or None for the default directory.
     - `read_back`: afterwards, read the data from the cluster and compare it with the backup.
-    - `rate_limit`: SST file bytes per second, regardless of the number of replicas.
     - `region_size`: the approximate size in bytes to which Regions are split.
     - `deadline`: how many seconds to retry a Region that rejects data.
     - `disable_ttl`: restore TiDB's tables with TTL_ENABLE='OFF'.
@@ -41,9 +39,7 @@ class ClusterRequest(Struct, frozen=True):
     resume: bool = False
     checkpoint_storage: StorageSpec | None = None
     read_back: bool = False
-    rate_limit: int | None = None
     region_size: int = DEFAULT_REGION_SIZE
     deadline: float = TIMEOUT_SECONDS
-    work_dir: Path | None = None
     disable_ttl: bool = False
     hosts: HostPool | None = None

@@ -121,7 +121,10 @@ def plan_into_cluster(request: ClusterRequest, warn: Warn) -> ClusterResult:
     real restore.
     """
     started_at = time.monotonic()
-    with open_storage(request.what.storage) as storage, planning(request.what, storage) as plan:
+    with (
+        open_storage(request.what.backup.storage) as storage,
+        planning(request.what, storage) as plan,
+    ):
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
         with PdClient(request.pd, request.tls) as pd:
@@ -149,10 +152,8 @@ def restore_into_cluster(
     started_at = time.monotonic()
     # Fork the workers before any gRPC channel or thread exists.
     with ExitStack() as stack:
-        validator = stack.enter_context(
-            SstValidator(request.what.jobs if request.what.verify else 0)
-        )
-        storage = stack.enter_context(open_storage(request.what.storage))
+        validator = stack.enter_context(SstValidator(request.what.fetching))
+        storage = stack.enter_context(open_storage(request.what.backup.storage))
         plan = stack.enter_context(planning(request.what, storage))
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
@@ -169,7 +170,10 @@ def restore_into_cluster(
             journal.begin()
         try:
             settings = run.restore_settings(dry_run=False)
-            with PrivateFolder(_TEMPORARY, request.work_dir) as folder, run.prepare_regions():
+            with (
+                PrivateFolder(_TEMPORARY, request.what.fetching.work_dir) as folder,
+                run.prepare_regions(),
+            ):
                 findings = run.load(folder, validator, journal, advance)
             journal.flush()
         except BaseException as e:
@@ -209,7 +213,7 @@ class _ClusterRestore:
         self._pd, self._warn = pd, warn
         self._layout = Layout.of(plan, storage)
         self._stores: StoreClient = self._layout.connect(pd)
-        self._table_ids = TableIds.of(plan, storage, request.what.cipher)
+        self._table_ids = TableIds.of(plan, storage, request.what.backup.cipher)
         self._windows = planned_key_ranges(plan)
         self._regions = {
             region.start_key
@@ -239,7 +243,7 @@ class _ClusterRestore:
 
     @cached_property
     def _chain(self) -> ChainReader:
-        return ChainReader(self._plan.loaded, self._request.what.cipher)
+        return ChainReader(self._plan.loaded, self._request.what.backup.cipher)
 
     def _is_in_cluster(self, keys: KeyRange) -> bool:
         pairs = Reader(self._layout, self._pd, self._pd.tso()).pairs(keys.start_key, keys.end_key)
@@ -284,7 +288,12 @@ class _ClusterRestore:
     def _loader(self, folder: Path, guard: Guard) -> Loader:
         request = self._request
         return loader_for(
-            self._stores, self._layout, folder, request.rate_limit, request.deadline, guard
+            self._stores,
+            self._layout,
+            folder,
+            request.what.fetching.rate_limit,
+            request.deadline,
+            guard,
         )
 
     def check_again(self) -> None:
@@ -310,7 +319,7 @@ class _ClusterRestore:
         """Delete the index entries that point to lost rows, and report on the damaged tables."""
         if self._repair is None:
             return RepairReport()
-        with PrivateFolder(_TEMPORARY, self._request.work_dir) as folder:
+        with PrivateFolder(_TEMPORARY, self._request.what.fetching.work_dir) as folder:
             self._repair.remove_dangling_entries(self._loader(folder, journal.stored.guard), folder)
         return self._repair.report
 

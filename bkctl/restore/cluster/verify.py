@@ -128,9 +128,9 @@ class ReadBack:
     def __init__(
         self, what: RestoreRequest, plan: RestorePlan, layout: Layout, pd: PdClient
     ) -> None:
-        self._layout, self._pd, self._jobs, now = layout, pd, what.jobs, pd.tso()
+        self._layout, self._pd, self._jobs, now = layout, pd, what.fetching.jobs, pd.tso()
         self._ts, self._now = plan.end_ts or now, physical_ms(now) // 1000
-        self._excerpts = Excerpts(plan.loaded, what.cipher)
+        self._excerpts = Excerpts(plan.loaded, what.backup.cipher)
         self._full_backups = {each.name for each in plan.chain if not each.facts.start_ts}
         self._ranges = list(split_at_file_boundaries(plan.files))
 

@@ -61,8 +61,8 @@ def plan_restore(request: RestoreRequest) -> RestorePlan:
     Raise UsageError for an invalid target, backup or key range, and StorageError if the repository
     cannot be read.
     """
-    target = check_target(request, _local_root(request.storage))
-    with open_storage(request.storage) as storage, planning(request, storage) as plan:
+    target = check_target(request, _local_root(request.backup.storage))
+    with open_storage(request.backup.storage) as storage, planning(request, storage) as plan:
         return _compared_with_target(plan, request, target)
 
 
@@ -81,10 +81,10 @@ def restore(
     target for the next attempt, and `notify` then receives a message with their location.
     """
     started_at = time.monotonic()
-    target = check_target(request, _local_root(request.storage))
+    target = check_target(request, _local_root(request.backup.storage))
     with (
-        ValidatingStoreBuilder(request.jobs if request.verify else 0) as builder,
-        open_storage(request.storage) as storage,
+        ValidatingStoreBuilder(request.fetching) as builder,
+        open_storage(request.backup.storage) as storage,
         planning(request, storage) as planned,
     ):
         plan = _compared_with_target(planned, request, target)
@@ -131,20 +131,23 @@ def _fetch(
     older = target.older.files() if target.older is not None else {}
     local_files = LocalFileCache(folder / FETCHED, older)
     local_files.forget_all_but(planned.file.sha256 for planned in plan.files)
-    bucket = request.rate_limit and TokenBucket(RateLimit(request.rate_limit, folder / "rate"))
+    rate = request.fetching.rate_limit
+    bucket = rate and TokenBucket(RateLimit(rate, folder / "rate"))
     fetcher = FileFetcher(
         storage,
-        _local_root(request.storage),
+        _local_root(request.backup.storage),
         staging,
-        verify=request.verify,
-        cipher=request.cipher,
+        verify=request.fetching.verify,
+        cipher=request.backup.cipher,
         local_files=local_files,
-        rate=request.rate_limit,
+        rate=rate,
         take=bucket.take if bucket else lambda nbytes: None,
     )
     counter = FileCounter(len(plan.files), plan.size, advance)
     try:
-        return builder.validate_files(fetcher.fetch_all(plan.files, request.jobs), counter.add)
+        return builder.validate_files(
+            fetcher.fetch_all(plan.files, request.fetching.jobs), counter.add
+        )
     finally:
         if bucket:
             bucket.close()

@@ -108,7 +108,7 @@ def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDire
 def planned_contents(plan: RestorePlan, request: RestoreRequest) -> RestoredContents:
     """Return the backup chain and key range that the directory will contain after the restore."""
     backups = tuple(RestoredBackup.of(backup) for backup in plan.chain)
-    return RestoredContents(backups, request.start_key, request.end_key)
+    return RestoredContents(backups, request.keys.start_key, request.keys.end_key)
 
 
 @contextmanager

@@ -34,7 +34,7 @@ from bkctl.process import interrupts
 from bkctl.process.deadline import RetryCause
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.catalog.file_stats import file_column_family
-from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
 from bkctl.restore.cluster.ingest import loader_for
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
@@ -150,8 +150,8 @@ def put_back(
     """
     started_at, what = time.monotonic(), request.what
     with ExitStack() as stack:
-        storage = stack.enter_context(open_storage(what.storage))
-        chain = open_chain(storage, what.name, what.at, store_id=what.store_id, cipher=what.cipher)
+        storage = stack.enter_context(open_storage(what.backup.storage))
+        chain = what.backup.open(storage)
         _check_backup(chain, request)
         for warning in chain.all_warnings:
             warn(warning)
@@ -192,7 +192,7 @@ def _check_backup(chain: ChainReader, request: ClusterRequest) -> None:
             "it (it was taken from a corrupt store, or as of a time that GC had passed). Specify a "
             "different backup"
         )
-    asked = KeySet.of([KeyRange(what.start_key, what.end_key)])
+    asked = KeySet.of([what.keys])
     holes = [hole for hole in chain.coverage.holes if hole.keys & asked]
     # A table must be covered completely, even with --allow-gaps; that is checked per table.
     if holes and not what.allow_gaps and what.tables is None:
@@ -220,10 +220,9 @@ class _OverwriteRun:
         self._layout = Layout(meta.api_version, meta.is_raw_kv, family)
         check_layout(pd, self._layout)
         self.ts = pd.tso()
-        window = KeyRange(what.start_key, what.end_key)
-        asked = KeySet.of([window])
+        asked = KeySet.of([what.keys])
         if not meta.is_raw_kv:
-            self._scope = find_overwrite_scope(chain, self._reader(self.ts), window, what.tables)
+            self._scope = find_overwrite_scope(chain, self._reader(self.ts), what.keys, what.tables)
         elif what.tables is not None:
             raise UsageError(
                 "cannot use --filter: the backup contains RawKV data, not tables. Omit --filter"
@@ -335,7 +334,7 @@ class _OverwriteRun:
 
     def _commit(self, part: _Overwriter, changes: Sequence[Change]) -> int:
         """Write the changes in one transaction, and return its commit timestamp."""
-        transaction = Transaction(part.stores, self.ts, changes, self._request.what.jobs)
+        transaction = Transaction(part.stores, self.ts, changes, self._request.what.fetching.jobs)
 
         def check(commit_ts: int) -> None:
             # An index build that starts after this point meets the locks and waits for them.
@@ -352,7 +351,7 @@ class _OverwriteRun:
 
     def _load(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
         """Ingest the changes as batches of SST files, and return their commit timestamp."""
-        request, jobs = self._request, self._request.what.jobs
+        request, jobs = self._request, self._request.what.fetching.jobs
         lock = part.find_live_lock()
         if lock is not None:
             raise UsageError(
@@ -366,11 +365,15 @@ class _OverwriteRun:
         loading: deque[Future[None]] = deque()
         with (
             self._warn_if_interrupted(),
-            PrivateFolder(_TEMPORARY, request.work_dir) as folder,
+            PrivateFolder(_TEMPORARY, request.what.fetching.work_dir) as folder,
             self._pd.threads(jobs, "load") as threads,
         ):
             loader = loader_for(
-                part.stores, self._layout, folder, request.rate_limit, request.deadline
+                part.stores,
+                self._layout,
+                folder,
+                request.what.fetching.rate_limit,
+                request.deadline,
             )
 
             def load(files: Sequence[RecordFile]) -> None:

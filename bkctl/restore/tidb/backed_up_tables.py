@@ -93,14 +93,14 @@ class BackedUpTables:
         `empty_indexes` has (table ID, index ID) for each index whose entries are not in the backup.
         """
         self._plan, self._empty_indexes = plan, empty_indexes
-        self.reader = ChainReader(plan.loaded, what.cipher)
+        self.reader = ChainReader(plan.loaded, what.backup.cipher)
         newest, self._meta = self.reader.newest
         if self._meta.is_raw_kv or self._meta.api_version == API_V2:
             raise UsageError(
                 "cannot restore with --tidb: the backup contains RawKV or API V2 data, and --tidb "
                 "supports only TiDB tables in API V1; remove --tidb"
             )
-        self._schemas = SchemaReader(ChainReader(plan.schemas, what.cipher).pairs)
+        self._schemas = SchemaReader(ChainReader(plan.schemas, what.backup.cipher).pairs)
         wanted = what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
         # Without a filter of its own, a restore has the tables that the backup's filter selected.
         excluded = NO_KEYS if what.tables else self.reader.coverage.excluded

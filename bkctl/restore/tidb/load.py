@@ -162,7 +162,7 @@ class TableLoader(Struct, frozen=True):
             return
         ids = sorted({moving.part.new.table_id for moving, _ in spans})
         windows = keys_of_ids(ids).ranges
-        excerpts = Excerpts(self.plan.loaded, into.what.cipher)
+        excerpts = Excerpts(self.plan.loaded, into.what.backup.cipher)
 
         def slice_of(span: _Span) -> Slice:
             moving, keys = span
@@ -196,25 +196,32 @@ class TableLoader(Struct, frozen=True):
     def _insert(self, slices: Iterator[Slice], on_loaded: OnLoaded) -> None:
         into = self.into
         with (
-            PrivateFolder("bkctl-restore-", into.work_dir) as folder,
-            open_storage(into.what.storage) as storage,
+            PrivateFolder("bkctl-restore-", into.what.fetching.work_dir) as folder,
+            open_storage(into.what.backup.storage) as storage,
         ):
-            take = throttle(self.stores, folder, into.rate_limit)
-            inserter = Inserter(self.stores, into.what.jobs, into.deadline, take, self.guard)
+            take = throttle(self.stores, folder, into.what.fetching.rate_limit)
+            inserter = Inserter(
+                self.stores, into.what.fetching.jobs, into.deadline, take, self.guard
+            )
             for each in slices:
                 on_loaded(each, move_slice(each, storage, partial(inserter.insert, each.name)))
 
     def _load_here(self, pool: RewritePool, slices: Iterator[Slice], on_loaded: OnLoaded) -> None:
         into, pd = self.into, self.stores.pd
-        with PrivateFolder("bkctl-restore-", into.work_dir) as folder:
+        with PrivateFolder("bkctl-restore-", into.what.fetching.work_dir) as folder:
             jobs = (
-                LocalSlice(each, into.what.storage, pd.tso(), folder / f"{number:06d}")
+                LocalSlice(each, into.what.backup.storage, pd.tso(), folder / f"{number:06d}")
                 for number, each in zip(count(), slices)
             )
             loader = loader_for(
-                self.stores, LAYOUT, folder, into.rate_limit, into.deadline, self.guard
+                self.stores,
+                LAYOUT,
+                folder,
+                into.what.fetching.rate_limit,
+                into.deadline,
+                self.guard,
             )
-            with pd.threads(into.what.jobs, "load") as threads:
+            with pd.threads(into.what.fetching.jobs, "load") as threads:
                 pool.move(jobs, threads, loader.load_all, on_loaded)
 
 

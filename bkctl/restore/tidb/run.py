@@ -71,7 +71,7 @@ def plan_tables(request: TablesRequest) -> TablesResult:
     """Return the result of a dry run of `restore_tables`, without changing the cluster."""
     started_at = time.monotonic()
     with ExitStack() as stack:
-        storage = stack.enter_context(open_storage(request.into.what.storage))
+        storage = stack.enter_context(open_storage(request.into.what.backup.storage))
         plan = stack.enter_context(planning(request.into.what, storage))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
@@ -92,8 +92,8 @@ def restore_tables(
     started_at = time.monotonic()
     # Fork the workers before any connection or thread exists.
     with ExitStack() as stack:
-        rewriters = stack.enter_context(RewritePool(request.into.what.jobs))
-        storage = stack.enter_context(open_storage(request.into.what.storage))
+        rewriters = stack.enter_context(RewritePool(request.into.what.fetching.jobs))
+        storage = stack.enter_context(open_storage(request.into.what.backup.storage))
         plan = stack.enter_context(planning(request.into.what, storage))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)

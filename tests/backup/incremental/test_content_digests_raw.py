@@ -17,7 +17,7 @@ from bkctl.keys import KeyRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.read.chain_reader import KeyState, open_chain
+from bkctl.repository.read.chain_reader import BackupChoice, KeyState, open_chain
 from bkctl.repository.retention.delete import plan_deletion
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
@@ -101,7 +101,7 @@ def take(pairs: Pairs, repository: Path, name: str, *borders: bytes, **options: 
 
 def restored(repository: Path, target: Path, name: str) -> dict[bytes, bytes]:
     """Restore the backup `name` to `target`, and return its pairs as RocksDB reads them."""
-    restore(RestoreRequest(parse_storage(str(repository)), target, name=name))
+    restore(RestoreRequest(BackupChoice(parse_storage(str(repository)), name=name), target))
     db = Rdict(str(target), Options(raw_mode=True), access_type=AccessType.read_only(False))
     found = {bytes(key)[1:]: bytes(value) for key, value in db.items()}  # type: ignore[arg-type]
     db.close()

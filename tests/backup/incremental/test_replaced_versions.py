@@ -13,7 +13,7 @@ from bkctl.keys import NO_KEYS
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan import changed_segments
 from bkctl.mvcc.scan.changed_values import ValueComparison
-from bkctl.repository.read.chain_reader import open_chain
+from bkctl.repository.read.chain_reader import BackupChoice, open_chain
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.run import restore_into_cluster
 from bkctl.restore.directory.run import restore
@@ -178,14 +178,16 @@ def test_every_reader_prefers_the_newer_backup(nights, tmp_path, monkeypatch):
     with open_storage(spec) as storage:
         chain = open_chain(storage)
         assert {key: chain.get(key).value for key in AFTER} == AFTER
-    assert not restore(RestoreRequest(spec, tmp_path / "restored")).findings
+    assert not restore(RestoreRequest(BackupChoice(spec), tmp_path / "restored")).findings
     assert store_shows(tmp_path / "restored") == expected
     with Verifier(spec, Level.DEEP, 1, None) as verifier:
         against = Against(SourceOptions(nights.store.path), load_regions=whole)
         statuses = [verifier.verify(name, Quiet(), against).status for name in ("one", "two")]
     assert statuses == ["differs", "ok"]
     with Cluster(tmp_path, stores=1) as cluster:
-        request = ClusterRequest(RestoreRequest(spec, tmp_path), cluster.pd_address, read_back=True)
+        request = ClusterRequest(
+            RestoreRequest(BackupChoice(spec), tmp_path), cluster.pd_address, read_back=True
+        )
         assert not restore_into_cluster(request, print).differences
         assert cluster.contents() == expected
     # Export reads a chain as merge does.

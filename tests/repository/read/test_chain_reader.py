@@ -12,7 +12,13 @@ import pytest
 
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.repository.read.chain_reader import Answer, ChainReader, KeyState, open_chain
+from bkctl.repository.read.chain_reader import (
+    Answer,
+    BackupChoice,
+    ChainReader,
+    KeyState,
+    open_chain,
+)
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import open_storage, parse_storage
@@ -50,7 +56,9 @@ def test_reading_a_chain_returns_the_keys_of_a_restore(name: str, tmp_path: Path
     names = generated_chain(name, repository, cuts=[0, WEEK[3], WEEK[5], END])
     for each_name in names[1:]:
         target = tmp_path / each_name
-        restore(RestoreRequest(parse_storage(str(repository)), target, name=each_name))
+        restore(
+            RestoreRequest(BackupChoice(parse_storage(str(repository)), name=each_name), target)
+        )
         rows = rows_of(target)
         with reading(repository, each_name) as reader:
             scanned = {each.key: value_of(each) for each in reader.scan(b"", b"")}

@@ -16,8 +16,10 @@ from msgspec.structs import replace
 from bkctl.clients.importing import Importer
 from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError, StorageError, UsageError
+from bkctl.maintain.fetch.download import FetchSettings
 from bkctl.repository.locking import lock
 from bkctl.repository.locking.owner import this_process
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.cluster.checkpoint import Checkpoint, CheckpointSubject, Numbers, open_checkpoint
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.run import restore_into_cluster
@@ -148,7 +150,7 @@ def test_a_changed_checkpoint_is_never_resumed(tmp_path: Path) -> None:
 def test_a_checkpoint_of_bkctl_0_10_is_resumed(archive: Archive, tmp_path: Path) -> None:
     spec = parse_storage(str(archive.repository))
     with open_storage(spec) as storage:
-        plan = make_restore_plan(RestoreRequest(spec, Path()), storage)
+        plan = make_restore_plan(RestoreRequest(BackupChoice(spec), Path()), storage)
     lines = [f"{each.number} {each.file.sha256.hex()}" for each in plan.files]
     windows = [each.window or (b"", b"") for each in plan.files]
     with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
@@ -167,7 +169,14 @@ def test_a_checkpoint_of_bkctl_0_10_is_resumed(archive: Archive, tmp_path: Path)
 def test_a_stopped_store_gets_every_file_when_another_machine_resumes(
     archive: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    what, warnings = RestoreRequest(parse_storage(str(archive.repository)), Path(), jobs=1), []
+    what, warnings = (
+        RestoreRequest(
+            BackupChoice(parse_storage(str(archive.repository))),
+            Path(),
+            fetching=FetchSettings(jobs=1),
+        ),
+        [],
+    )
     place, put, calls = tmp_path / "shared", Importer.put, iter(range(1000))
 
     def stop_and_put(*arguments) -> None:

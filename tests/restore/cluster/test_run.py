@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import ClusterError
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.run import restore_into_cluster
 from bkctl.restore.plan import RestoreRequest
@@ -95,7 +96,7 @@ def test_full_stores_are_reported_and_left_in_normal_mode(
     archive: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    what = RestoreRequest(parse_storage(str(archive.repository)), Path())
+    what = RestoreRequest(BackupChoice(parse_storage(str(archive.repository))), Path())
     with Cluster(tmp_path, stores=1) as cluster:
         cluster.faults.next("MultiIngest", Fault.FULL, times=1000)
         # The command would try for two minutes.

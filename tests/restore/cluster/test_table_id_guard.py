@@ -8,6 +8,7 @@ import pytest
 
 from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
@@ -96,7 +97,7 @@ def test_tables_can_be_restored_after_their_schemas_until_tidb_starts(
 def test_a_tidb_that_starts_during_the_restore_is_reported(tables: Archive, tmp_path: Path) -> None:
     spec = parse_storage(str(tables.repository))
     with Cluster(tmp_path, stores=1) as cluster, open_storage(spec) as storage:
-        plan = make_restore_plan(RestoreRequest(spec, Path(), "all"), storage)
+        plan = make_restore_plan(RestoreRequest(BackupChoice(spec, "all"), Path()), storage)
         ids, layout = TableIds.of(plan, storage, None), Layout.of(plan, storage)
         with PdClient(cluster.pd_address) as pd:
             ids.check(pd, layout)

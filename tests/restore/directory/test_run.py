@@ -16,9 +16,11 @@ from typing import Any
 import pytest
 
 from bkctl.errors import DamagedBackupError, StorageError, UsageError
-from bkctl.maintain.fetch.download import FetchMethod
+from bkctl.keys import KeyRange
+from bkctl.maintain.fetch.download import FetchMethod, FetchSettings
 from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.mvcc.format.keys import decode_data_key
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory.run import RestoreResult, plan_restore, restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.local import LocalStorage
@@ -37,8 +39,11 @@ CUTS = (0, 440000000000333333, 440000000000500000, 440000000001000000)
 END = CUTS[-1]
 
 
-def restored(repository: Path, target: Path, **options: Any) -> RestoreResult:
-    return restore(RestoreRequest(parse_storage(str(repository)), target, **options))
+def restored(
+    repository: Path, target: Path, name: str | None = None, at: int | None = None, **options: Any
+) -> RestoreResult:
+    choice = BackupChoice(parse_storage(str(repository)), name, at)
+    return restore(RestoreRequest(choice, target, **options))
 
 
 def chain(name: str, repository: Path) -> None:
@@ -165,7 +170,9 @@ def test_a_timestamp_between_backups_selects_the_newest_earlier_backup(
     chain_of: Callable[[str], Path], tmp_path: Path
 ) -> None:
     repository = chain_of("mvcc-short")
-    plan = plan_restore(RestoreRequest(parse_storage(str(repository)), tmp_path / "db", at=END - 1))
+    plan = plan_restore(
+        RestoreRequest(BackupChoice(parse_storage(str(repository)), at=END - 1), tmp_path / "db")
+    )
     assert plan.end_ts == CUTS[2]
     assert not (tmp_path / "db").exists()
 
@@ -187,7 +194,7 @@ def test_a_key_range_of_a_raw_backup_restores_only_its_keys(edge: int, tmp_path:
     restored(real, tmp_path / "all")
     keys = keys_of(tmp_path / "all", "default", is_raw=True)
     start_key, end_key = keys[edge // 4], keys[min(999, edge + 100)]
-    result = restored(real, tmp_path / "db", start_key=start_key, end_key=end_key)
+    result = restored(real, tmp_path / "db", keys=KeyRange(start_key, end_key))
     assert result.plan.partial + result.plan.left_out > 0
     assert keys_of(tmp_path / "db", "default", is_raw=True) == [
         key for key in keys if start_key <= key < end_key
@@ -204,7 +211,7 @@ def test_a_key_range_of_a_chain_applies_to_both_column_families(
     restored(repository, tmp_path / "all")
     keys = sorted(set(keys_of(tmp_path / "all", "write")))
     start_key, end_key = keys[len(keys) // 3], keys[2 * len(keys) // 3]
-    result = restored(repository, tmp_path / "db", start_key=start_key, end_key=end_key)
+    result = restored(repository, tmp_path / "db", keys=KeyRange(start_key, end_key))
     assert dict(result.counts)[FetchMethod.REWRITTEN] == result.plan.partial > 0
     assert result.plan.left_out > 0
     for family in ("write", "default"):
@@ -223,7 +230,7 @@ def test_files_that_cannot_be_linked_are_copied(
     repository = chain_of("mvcc-short")
     before = fingerprint(repository)
     monkeypatch.setattr(os, "link", refuse)
-    result = restored(repository, tmp_path / "db", jobs=3)
+    result = restored(repository, tmp_path / "db", fetching=FetchSettings(jobs=3))
     assert dict(result.counts)[FetchMethod.FETCHED] == len(result.plan.files)
     assert_as_of("mvcc-short", tmp_path / "db", END)
     assert fingerprint(repository) == before
@@ -324,7 +331,7 @@ def test_without_verification_a_file_that_cannot_be_ingested_is_still_reported(
     else:
         content[20 if "first" in kind else -300] ^= 1
     victim.write_bytes(content)
-    result = restored(tmp_path / "repo", tmp_path / "db", verify=False)
+    result = restored(tmp_path / "repo", tmp_path / "db", fetching=FetchSettings(verify=False))
     (finding,) = result.findings
     assert finding.file == f"b/{victim.name}"
     assert str(tmp_path) not in finding.what
@@ -334,7 +341,10 @@ def test_without_verification_a_file_that_cannot_be_ingested_is_still_reported(
 def test_without_verifying_files_are_not_read(tmp_path: Path) -> None:
     full(tmp_path / "repo")
     damage_flip(max((tmp_path / "repo" / "b").glob("*.sst")))
-    assert restored(tmp_path / "repo", tmp_path / "db", verify=False).findings == ()
+    assert (
+        restored(tmp_path / "repo", tmp_path / "db", fetching=FetchSettings(verify=False)).findings
+        == ()
+    )
 
 
 @pytest.mark.thorough
@@ -371,7 +381,10 @@ def test_a_target_filled_during_the_restore_is_left_unchanged(
         (tmp_path / "db" / "mine").touch()
 
     with pytest.raises(StorageError, match="wrote to the target directory during the restore"):
-        restore(RestoreRequest(parse_storage(str(tmp_path / "repo")), tmp_path / "db"), fill)
+        restore(
+            RestoreRequest(BackupChoice(parse_storage(str(tmp_path / "repo"))), tmp_path / "db"),
+            fill,
+        )
     assert [path.name for path in (tmp_path / "db").iterdir()] == ["mine"]
     assert not list(tmp_path.glob("*bkctl-tmp*"))
 
@@ -388,7 +401,10 @@ def test_an_aborted_restore_leaves_nothing_behind(
         raise error("stop")
 
     with pytest.raises(error):
-        restore(RestoreRequest(parse_storage(str(tmp_path / "repo")), tmp_path / "db"), stop)
+        restore(
+            RestoreRequest(BackupChoice(parse_storage(str(tmp_path / "repo"))), tmp_path / "db"),
+            stop,
+        )
     assert sorted(tmp_path.iterdir()) == before
 
 
@@ -418,12 +434,15 @@ def test_no_symbolic_link_of_a_backup_is_followed(
     shutil.move(victim, tmp_path / "elsewhere.sst")
     victim.symlink_to(tmp_path / "elsewhere.sst")
     with pytest.raises(StorageError, match="symbolic link"):
-        restored(tmp_path / "repo", tmp_path / "db", verify=False)
+        restored(tmp_path / "repo", tmp_path / "db", fetching=FetchSettings(verify=False))
 
 
 def test_progress_counts_all_files(sample_store: SampleStore, tmp_path: Path) -> None:
     sample_backup(sample_store, tmp_path / "repo")
     told: list[FetchProgress] = []
-    restore(RestoreRequest(parse_storage(str(tmp_path / "repo")), tmp_path / "db"), told.append)
+    restore(
+        RestoreRequest(BackupChoice(parse_storage(str(tmp_path / "repo"))), tmp_path / "db"),
+        told.append,
+    )
     assert [progress.files for progress in told] == list(range(1, told[0].total_files + 1))
     assert told[-1].size == told[-1].total_size > 0

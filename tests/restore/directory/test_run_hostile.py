@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.sst.check.validation import validate_sst
@@ -80,7 +81,9 @@ def test_every_block_of_a_file_is_validated(
     # In the middle, where RocksDB does not look to take a file in.
     data[len(data) // 2] ^= 0xFF
     make_backup(tmp_path / "other", {"write": bytes(data)})
-    result = restore(RestoreRequest(parse_storage(str(tmp_path / "other")), tmp_path / "db"))
+    result = restore(
+        RestoreRequest(BackupChoice(parse_storage(str(tmp_path / "other"))), tmp_path / "db")
+    )
     assert [finding.file for finding in result.findings] == ["b/write.sst"]
     assert "checksum" in result.findings[0].what
 

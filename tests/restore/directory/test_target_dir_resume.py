@@ -15,8 +15,9 @@ import pytest
 
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import StorageError
-from bkctl.maintain.fetch.download import FetchMethod
+from bkctl.maintain.fetch.download import FetchMethod, FetchSettings
 from bkctl.maintain.fetch.progress import FetchProgress
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory import run as restore_module
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
@@ -158,7 +159,9 @@ def test_no_byte_is_fetched_twice_after_a_failure(
     size = sum(file.size for file in files_of(tmp_path / "repo", "b"))
     monkeypatch.setattr("bkctl.maintain.fetch.download._CHUNK", 1000)
     reads, messages = Reads(monkeypatch), list[str]()
-    request = RestoreRequest(parse_storage(str(tmp_path / "repo")), tmp_path / "db", cipher=cipher)
+    request = RestoreRequest(
+        BackupChoice(parse_storage(str(tmp_path / "repo")), cipher=cipher), tmp_path / "db"
+    )
     for reads.most in (size // 3, 2 * size // 3):
         with pytest.raises(StorageError, match="went away"):
             restore(request, notify=messages.append)
@@ -206,7 +209,7 @@ def test_the_rate_limit_applies_to_all_threads_together(
 ) -> None:
     reads, asked = Reads(monkeypatch), list[int]()
     monkeypatch.setattr(TokenBucket, "take", lambda bucket, nbytes: asked.append(nbytes))
-    result = restored(truth.repository, tmp_path / "db", rate_limit=200_000)
+    result = restored(truth.repository, tmp_path / "db", fetching=FetchSettings(rate_limit=200_000))
     assert sum(asked) == reads.total == result.plan.size
     assert max(asked) == 200_000 // 8
 
@@ -220,7 +223,9 @@ def test_a_restore_from_a_bucket_can_be_resumed_and_updated(
         with inline():
             generated_chain("mvcc-short", url, cuts=[0, *CUTS[2:]])
         storage = parse_storage(url)
-        first = RestoreRequest(storage, tmp_path / "db", at=CUTS[2], jobs=1)
+        first = RestoreRequest(
+            BackupChoice(storage, at=CUTS[2]), tmp_path / "db", fetching=FetchSettings(jobs=1)
+        )
 
         def stop(progress: FetchProgress) -> None:
             if progress.files == 3:
@@ -230,11 +235,11 @@ def test_a_restore_from_a_bucket_can_be_resumed_and_updated(
             restore(first, stop)
         begun = restore(first)
         assert dict(begun.counts)[FetchMethod.KEPT] >= 3
-        update = RestoreRequest(storage, tmp_path / "db", update=True)
+        update = RestoreRequest(BackupChoice(storage), tmp_path / "db", update=True)
         result = restore(update)
         assert dict(result.counts)[FetchMethod.FETCHED] == len(result.plan.files) - len(
             begun.plan.files
         )
         assert restore(update).plan.is_held
-        restore(RestoreRequest(storage, tmp_path / "new"))
+        restore(RestoreRequest(BackupChoice(storage), tmp_path / "new"))
     assert dump(tmp_path / "db") == dump(tmp_path / "new")

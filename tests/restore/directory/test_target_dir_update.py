@@ -15,8 +15,10 @@ from typing import Any
 import pytest
 
 from bkctl.errors import StorageError, UsageError
+from bkctl.keys import KeyRange
 from bkctl.maintain.fetch.download import FetchMethod
 from bkctl.maintain.fetch.progress import FetchProgress
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory.manifest import RECORD_NAME
 from bkctl.restore.directory.run import RestoreResult, restore
 from bkctl.restore.plan import RestoreRequest
@@ -42,7 +44,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
             times = {"start_ts": start_ts, "end_ts": end_ts}
             backup(path / "store", path / "repo", name=name, load_regions=load_regions, **times)
         backup(path / "store", path / "repo", name="other", is_raw=True, end_ts=END_TS)
-        restore(RestoreRequest(parse_storage(str(path / "repo")), path / "db", "a"))
+        restore(RestoreRequest(BackupChoice(parse_storage(str(path / "repo")), "a"), path / "db"))
     return path
 
 
@@ -54,7 +56,7 @@ def target(folder: Path, tmp_path: Path) -> Path:
 
 def updated(folder: Path, target: Path, name: str = "b", **options: Any) -> RestoreResult:
     storage = parse_storage(str(folder / "repo"))
-    return restore(RestoreRequest(storage, target, name, update=True, **options))
+    return restore(RestoreRequest(BackupChoice(storage, name), target, update=True, **options))
 
 
 def listing(target: Path) -> dict[str, bytes]:
@@ -100,7 +102,7 @@ def test_a_directory_that_was_changed_is_refused(
             {"name": "other"},
             "holds backup a, which is from a different cluster, store or mode than other",
         ),
-        ({"start_key": b"t"}, "different key range"),
+        ({"keys": KeyRange(b"t", b"")}, "different key range"),
     ],
 )
 def test_a_directory_that_holds_something_else_is_refused(
@@ -159,7 +161,9 @@ def test_existing_files_are_reused_if_the_repository_is_remote(
 def test_a_directory_written_to_during_the_update_is_not_replaced(
     folder: Path, target: Path
 ) -> None:
-    request = RestoreRequest(parse_storage(str(folder / "repo")), target, "b", update=True)
+    request = RestoreRequest(
+        BackupChoice(parse_storage(str(folder / "repo")), "b"), target, update=True
+    )
 
     def write(progress: FetchProgress) -> None:
         (target / "mine").touch()

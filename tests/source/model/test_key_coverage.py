@@ -26,6 +26,7 @@ from bkctl.regions.local_state import PeerState, encode_region_local_state, regi
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory.run import RestoreResult, restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage
@@ -186,8 +187,11 @@ def held(path: Path, end_ts: int) -> dict[bytes, bytes]:
     return found
 
 
-def restored(repository: Path, target: Path, **options: Any) -> RestoreResult:
-    return restore(RestoreRequest(parse_storage(str(repository)), target, **options))
+def restored(
+    repository: Path, target: Path, name: str | None = None, **options: Any
+) -> RestoreResult:
+    choice = BackupChoice(parse_storage(str(repository)), name)
+    return restore(RestoreRequest(choice, target, **options))
 
 
 def verified(repository: Path, name: str, **options: Any) -> Verification:

@@ -18,6 +18,7 @@ from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.spans import count_completed, find_containing_range, span_of, subtract_spans
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.source.checkpoints import finished_span
@@ -179,7 +180,11 @@ def at_rest(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     base = tmp_path_factory.mktemp("at-rest")
     stores = generated_stores()
     backup(stores / request.param, base / "repo", name="b", end_ts=END_TS)
-    restore(RestoreRequest(parse_storage(str(base / "repo")), base / request.param, name="b"))
+    restore(
+        RestoreRequest(
+            BackupChoice(parse_storage(str(base / "repo")), name="b"), base / request.param
+        )
+    )
     shutil.copy(stores / f"{request.param}.oracle", base)
     return base / str(request.param)
 
@@ -222,7 +227,9 @@ def test_resume_reuses_pieces_that_were_split_differently(at_rest: Path, tmp_pat
 
 
 def test_split_rawkv_store_without_regions_is_exact(tmp_path: Path) -> None:
-    real = RestoreRequest(parse_storage(str(require_shared() / "br-raw-v5.2.1")), tmp_path / "db")
+    real = RestoreRequest(
+        BackupChoice(parse_storage(str(require_shared() / "br-raw-v5.2.1"))), tmp_path / "db"
+    )
     restore(real)
     report = in_parts(tmp_path / "db", tmp_path, name="b", end_ts=END_TS, is_raw=True)
     assert (report.total_kvs, report.total_bytes, report.crc64xor) == (

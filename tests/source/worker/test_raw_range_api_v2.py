@@ -16,6 +16,7 @@ from bkctl.codec.tso import compose
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import encode_meta
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage
@@ -124,11 +125,13 @@ def test_random_histories_are_restored_as_of_each_backup(tmp_path: Path, seed: i
             assert (report.total_kvs, report.crc64xor) == (len(expected), crc)
             assert report.total_bytes == sum(len(k) + len(v) for k, v in expected.items())
         target = tmp_path / f"r{number}"
-        restore(RestoreRequest(parse_storage(str(repository)), target, name=f"b{number}"))
+        restore(
+            RestoreRequest(BackupChoice(parse_storage(str(repository)), name=f"b{number}"), target)
+        )
         assert held(target, history.now) == expected
     full = take(store, tmp_path / "other", end_ts=history.now, name="full")
     assert sums(report_of(merged(repository, name="m"))) == sums(full)
-    restore(RestoreRequest(parse_storage(str(repository)), tmp_path / "m", name="m"))
+    restore(RestoreRequest(BackupChoice(parse_storage(str(repository)), name="m"), tmp_path / "m"))
     assert held(tmp_path / "m", history.now) == expected
     with Verifier(parse_storage(str(repository)), Level.DEEP, 1) as verifier:
         against = Against(SourceOptions(store), whole)

@@ -32,6 +32,7 @@ from bkctl.remote.dask.cluster_file import ClusterStore
 from bkctl.remote.dask.host_pool import HostPool
 from bkctl.remote.dask.messages import Parcel
 from bkctl.remote.dask.scheduler import DaskWorker
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.cluster.hosts import HostWork
 from bkctl.restore.cluster.load import in_groups, load_on_hosts
 from bkctl.restore.cluster.preflight import Layout, choose_split_keys
@@ -163,7 +164,7 @@ class Simulated:
 
 def run(repository: Path, stores: int, jobs: int) -> Simulated:
     """Plan the restore of a repository's newest backup, and hand out `jobs` of its files."""
-    what = RestoreRequest(parse_storage(str(repository)), Path())
+    what = RestoreRequest(BackupChoice(parse_storage(str(repository))), Path())
     started = time.process_time()
     with Repository(repository) as storage:
         plan = make_restore_plan(what, storage)
