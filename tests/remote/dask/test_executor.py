@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 from cryptography import x509
@@ -195,8 +196,11 @@ def test_backups_match_those_of_a_local_run(
         "none",
         *window_options(window(name)),
     )
+    # Unlike a local run, Dask spreads the Regions over the stores with identical replicas.
+    replicas = [each | {"store_id": ANY} for each in local.document["replicas"]]
+    expected = local.document | {"replicas": replicas}
     for field in TOLD:
-        assert done.document.get(field) == local.document.get(field)
+        assert done.document.get(field) == expected.get(field)
     verified = cluster.run("verify", "--storage", repository, "--level", "deep")
     assert verified.code == 0, verified.stderr
     assert cluster.private_folders == []
