@@ -113,6 +113,20 @@ class SshHosts:
         (self.cluster_dir / "meta.yaml").write_text(yaml.safe_dump(meta))
         return server.get_port()
 
+    def hide(self, directory: Path) -> None:
+        """Give each command on the hosts an empty file system in place of `directory`.
+
+        Skip the test if this machine does not allow mount namespaces.
+        """
+        script = 'mount -t tmpfs none "$0" && exec /bin/sh "$@"'
+        command = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, str(directory)]
+        shell = self.program.with_name("shell")
+        shell.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+        shell.chmod(0o755)
+        if subprocess.run([shell, "-c", "true"]).returncode:
+            pytest.skip("needs mount namespaces")
+        self.shell = str(shell)
+
     @contextlib.contextmanager
     def shared_workers(self):
         """Let the commands in all such blocks use the Dask workers that the first one starts.

@@ -8,6 +8,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import tempfile
 from functools import partial
 
 import asyncssh
@@ -73,9 +74,9 @@ def test_a_backup_needs_only_a_quorum_and_no_shared_directory(hosts, stores, tmp
     assert compared.document["differences"]["total"] == 0
 
 
-def test_tables_are_selected_and_exported_on_the_hosts(hosts, tmp_path, monkeypatch):
-    monkeypatch.setattr(executor, "_is_shared", lambda agent, folder: False)
-    store, _ = opened(tmp_path / "store")
+def assert_exports_one_table(hosts, store_dir, output):
+    """Add a host with a store of two tables, and export one of them."""
+    store, _ = opened(store_dir)
     with store, store.batched():
         store.set_regions([(2, b"", b"", 3)])
         tidb = MadeTidb(store, START_TS)
@@ -84,11 +85,24 @@ def test_tables_are_selected_and_exported_on_the_hosts(hosts, tmp_path, monkeypa
             table_id = tidb.create_table("shop", name)["id"]
             for handle in range(5):
                 tidb.insert(table_id, handle, name.encode())
-    hosts.add([tmp_path / "store"])
-    done = run(hosts, "export", "--to", tmp_path / "out", "--filter", "shop.orders")
+    hosts.add([store_dir])
+    done = run(hosts, "export", "--to", output, "--filter", "shop.orders")
     assert done.code == 0, done.stderr
-    (rows,) = (tmp_path / "out").glob("*.csv")
+    (rows,) = output.glob("*.csv")
     assert rows.read_text().count("orders") == 5
+
+
+def test_tables_are_selected_and_exported_on_the_hosts(hosts, tmp_path, monkeypatch):
+    monkeypatch.setattr(executor, "_is_shared", lambda agent, folder: False)
+    assert_exports_one_table(hosts, tmp_path / "store", tmp_path / "out")
+
+
+def test_hosts_need_no_file_of_the_control_machine(hosts, tmp_path, monkeypatch):
+    control = tmp_path / "control"
+    control.mkdir()
+    hosts.hide(control)
+    monkeypatch.setattr(tempfile, "tempdir", str(control))
+    assert_exports_one_table(hosts, tmp_path / "store", control / "out")
 
 
 def test_host_keys_are_checked_before_anything_runs(hosts, tmp_path):
