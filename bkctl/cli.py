@@ -28,7 +28,7 @@ from bkctl.commands.framework.config_file import (
 )
 from bkctl.commands.framework.declare import explain_point
 from bkctl.commands.framework.help import argument_metavar, write_help
-from bkctl.commands.framework.option_groups import flattened
+from bkctl.commands.framework.option_groups import flattened, side_options
 from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
 from bkctl.commands.options.store_choice import overridden_options
 from bkctl.commands.parsing.scalars import enable_fast_parsing
@@ -431,7 +431,7 @@ def _show_version(wanted: bool) -> None:
 
 def _command(name: str) -> Any:
     """Import a command's module and build a Typer command from the function of the same name."""
-    from bkctl.commands.options.logging import with_log_options
+    from bkctl.commands.options.logging import Log
 
     module = importlib.import_module(_MODULES[name])
     function = getattr(module, name if name != "list" else "list_")
@@ -443,10 +443,11 @@ def _command(name: str) -> Any:
     )
     command = typer.main.get_command(single_app)
     if name in WATCHED:
-        from bkctl.commands.runtime.command_reporting import with_watch_options
+        from bkctl.commands.runtime.command_reporting import hook_options
 
-        command = with_watch_options(command, _typer())
-    return with_log_options(command, _typer())
+        command.params += hook_options()
+    command.params += side_options(Log)
+    return command
 
 
 def _typer(**settings: Any) -> typer.Typer:

@@ -15,13 +15,12 @@ from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.options.region_map import naming_region_map
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.topology import pd_of_topology
-from bkctl.commands.runtime.backup_reporting import Watchers, watched
+from bkctl.commands.runtime.backup_reporting import OutcomeReporter, early_failure_report
 from bkctl.commands.runtime.job_count import bounded_jobs
-from bkctl.errors import BkctlError, CancelledError, UsageError
+from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.commands.backup.executors import RemoteStoreSet
-    from bkctl.repository.backup_dir.report import Report
 
 HELP = """\
 The default (--start-ts 0) is a full backup. With a later --start-ts, bkctl takes an incremental
@@ -69,15 +68,22 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
     """Run `bkctl backup`: back up the TiKV stores that the options select, and print the result."""
     options = with_defaults(options, overridden_options(ctx))
     jobs, parts = bounded_jobs(options.jobs), options.parts
-    watchers = Watchers("backup", options.hooks, is_raw=options.raw.raw)
+    failed = partial(
+        early_failure_report,
+        options.naming.name or "",
+        time.time(),
+        is_raw=options.raw.raw,
+        start_ts=options.window.start,
+        end_ts=int(options.window.end_ts or 0),
+    )
     with (
-        watched(watchers, partial(_early_failure_report, options, time.time())) as watch,
+        OutcomeReporter("backup", options.hooks, failed, is_raw=options.raw.raw) as watch,
         naming_region_map(options.regions_from),
         ExitStack() as stack,
     ):
         from bkctl.backup.incremental.early_hold import holding_gc
         from bkctl.backup.request import check_salvage
-        from bkctl.commands.backup.run import Reporting, run_backup, run_part
+        from bkctl.commands.backup.run import run_backup, run_part
         from bkctl.storage.url import load_backend
 
         parts.check()
@@ -88,14 +94,13 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
         request = options.request(remote, jobs)
         check_salvage(request, is_part=parts.part)
         load_backend(request.storage)
-        reporting = Reporting(watch, options.progress, options.jobs, options.output.json)
         if parts.part:
             if remote is not None:
                 raise UsageError(
                     "--part backs up a store on this machine and cannot be used with --executor; "
                     "remove --executor"
                 )
-            run_part(ctx, options, request, reporting)
+            run_part(ctx, options, request, watch)
             return
         if remote is None:
             workers = stack.enter_context(local_workers(request, jobs))
@@ -103,7 +108,7 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
         stack.enter_context(holding_gc(request))
         if remote is not None:
             workers = stack.enter_context(dask_workers(remote, request))
-        run_backup(request, workers, reporting)
+        run_backup(request, workers, options, watch)
 
 
 def _with_remote_stores(options: BackupOptions) -> tuple[BackupOptions, RemoteStoreSet | None]:
@@ -127,22 +132,3 @@ def _with_remote_stores(options: BackupOptions) -> tuple[BackupOptions, RemoteSt
         return options, options.dask()
     pd, tls = pd_of_topology(cluster, options.pd, options.tls)
     return structs.replace(options, pd=pd, tls=tls), cluster
-
-
-def _early_failure_report(options: BackupOptions, started_at: float, error: BkctlError) -> Report:
-    """Build the report of a backup that failed before it started, such as on an invalid option.
-
-    The report is passed to the user's --on-failure hook and the metrics file.
-    """
-    from bkctl.repository.backup_dir.report import RangeError, Report
-
-    return Report(
-        name=options.naming.name or "",
-        status="cancelled" if isinstance(error, CancelledError) else "failed",
-        mode="raw" if options.raw.raw else "txn",
-        start_ts=options.window.start,
-        end_ts=int(options.window.end_ts or 0),
-        seconds=round(time.time() - started_at, 3),
-        errors=(RangeError(0, b"", b"", error.kind, str(error)),),
-        started_at=started_at,
-    )

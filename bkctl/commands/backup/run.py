@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator
 
 import typer
-from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.destination import check_destination, remember_destination
@@ -15,11 +14,15 @@ from bkctl.backup.incremental.early_hold import holding_gc
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.publish.report import failed_report
 from bkctl.backup.request import BackupRequest
-from bkctl.codec.tso import format_ts
 from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
 from bkctl.commands.backup.options import BackupOptions
-from bkctl.commands.backup.seal import exit_code_of_seal, report_outcome
-from bkctl.commands.framework.declare import ProgressMode, notify
+from bkctl.commands.backup.seal import (
+    RANGES_FAILED,
+    exit_code_of_errors,
+    exit_code_of_seal,
+    report_outcome,
+)
+from bkctl.commands.framework.declare import notify
 from bkctl.commands.parsing.sizes_durations import duration
 from bkctl.commands.runtime.backup_reporting import OutcomeReporter
 from bkctl.commands.runtime.job_count import with_job_count_notice
@@ -32,38 +35,24 @@ from bkctl.source.outcome import published_exit_code
 from bkctl.source.workers import Executor
 from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
-from bkctl.ui.reports.summary import print_figures, print_outcome
+from bkctl.ui.reports.summary import print_figures, print_outcome, print_window
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
 
-_RANGES_FAILED, _KEYS_LOCKED = 3, 4
 _ROUND_WAIT = "5m"
 
 
-class Reporting(Struct, frozen=True):
-    """The settings for reporting a backup's progress and result.
-
-    - `watch`: passes the result to the metrics file and the user's hooks.
-    - `progress`: the value of --progress.
-    - `asked_jobs`: the value of --jobs, or None if the user did not specify it.
-    - `as_json`: whether the result is printed as JSON.
-    """
-
-    watch: OutcomeReporter
-    progress: ProgressMode
-    asked_jobs: int | None
-    as_json: bool
-
-
-def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting) -> None:
+def run_backup(
+    request: BackupRequest, executor: Executor, options: BackupOptions, watch: OutcomeReporter
+) -> None:
     """Take a backup, print its report, and exit with a nonzero code if it is incomplete."""
-    with _running("backup", request, reporting) as (listener, stop):
+    with _running("backup", request, options, watch) as (listener, stop):
         report = take_backup(request, listener, stop.is_asked, executor, notify)
-        reporting.watch.report = report
+        watch.report = report
     if (report.errors or report.uncovered or report.is_damaged) and not request.scope.is_raw:
         load_report_table_names(report, request.storage, request.cipher)
-    if reporting.as_json:
+    if options.output.json:
         print_json(report_document(report))
     else:
         _print_summary(report)
@@ -77,7 +66,7 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 
 
 def run_part(
-    ctx: typer.Context, options: BackupOptions, request: BackupRequest, reporting: Reporting
+    ctx: typer.Context, options: BackupOptions, request: BackupRequest, watch: OutcomeReporter
 ) -> None:
     """Run `bkctl backup --part`: back up this machine's TiKV store, and print the result.
 
@@ -101,19 +90,21 @@ def run_part(
     request = options.with_final_end(request, None)
     with holding_gc(request, in_round=in_round):
         if in_round and timeout is not None:
-            _run_round(request, timeout, reporting)
+            _run_round(request, timeout, options, watch)
         else:
-            _run_share(request, timeout, reporting)
+            _run_share(request, timeout, options, watch)
 
 
-def _run_share(request: BackupRequest, timeout: Timeout | None, reporting: Reporting) -> None:
+def _run_share(
+    request: BackupRequest, timeout: Timeout | None, options: BackupOptions, watch: OutcomeReporter
+) -> None:
     """Back up one store of a `--part` backup without publishing it, and print the result."""
     from bkctl.backup.parts.part import take_store_backup
 
-    with _running("part of a backup", request, reporting) as (listener, stop):
+    with _running("part of a backup", request, options, watch) as (listener, stop):
         outcome = take_store_backup(request, listener, stop.is_asked, notify, timeout)
-        report = reporting.watch.report = outcome.report
-    if reporting.as_json:
+        report = watch.report = outcome.report
+    if options.output.json:
         print_json({**report.to_json_dict(), "left": list(outcome.left)})
     else:
         _print_part_summary(report)
@@ -130,31 +121,33 @@ def _run_share(request: BackupRequest, timeout: Timeout | None, reporting: Repor
                 "then repeat this command"
             ),
         )
-        raise typer.Exit(_RANGES_FAILED)
+        raise typer.Exit(RANGES_FAILED)
 
 
-def _run_round(request: BackupRequest, timeout: Timeout, reporting: Reporting) -> None:
+def _run_round(
+    request: BackupRequest, timeout: Timeout, options: BackupOptions, watch: OutcomeReporter
+) -> None:
     """Back up one store of a `--part` backup that the stores publish themselves.
 
     Print the result, and exit with 0 only if the backup was published.
     """
     from bkctl.backup.parts.run_round import take_round
 
-    with _running("part of a backup", request, reporting) as (listener, stop):
+    with _running("part of a backup", request, options, watch) as (listener, stop):
         outcome = take_round(request, listener, timeout, stop.is_asked, notify)
         if outcome.sealing is not None:
-            reporting.watch.report = outcome.sealing.report
+            watch.report = outcome.sealing.report
     if outcome.sealing is not None:
         report = outcome.sealing.report
-        report_outcome(outcome.sealing, as_json=reporting.as_json)
+        report_outcome(outcome.sealing, as_json=options.output.json)
     else:
         assert outcome.sealed is not None
         report = outcome.sealed
         own = report if outcome.is_late or outcome.own is None else outcome.own.report
         # Other stores have taken over whatever this store failed to back up.
-        own = reporting.watch.report = own if own.status == "ok" else report
-        reporting.watch.is_skipped = outcome.is_late
-        if reporting.as_json:
+        own = watch.report = own if own.status == "ok" else report
+        watch.is_skipped = outcome.is_late
+        if options.output.json:
             print_json({**own.to_json_dict(), "left": [], "sealed": True})
         elif own is not report:
             _print_part_summary(own, "and another store has sealed the backup")
@@ -174,7 +167,7 @@ def _run_round(request: BackupRequest, timeout: Timeout, reporting: Reporting) -
 
 @contextlib.contextmanager
 def _running(
-    operation: str, request: BackupRequest, reporting: Reporting
+    operation: str, request: BackupRequest, options: BackupOptions, watch: OutcomeReporter
 ) -> Iterator[tuple[Listener, Stop]]:
     """Set up progress reporting and signal handling for the backup that runs in the block.
 
@@ -182,7 +175,7 @@ def _running(
     the backup. If the block raises BkctlError, a failure report is recorded for the user's hooks
     and the metrics file, and the error is re-raised.
     """
-    watch, started_at = reporting.watch, time.time()
+    started_at = time.time()
     watch.failed = lambda error: failed_report(request, error, started_at)
     log.detail(
         "starting",
@@ -198,8 +191,8 @@ def _running(
     check_destination(request, notify)
     with stop_on_signal() as stop:
         try:
-            progress = make_listener(reporting.progress.value, may_retry=True)
-            yield with_job_count_notice(watch.listener(progress), reporting.asked_jobs), stop
+            progress = make_listener(options.progress.value, may_retry=True)
+            yield with_job_count_notice(watch.listener(progress), options.jobs), stop
             remember_destination(request)
             errors = watch.report.errors if isinstance(watch.report, Report) else ()
             progress.gave_up([(each.start_key, each.end_key) for each in errors])
@@ -207,7 +200,7 @@ def _running(
             # The code that raised CancelledError does not know the signal number.
             error = CancelledError(stop.signum) if isinstance(e, CancelledError) else e
             watch.report = failed_report(request, error, started_at)
-            if reporting.as_json:
+            if options.output.json:
                 print_json(watch.report.to_json_dict())
             raise error from None
 
@@ -215,13 +208,8 @@ def _running(
 def _end_if_unfinished(report: Report, stop: Stop) -> None:
     if report.status == "cancelled":
         raise CancelledError(stop.signum)
-    if kinds := {error.kind for error in report.errors}:
-        raise typer.Exit(_KEYS_LOCKED if kinds == {"key_is_locked"} else _RANGES_FAILED)
-
-
-def _window_line(report: Report) -> str:
-    since = f"after {report.start_ts} ({format_ts(report.start_ts)}) " if report.start_ts else ""
-    return f"  window  {since}up to {report.end_ts} ({format_ts(report.end_ts)})"
+    if report.errors:
+        raise typer.Exit(exit_code_of_errors(report))
 
 
 def _print_summary(report: Report) -> None:
@@ -229,7 +217,7 @@ def _print_summary(report: Report) -> None:
     page = Page.of_stdout()
     counts = report.ranges
     print_outcome(page, report)
-    page.line(_window_line(report))
+    print_window(page, report)
     if report.note:
         page.line(f"  chain   {report.note}")
     page.line(
@@ -262,7 +250,7 @@ def _print_part_summary(
         f"{page.bold(report.name)}: per-store backup of store {report.store_id} {state}, {sealing}"
     )
     page.line(f"  where   {report.storage}")
-    page.line(_window_line(report))
+    print_window(page, report)
     page.line(
         f"  ranges  {counts.done} of this store's {counts.total} done, {counts.failed} failed"
     )

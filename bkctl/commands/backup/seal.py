@@ -8,15 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from bkctl.codec.tso import format_ts
 from bkctl.commands.backup.log import log_ending
 from bkctl.commands.framework import declare as options
 from bkctl.commands.options.hooks import Hooks
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.repository import Repository, WaitLock
-from bkctl.commands.runtime.backup_reporting import Watchers, watched
-from bkctl.errors import BkctlError, CancelledError
+from bkctl.commands.runtime.backup_reporting import OutcomeReporter, early_failure_report
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
 
@@ -48,7 +46,7 @@ of transaction locks; 6 a per-store backup or another run is still in progress;
 129/130/143 interrupted.
 """
 
-_MINORITY = 7
+RANGES_FAILED, _KEYS_LOCKED, _MINORITY = 3, 4, 7
 
 Name = Annotated[
     str,
@@ -71,8 +69,8 @@ def seal(
     """Run `bkctl seal`: combine the backups that `bkctl backup --part` took of each store into one
     usable cluster backup, and print the result.
     """
-    watchers = Watchers("backup", hooks)
-    with watched(watchers, partial(_failed, name, time.time())) as watch:
+    failed = partial(early_failure_report, name, time.time())
+    with OutcomeReporter("backup", hooks, failed) as watch:
         from bkctl.backup.parts.seal import seal as seal_parts
 
         with repository.open() as storage:
@@ -89,26 +87,16 @@ def seal(
             raise typer.Exit(code)
 
 
-def _failed(name: str, started_at: float, error: BkctlError) -> Report:
-    from bkctl.repository.backup_dir.report import RangeError, Report
-
-    return Report(
-        name=name,
-        status="cancelled" if isinstance(error, CancelledError) else "failed",
-        mode="txn",
-        start_ts=0,
-        end_ts=0,
-        seconds=round(time.time() - started_at, 3),
-        errors=(RangeError(0, b"", b"", error.kind, str(error)),),
-        started_at=started_at,
-    )
+def exit_code_of_errors(report: Report) -> int:
+    """Return the exit code of a backup in which key ranges have failed."""
+    kinds = {error.kind for error in report.errors}
+    return _KEYS_LOCKED if kinds == {"key_is_locked"} else RANGES_FAILED
 
 
 def exit_code_of_seal(report: Report) -> int:
     """Return the exit code for the report of an attempt to publish a `--part` backup."""
     if report.status != "ok":
-        kinds = {error.kind for error in report.errors}
-        return 4 if kinds == {"key_is_locked"} else 3
+        return exit_code_of_errors(report)
     return _MINORITY if report.minority else 0
 
 
@@ -128,12 +116,11 @@ def report_outcome(outcome: SealOutcome, *, as_json: bool) -> None:
 
 
 def _print(report: Report) -> None:
-    from bkctl.ui.reports.summary import print_figures, print_outcome
+    from bkctl.ui.reports.summary import print_figures, print_outcome, print_window
 
     page, counts = Page.of_stdout(), report.ranges
     print_outcome(page, report)
-    since = f"after {report.start_ts} ({format_ts(report.start_ts)}) " if report.start_ts else ""
-    page.line(f"  window  {since}up to {report.end_ts} ({format_ts(report.end_ts)})")
+    print_window(page, report)
     for part in report.parts:
         page.line(f"  part    store {part.store_id} on {part.host}: {part.ranges} ranges")
     page.line(f"  ranges  {counts.done} of {counts.total} done")

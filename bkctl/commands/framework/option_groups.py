@@ -19,6 +19,7 @@ from copy import copy
 from functools import cache
 from typing import Annotated, Any, cast, get_args, get_origin
 
+import typer
 from msgspec import Struct, to_builtins
 from typer.models import ParameterInfo
 
@@ -67,6 +68,25 @@ def flattened(function: Callable[..., None]) -> Callable[..., None]:
     and rebuilds the group objects before it calls `function`.
     """
     own = tuple(inspect.signature(function, eval_str=True).parameters.values())
+    return _with_options(function, own)
+
+
+def side_options(group: type[OptionGroup]) -> Iterator[Any]:
+    """Yield the options of `group` as parameters that act only through their callbacks.
+
+    They can be added to any command, because their values are not passed to its function.
+    """
+    # Typer builds options only as part of a command.
+    app = typer.Typer(add_completion=False, rich_markup_mode=None)
+    app.command()(_with_options(lambda: None, _fields(group)))
+    for parameter in typer.main.get_command(app).params:
+        parameter.expose_value = False
+        yield parameter
+
+
+def _with_options(
+    function: Callable[..., None], own: tuple[inspect.Parameter, ...]
+) -> Callable[..., None]:
     parameters = list(_options_among(own))
 
     def command(**given: Any) -> None:

@@ -7,14 +7,14 @@ function.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from bkctl.commands.framework.config_file import skip_unusable
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.help import IS_ALL
-from bkctl.commands.framework.option_groups import OptionGroup, flattened
+from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal import quiet as held
@@ -125,19 +125,3 @@ class Log(OptionGroup, frozen=True):
             help="Replace user data (keys and table names) with ? in messages and reports.",
         ),
     ] = False
-
-
-def log_options(log: Log) -> None:
-    """Declare the logging options for Typer, which reads only this function's signature."""
-
-
-def with_log_options(command: Any, empty_app: typer.Typer) -> Any:
-    """Add the logging options, such as --log-file and --quiet, to `command` and return it.
-
-    `empty_app` is an unused Typer app, which is needed to build the options.
-    """
-    empty_app.command()(flattened(log_options))
-    for parameter in typer.main.get_command(empty_app).params:
-        parameter.expose_value = False
-        command.params.append(parameter)
-    return command

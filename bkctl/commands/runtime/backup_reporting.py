@@ -6,13 +6,10 @@ locked repository, a signal, and even a bug in bkctl.
 
 from __future__ import annotations
 
-import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-from msgspec import Struct
 
 from bkctl.commands.runtime.exit_codes import exit_code_of
 from bkctl.errors import BkctlError, CancelledError, UsageError
@@ -32,35 +29,32 @@ FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 """A function that builds a report for a run that failed before it produced one."""
 
 
-class Watchers(Struct, frozen=True):
-    """The settings for reporting a command's result to the metrics file and the user's hooks.
-
-    - `command`: the bkctl command's name, which is the prefix of the metric names.
-    - `hooks`: the values of --metrics-file, --on-success and --on-failure.
-    - `is_raw`: true for a backup of RawKV data.
-    - `makes_backup`: true if the command creates a backup, and so reports a `Report`. Other
-      commands report a `CommandOutcome`.
-    - `on_unwritable`: receives the error of an unwritable metrics file. If it returns, the command
-      runs without metrics.
-    """
-
-    command: str
-    hooks: Hooks
-    is_raw: bool = False
-    makes_backup: bool = True
-    on_unwritable: Callable[[UsageError], None] | None = None
-
-
 class OutcomeReporter:
-    """Passes a command's result to the metrics file and the --on-success or --on-failure hook.
+    """A context manager that reports a command's result when its block ends.
 
-    The bkctl command assigns its result to `report`. If it raises an error before doing so,
-    `failed(error)` is called to build the report. A run that had nothing to do sets `is_skipped`,
-    and is then not reported.
+    Reporting means writing the metrics file and running the --on-success or --on-failure hook.
+    Exceptions propagate afterwards. The command assigns its result to `report`. A run that had
+    nothing to do sets `is_skipped`, and is then not reported.
+
+    - `command`: the prefix of the metric names. `backup` reports a `Report`, and other commands
+      report a `CommandOutcome`.
+    - `failed`: builds the report if the block raises an error before it assigns one.
+    - `is_raw`: true for a backup of RawKV data.
+    - `on_unwritable`: receives the error of an unwritable metrics file, which is otherwise raised
+      on entry. If it returns, the command runs without metrics.
     """
 
-    def __init__(self, watchers: Watchers, failed: FailedReport) -> None:
-        self._watchers = watchers
+    def __init__(
+        self,
+        command: str,
+        hooks: Hooks,
+        failed: FailedReport,
+        *,
+        is_raw: bool = False,
+        on_unwritable: Callable[[UsageError], None] | None = None,
+    ) -> None:
+        self._command, self._hooks = command, hooks
+        self._is_raw, self._on_unwritable = is_raw, on_unwritable
         self._metrics: RunMetrics | TaskMetrics | None = None
         self.report: Report | CommandOutcome | None = None
         self.failed = failed
@@ -72,12 +66,20 @@ class OutcomeReporter:
             return display
         return Listeners(display, self._metrics)
 
-    def begin(self) -> None:
+    def __enter__(self) -> OutcomeReporter:
+        try:
+            self._begin()
+        except BaseException as e:
+            self.__exit__(type(e), e, None)
+            raise
+        return self
+
+    def _begin(self) -> None:
         """Start collecting metrics if --metrics-file is set.
 
         Raise UsageError if the metrics file is not writable.
         """
-        path = self._watchers.hooks.metrics_file
+        path = self._hooks.metrics_file
         if path is None:
             return
         from bkctl.ui.metrics.metrics_file import check_metrics_file
@@ -85,26 +87,26 @@ class OutcomeReporter:
         try:
             check_metrics_file(path)
         except UsageError as e:
-            if self._watchers.on_unwritable is None:
+            if self._on_unwritable is None:
                 raise
-            self._watchers.on_unwritable(e)
+            self._on_unwritable(e)
             return
-        if self._watchers.makes_backup:
+        if self._command == "backup":
             from bkctl.ui.metrics.backup_metrics import RunMetrics
 
-            self._metrics = RunMetrics(self._watchers.command, is_raw=self._watchers.is_raw)
+            self._metrics = RunMetrics(self._command, is_raw=self._is_raw)
         else:
             from bkctl.ui.metrics.task_metrics import TaskMetrics
 
-            self._metrics = TaskMetrics(self._watchers.command)
+            self._metrics = TaskMetrics(self._command)
 
-    def end(self, error: BaseException | None) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Write the metrics file and run the user's --on-success or --on-failure hook.
 
         `error` is the exception that ended the command, if any. The command's exit code stays the
         same if the hook fails or the file cannot be written.
         """
-        hooks, code = self._watchers.hooks, exit_code_of(error)
+        hooks, code = self._hooks, exit_code_of(error)
         hook = ("--on-failure", hooks.on_failure) if code else ("--on-success", hooks.on_success)
         if self.is_skipped or (self._metrics is None and not hook[1]):
             return
@@ -148,26 +150,28 @@ class OutcomeReporter:
             )
 
 
-@contextlib.contextmanager
-def watched(watchers: Watchers, failed: FailedReport) -> Iterator[OutcomeReporter]:
-    """Wrap a bkctl command in a `with` block, and report its result when the block ends.
+def early_failure_report(
+    name: str,
+    started_at: float,
+    error: BkctlError,
+    *,
+    is_raw: bool = False,
+    start_ts: int = 0,
+    end_ts: int = 0,
+) -> Report:
+    """Build the report of a backup that failed before it started, such as on an invalid option."""
+    from bkctl.repository.backup_dir.report import RangeError, Report
 
-    Reporting means writing the metrics file and running the user's --on-success or --on-failure
-    shell command. Assign the result to `report` on the yielded object. If the block raises before
-    that, `failed(error)` builds the report. Exceptions propagate after the reporting.
-
-    Raise UsageError on entry if the metrics file is not writable.
-    """
-    watch = OutcomeReporter(watchers, failed)
-    error: BaseException | None = None
-    try:
-        watch.begin()
-        yield watch
-    except BaseException as e:
-        error = e
-        raise
-    finally:
-        watch.end(error)
+    return Report(
+        name=name,
+        status="cancelled" if isinstance(error, CancelledError) else "failed",
+        mode="raw" if is_raw else "txn",
+        start_ts=start_ts,
+        end_ts=end_ts,
+        seconds=round(time.time() - started_at, 3),
+        errors=(RangeError(0, b"", b"", error.kind, str(error)),),
+        started_at=started_at,
+    )
 
 
 def as_bkctl_error(error: BaseException | None) -> BkctlError:

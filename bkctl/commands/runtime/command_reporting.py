@@ -16,9 +16,9 @@ import typer
 from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import skip_unusable
-from bkctl.commands.framework.option_groups import flattened
+from bkctl.commands.framework.option_groups import side_options
 from bkctl.commands.options.hooks import Hooks
-from bkctl.commands.runtime.backup_reporting import Watchers, as_bkctl_error, watched
+from bkctl.commands.runtime.backup_reporting import OutcomeReporter, as_bkctl_error
 from bkctl.commands.runtime.exit_codes import exit_code_of
 from bkctl.ui.metrics.outcome import MAX_REPORTED_FAILURES, CommandOutcome, Failure
 from bkctl.ui.terminal import log
@@ -79,8 +79,7 @@ def reporting_outcome(ctx: typer.Context) -> Iterator[None]:
 
     hooks = Hooks(**ctx.meta.get(_META, {}))
     on_unwritable = partial(skip_unusable, ctx, "metrics_file")
-    watchers = Watchers(command, hooks, makes_backup=False, on_unwritable=on_unwritable)
-    with watched(watchers, outcome) as watch:
+    with OutcomeReporter(command, hooks, outcome, on_unwritable=on_unwritable) as watch:
         try:
             yield
         except BaseException as e:
@@ -126,19 +125,8 @@ def _keep(ctx: Any, param: Any, value: Any) -> Any:
     return value
 
 
-def watch_options(hooks: Hooks) -> None:
-    """Declare the hook and metrics options for Typer, which reads only this signature."""
-
-
-def with_watch_options(command: Any, empty_app: typer.Typer) -> Any:
-    """Add the options --on-success, --on-failure and --metrics-file to `command`, and return it.
-
-    Pass a new Typer app as `empty_app`. Typer builds options only as part of a command, so a
-    throwaway command is registered there and its options are copied.
-    """
-    empty_app.command()(flattened(watch_options))
-    for parameter in typer.main.get_command(empty_app).params:
-        parameter.expose_value = False
+def hook_options() -> Iterator[Any]:
+    """Yield the options --on-success, --on-failure and --metrics-file, for `reporting_outcome`."""
+    for parameter in side_options(Hooks):
         parameter.callback = _keep
-        command.params.append(parameter)
-    return command
+        yield parameter

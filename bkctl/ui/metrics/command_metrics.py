@@ -12,10 +12,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from msgspec import Struct
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
 
 from bkctl.process.events import Listener
-from bkctl.ui.metrics.metrics_file import Samples, render_accumulated
+from bkctl.ui.metrics.metrics_file import Samples
 
 PREFIX = "bkctl_"
 _LAST_SUCCESS = "last_success_"
@@ -48,7 +50,7 @@ WARNINGS = MetricFamily(
 )
 
 
-class CommandMetrics(Listener):
+class CommandMetrics(Listener, Collector):
     """The Prometheus metrics that are collected during one execution of a bkctl command.
 
     Call `render` after the command has ended to get the text for the metrics file.
@@ -60,6 +62,7 @@ class CommandMetrics(Listener):
         self._names = frozenset(family.name for family in families)
         self._registry = CollectorRegistry()
         self._set_names: set[str] = set()
+        self._before: Samples = {}
         self._metrics: dict[str, Any] = {
             family.name: family.kind(
                 self.prefix + family.name, family.help, registry=self._registry, **family.settings
@@ -80,13 +83,35 @@ class CommandMetrics(Listener):
 
         Counters and histograms continue from `before`, the values that the previous run wrote.
         """
-        before = self._usable(before)
+        before = self._before = self._usable(before)
         for family in self._families:
             if family.labels and family.kind is not Gauge:
                 for labels in self._labels(family, before):
                     # Keep the series of earlier runs, even if this run did not update them.
                     self._metrics[family.name].labels(**labels)
-        return render_accumulated(self._registry, before, self._exposed_name, self._is_kept)
+        totals = CollectorRegistry()
+        totals.register(self)
+        return generate_latest(totals)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield each metric as a total over all runs, for prometheus_client to format."""
+        for family in self._registry.collect():
+            kind, own_name = family.type, family.name.removeprefix(self.prefix)
+            # The library appends `_total` to every counter, so a counter with TiKV's name must be
+            # untyped.
+            is_renamed = kind == "counter" and own_name in self._names
+            total = Metric(family.name, family.documentation, "unknown" if is_renamed else kind)
+            for sample in family.samples:
+                if sample.name == f"{family.name}_created":
+                    continue
+                name = family.name if is_renamed else sample.name
+                value, key = sample.value, (name, frozenset(sample.labels.items()))
+                if kind != "gauge":
+                    value += self._before.get(key, 0.0)
+                elif own_name.startswith(_LAST_SUCCESS) and name not in self._set_names:
+                    value = self._before.get(key, value)
+                total.add_sample(name, sample.labels, value)
+            yield total
 
     def _usable(self, before: Samples) -> Samples:
         """Return the metric values `before`, from the previous run, without outdated histograms.
@@ -109,14 +134,3 @@ class CommandMetrics(Listener):
         for sample, labels in before:
             if sample in (name, f"{name}_count") and {key for key, _ in labels} == {*family.labels}:
                 yield dict(labels)
-
-    def _exposed_name(self, family: str) -> str:
-        """Return the name that the Prometheus counter `family` has in the metrics file.
-
-        This is normally `family` plus `_total`. Counters that copy the name of a TiKV metric get no
-        suffix.
-        """
-        return family if family.removeprefix(self.prefix) in self._names else f"{family}_total"
-
-    def _is_kept(self, name: str) -> bool:
-        return name.startswith(self.prefix + _LAST_SUCCESS) and name not in self._set_names

@@ -9,13 +9,10 @@ from __future__ import annotations
 import errno
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
-from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
-from prometheus_client.registry import Collector
 
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.process.files.replacing import check_replaceable, replace_file
@@ -102,57 +99,3 @@ def read_other_commands_series(path: Path, prefix: str) -> bytes:
 def write_metrics(path: Path, data: bytes) -> None:
     """Replace the metrics file atomically and durably, readable by all users. Raises OSError."""
     replace_file(path, data, _MODE)
-
-
-def render_accumulated(
-    run: CollectorRegistry,
-    before: Samples,
-    exposed_name: Callable[[str], str],
-    is_kept: Callable[[str], bool],
-) -> bytes:
-    """Return a command's metrics in Prometheus text format, as totals over all its runs.
-
-    run           the metrics that were collected during this run
-    before        the values that earlier runs left in the metrics file; they are added to
-                  this run's counters and histograms
-    exposed_name  a function that returns a counter's name in the metrics file
-    is_kept       a function that says, given a gauge's name, whether to keep the gauge's
-                  old value from `before`
-    """
-    registry = CollectorRegistry()
-    registry.register(_Continued(run, before, exposed_name, is_kept))
-    return generate_latest(registry)
-
-
-class _Continued(Collector):
-    def __init__(
-        self,
-        run: CollectorRegistry,
-        before: Samples,
-        exposed_name: Callable[[str], str],
-        is_kept: Callable[[str], bool],
-    ) -> None:
-        self._run, self._before = run, before
-        self._exposed_name, self._is_kept = exposed_name, is_kept
-
-    def collect(self) -> Iterator[Metric]:
-        for family in self._run.collect():
-            yield self._continued(family)
-
-    def _continued(self, family: Metric) -> Metric:
-        kind = family.type
-        is_renamed = kind == "counter" and self._exposed_name(family.name) == family.name
-        # The library appends `_total` to every counter, so a counter with TiKV's name must be
-        # untyped.
-        accumulated = Metric(family.name, family.documentation, "unknown" if is_renamed else kind)
-        for sample in family.samples:
-            if sample.name == f"{family.name}_created":
-                continue
-            name = family.name if is_renamed else sample.name
-            value, key = sample.value, (name, frozenset(sample.labels.items()))
-            if kind != "gauge":
-                value += self._before.get(key, 0.0)
-            elif self._is_kept(name):
-                value = self._before.get(key, value)
-            accumulated.add_sample(name, sample.labels, value)
-        return accumulated

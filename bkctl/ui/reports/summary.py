@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bkctl.codec.tso import describe_ts
 from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page
@@ -17,6 +18,12 @@ def print_outcome(page: Page, report: Report) -> None:
         state = f"{report.shown_status}, {state}"
     page.line(f"{page.bold(report.name)}: {state}")
     page.line(f"  where   {report.storage}")
+
+
+def print_window(page: Page, report: Report) -> None:
+    """Print a backup's time range."""
+    since = f"after {describe_ts(report.start_ts)} " if report.start_ts else ""
+    page.line(f"  window  {since}up to {describe_ts(report.end_ts)}")
 
 
 def print_figures(page: Page, report: Report) -> None:
