@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import io
 from typing import TextIO
 
 from bkctl.process.events import JobRange
@@ -55,17 +54,3 @@ class QuietStream:
         """Flush the stream, ignoring stream errors."""
         with contextlib.suppress(*_STREAM_ERRORS):
             self._stream.flush()
-
-
-class LogFileOnlyStream(QuietStream):
-    """An output stream that writes progress lines only to the log file.
-
-    It is used while the terminal shows a live progress display instead.
-    """
-
-    def __init__(self) -> None:
-        super().__init__(io.StringIO())
-
-    def write(self, text: str) -> int:
-        """Discard the text instead of printing it, and return its length as a text stream must."""
-        return len(text)

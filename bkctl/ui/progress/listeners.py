@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import TextIO
 
 from bkctl.errors import UsageError
-from bkctl.process.events import JobRange, Listener, Listeners
+from bkctl.process.events import JobRange, Listener
 from bkctl.ui.progress.json_progress import JsonListener
-from bkctl.ui.progress.lines import LogFileOnlyStream, QuietStream, failure_line
+from bkctl.ui.progress.lines import QuietStream, failure_line
 from bkctl.ui.progress.periodic import PeriodicListener
 from bkctl.ui.terminal import log, quiet
 
@@ -53,9 +53,7 @@ def make_listener(
     if mode == "rich" or (mode == "auto" and is_screen(stream)):
         from bkctl.ui.progress.live import RichListener
 
-        live = RichListener(QuietStream(stream), clock, may_retry=may_retry)
-        recorded = PlainListener(LogFileOnlyStream(), clock, may_retry=may_retry)
-        return Listeners(live, recorded) if log.is_kept() else live
+        return RichListener(QuietStream(stream), clock, may_retry=may_retry)
     return PlainListener(QuietStream(stream), clock, may_retry=may_retry)
 
 

@@ -11,9 +11,11 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from bkctl.process.events import DoneRange, JobRange, Listener
-from bkctl.ui.progress.counters import ActiveRange, ProgressCounters
+from bkctl.process.events import JobRange
+from bkctl.ui.progress.counters import ActiveRange
 from bkctl.ui.progress.lines import QuietStream, failure_line
+from bkctl.ui.progress.periodic import PeriodicListener
+from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.keys import describe_key, shorten_middle
 
@@ -22,10 +24,10 @@ _BAR_WIDTH = 30
 _KEY_WIDTH = 40
 
 
-class RichListener(Listener):
+class RichListener(PeriodicListener):
     """A progress display that is redrawn in place on the terminal four times per second.
 
-    Failures are printed above the display.
+    Failures are printed above the display. The log file gets the lines of the plain display.
     """
 
     def __init__(
@@ -37,9 +39,9 @@ class RichListener(Listener):
         may_retry: bool = False,
     ) -> None:
         """Create a live progress display on `stream`, which must be a terminal."""
+        super().__init__(clock, may_retry=may_retry)
         file = cast("IO[str]", stream)
         self._console = Console(file=file, force_terminal=True, width=width, highlight=False)
-        self._tally = ProgressCounters(clock, may_retry=may_retry)
         self._is_over = False
         self._failure_style = "yellow" if may_retry else "red"
         self._live = Live(
@@ -51,27 +53,23 @@ class RichListener(Listener):
         )
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
-        self._tally.started(total_ranges, approximate_keys)
+        super().started(total_ranges, approximate_keys, jobs)
         self._live.start(refresh=True)
 
-    def range_started(self, worker: int, backup_range: JobRange) -> None:
-        self._tally.range_started(worker, backup_range)
-
-    def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
-        self._tally.advanced(worker, kvs, plain_bytes)
-
-    def range_done(self, worker: int, done: DoneRange) -> None:
-        self._tally.range_done(worker, done)
+    def show_progress(self, *, finished: bool = False) -> None:
+        log.record(self.tally.format_summary(finished=finished))
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
-        self._tally.range_failed(worker, backup_range)
-        line = failure_line(backup_range, kind, message, may_retry=self._tally.may_retry)
+        line = failure_line(backup_range, kind, message, may_retry=self.tally.may_retry)
+        log.record(redaction.text(line))
+        super().range_failed(worker, backup_range, kind, message)
         self._console.print(Text(line, self._failure_style), soft_wrap=True)
         self._live.refresh()
 
     def finished(self) -> None:
         self._is_over = True
         self._live.stop()
+        super().finished()
 
     def _render(self) -> RenderableType:
         """Build the progress bar, totals and per-worker lines that are drawn on the terminal.
@@ -80,12 +78,12 @@ class RichListener(Listener):
         """
         lines: list[RenderableType] = [self._bar(), self._figures()]
         if not self._is_over:
-            workers = dict(self._tally.workers)
+            workers = dict(self.tally.workers)
             lines += [_worker_line(number, workers[number]) for number in sorted(workers)]
         return Group(*lines)
 
     def _bar(self) -> Table:
-        tally = self._tally
+        tally = self.tally
         times = [format_duration(tally.elapsed)]
         left = tally.seconds_left
         if left is not None and not self._is_over:
@@ -101,7 +99,7 @@ class RichListener(Listener):
         return grid
 
     def _figures(self) -> Text:
-        tally = self._tally
+        tally = self.tally
         kvs, plain_bytes = tally.shown(finished=self._is_over)
         figures = [
             format_count(kvs, "key"),

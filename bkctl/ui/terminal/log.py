@@ -78,11 +78,6 @@ def set_log_file(path: Path | None) -> None:
         ) from None
 
 
-def is_kept() -> bool:
-    """Return whether log lines are also written to a log file."""
-    return _CurrentLog.file is not None
-
-
 def record(line: str) -> None:
     """Append a line to the log file, if there is one, without writing it to stderr."""
     if _CurrentLog.file is None:

@@ -1,6 +1,7 @@
 import io
 import os
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -9,6 +10,7 @@ from bkctl.process.events import DoneRange, Listener
 from bkctl.ui.progress.lines import QuietStream
 from bkctl.ui.progress.listeners import PlainListener, make_listener
 from bkctl.ui.progress.live import RichListener
+from bkctl.ui.terminal import log
 from tests.ui.runs import Clock, backup_range
 
 MODES = ["rich", "plain", "none"]
@@ -136,3 +138,22 @@ def test_stream_write_errors_are_ignored(mode: str, is_closed: bool, clock: Cloc
     listener.range_failed(0, backup_range(1), "other", "reason")
     listener.range_done(0, DoneRange(backup_range(1), 1, 1, 1))
     listener.finished()
+
+
+def test_rich_writes_the_plain_lines_to_the_log_file(clock: Clock, tmp_path: Path) -> None:
+    logged = {}
+    for mode in ("rich", "plain"):
+        log.set_log_file(tmp_path / mode)
+        try:
+            listener = make_listener(mode, io.StringIO(), clock=clock)
+            listener.started(2, None, 1)
+            listener.range_done(0, DoneRange(backup_range(1), 1000, 1 << 20, 10))
+            clock.tick(10)
+            listener.range_failed(0, backup_range(2), "other", "reason")
+            listener.finished()
+        finally:
+            log.set_log_file(None)
+        lines = (tmp_path / mode).read_text().splitlines()
+        logged[mode] = [line.partition(" ")[2] for line in lines]
+    assert logged["rich"] == logged["plain"]
+    assert len(logged["rich"]) == 3
