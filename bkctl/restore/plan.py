@@ -28,6 +28,7 @@ from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss, losses_wi
 from bkctl.repository.read.repaired_chain import Repairs, Replacement
 from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end, tables_named_in
 from bkctl.storage.base import Storage
+from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
@@ -128,12 +129,13 @@ class RestorePlan(Struct, frozen=True):
 
 
 @contextmanager
-def planning(request: RestoreRequest, storage: Storage) -> Iterator[RestorePlan]:
-    """Yield the plan of `make_restore_plan`; its repaired files exist until the block ends."""
+def planning(request: RestoreRequest) -> Iterator[tuple[Storage, RestorePlan]]:
+    """Yield the open repository and the plan, whose repaired files exist until the block ends."""
     work_dir = request.fetching.work_dir
-    repairs = PrivateFolder("bkctl-salvage-", work_dir) if request.skips_damaged else None
-    with repairs or nullcontext() as salvage_dir:
-        yield make_restore_plan(request, storage, salvage_dir)
+    with open_storage(request.backup.storage) as storage:
+        repairs = PrivateFolder("bkctl-salvage-", work_dir) if request.skips_damaged else None
+        with repairs or nullcontext() as salvage_dir:
+            yield storage, make_restore_plan(request, storage, salvage_dir)
 
 
 def make_restore_plan(

@@ -18,16 +18,15 @@ import threading
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import msgspec
 from msgspec import Struct, field
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.process.folders import state_directory
 from bkctl.repository.locking.lock import LockLostError, RepositoryLock, repository_lock
 from bkctl.restore.cluster.advice import selection_of
@@ -312,62 +311,16 @@ def _default_place() -> StorageSpec:
     return StorageSpec("local", path=str(state_directory()))
 
 
-class RestoreCheckpoint:
-    """The checkpoint of `restore --pd`, which lists the ingested files. Threads may share it."""
+def open_file_checkpoint(
+    cluster_id: int, plan: RestorePlan, request: ClusterRequest, warn: Callable[[str], None] | None
+) -> AbstractContextManager[Checkpoint[Numbers]]:
+    """Open the checkpoint of `restore --pd`, which has the numbers of the ingested files.
 
-    def __init__(
-        self,
-        cluster_id: int,
-        plan: RestorePlan,
-        request: ClusterRequest,
-        warn: Callable[[str], None] | None,
-    ) -> None:
-        """Prepare the checkpoint, which `with` opens. `warn` is None for a read-only dry run."""
-        subject = CheckpointSubject(cluster_id, f"{selection_of(request.what, plan)} with --pd")
-        place, digest = request.checkpoint_storage, _digest(cluster_id, plan)
-        self._opening = open_checkpoint(
-            place, digest, subject, Numbers, warn, resumes=request.resume
-        )
-
-    def __enter__(self) -> RestoreCheckpoint:
-        self.stored = self._opening.__enter__()
-        self._files = self.stored.state or Numbers()
-        self._earlier = Numbers([*self._files.bounds])
-        return self
-
-    def __exit__(self, *error: Any) -> None:
-        self._opening.__exit__(*error)
-
-    @property
-    def is_started(self) -> bool:
-        """Whether an attempt at this restore started writing to the cluster."""
-        return self.stored.state is not None
-
-    def missing_error(self) -> UsageError:
-        """Return the error for `--resume` if the restore has not been started."""
-        return self.stored.missing_error()
-
-    def has(self, planned: PlannedFile) -> bool:
-        """Return whether an earlier attempt at this restore ingested this file completely."""
-        return planned.number in self._earlier
-
-    def add(self, planned: PlannedFile) -> None:
-        """Record that a file has been ingested."""
-        with self.stored.changing():
-            self._files.add(planned.number)
-
-    def flush(self) -> None:
-        """Save the checkpoint now, with all files that have been ingested so far."""
-        self.stored.flush()
-
-    def begin(self) -> None:
-        """Forget all files, and record that the restore has started writing data."""
-        self._files, self._earlier = Numbers(), Numbers()
-        self.stored.begin(self._files)
-
-    def finish(self) -> None:
-        """Delete the checkpoint, because there is nothing left to resume."""
-        self.stored.finish()
+    It has a state once an attempt has started writing. `warn` is None for a read-only dry run.
+    """
+    subject = CheckpointSubject(cluster_id, f"{selection_of(request.what, plan)} with --pd")
+    place, digest = request.checkpoint_storage, _digest(cluster_id, plan)
+    return open_checkpoint(place, digest, subject, Numbers, warn, resumes=request.resume)
 
 
 def _digest(cluster_id: int, plan: RestorePlan) -> str:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from bkctl.clients.importing import Guard, unguarded
+from bkctl.clients.tikv import StoreClient
+from bkctl.restore.cluster.ingest import Loader, loader_for
+from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.plan import RestoreRequest
 from bkctl.security import Tls
 from bkctl.storage.url import StorageSpec
@@ -43,3 +48,10 @@ class ClusterRequest(Struct, frozen=True):
     deadline: float = TIMEOUT_SECONDS
     disable_ttl: bool = False
     hosts: HostPool | None = None
+
+    def loader(
+        self, stores: StoreClient, layout: Layout, folder: Path, guard: Guard = unguarded
+    ) -> Loader:
+        """Return a loader for this machine, with the restore's rate limit and retry deadline."""
+        rate = self.what.fetching.rate_limit
+        return loader_for(stores, layout, folder, rate, self.deadline, guard)

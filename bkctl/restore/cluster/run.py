@@ -25,7 +25,6 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.importing import Guard
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_config import PdConfig
 from bkctl.clients.release import oldest_release
@@ -40,13 +39,13 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
-from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
+from bkctl.restore.cluster.checkpoint import Numbers, open_file_checkpoint
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
-from bkctl.restore.cluster.ingest import Loader, loader_for
+from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.load import in_groups, load_here, load_on_hosts
 from bkctl.restore.cluster.pd_settings import (
     SettingsReport,
@@ -71,7 +70,6 @@ from bkctl.restore.cluster.verify import RangeDifference, ReadBack
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.sst_check_and_build import SstValidator
 from bkctl.storage.base import Storage
-from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.verify.files.file import Finding
 
@@ -121,21 +119,13 @@ def plan_into_cluster(request: ClusterRequest, warn: Warn) -> ClusterResult:
     real restore.
     """
     started_at = time.monotonic()
-    with (
-        open_storage(request.what.backup.storage) as storage,
-        planning(request.what, storage) as plan,
-    ):
+    with planning(request.what) as (storage, plan), ExitStack() as stack:
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
-        with PdClient(request.pd, request.tls) as pd:
-            run = _ClusterRestore(request, plan, storage, pd, lambda message: None)
-            with RestoreCheckpoint(pd.cluster_id, plan, request, None) as journal:
-                run.check(journal)
-                for message in run.bypassed_subscribers():
-                    warn(message)
-                run.choose_route(Fence(pd, journal.stored, lambda message: None))
-                settings = run.restore_settings(dry_run=True)
-                return replace(run.result(journal, started_at), settings=settings)
+        run = _ClusterRestore(request, plan, storage, stack, None)
+        run.prepare(warn)
+        settings = run.restore_settings(dry_run=True)
+        return replace(run.result(started_at), settings=settings)
 
 
 def restore_into_cluster(
@@ -153,64 +143,29 @@ def restore_into_cluster(
     # Fork the workers before any gRPC channel or thread exists.
     with ExitStack() as stack:
         validator = stack.enter_context(SstValidator(request.what.fetching))
-        storage = stack.enter_context(open_storage(request.what.backup.storage))
-        plan = stack.enter_context(planning(request.what, storage))
+        storage, plan = stack.enter_context(planning(request.what))
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
-        pd = stack.enter_context(PdClient(request.pd, request.tls))
-        run = _ClusterRestore(request, plan, storage, pd, warn)
-        journal = stack.enter_context(RestoreCheckpoint(pd.cluster_id, plan, request, warn))
-        run.check(journal)
-        for message in (bypassed := run.bypassed_subscribers()):
-            warn(message)
-        fence = Fence(pd, journal.stored, warn)
-        run.choose_route(fence)
-        fence.expire("the earlier run's workers")
-        if not request.resume:
-            journal.begin()
-        try:
-            settings = run.restore_settings(dry_run=False)
-            with (
-                PrivateFolder(_TEMPORARY, request.what.fetching.work_dir) as folder,
-                run.prepare_regions(),
-            ):
-                findings = run.load(folder, validator, journal, advance)
-            journal.flush()
-        except BaseException as e:
-            warn_of_stopped_stores(request.pd, request.tls, warn, e)
-            warn(
-                "the restore did not finish; the data restored so far stays in the cluster. "
-                f"To continue, {how_to_resume(request.what, plan)}"
-            )
-            raise
-        for message in bypassed:
-            warn(message)
-        result = run.result(journal, started_at, findings)
-        if findings:
-            return result
-        run.check_again()
-        run.disable_ttl()
-        result = replace(result, settings=settings)
-        if request.read_back:
-            result = run.read_back(result)
-            if result.differences:
-                return result
-        result = replace(result, repair=run.repair_indexes(journal))
-        with interrupts.settling():
-            # The journal is kept after a failure, so that `resume` can try the settings again.
-            if not result.has_failed_settings:
-                journal.finish()
-        return replace(result, seconds=round(time.monotonic() - started_at, 3))
+        run = _ClusterRestore(request, plan, storage, stack, warn)
+        run.prepare(warn)
+        return run.restore(validator, advance, started_at)
 
 
 class _ClusterRestore:
     """Restores a backup chain into a cluster, from the first checks to the verification."""
 
     def __init__(
-        self, request: ClusterRequest, plan: RestorePlan, storage: Storage, pd: PdClient, warn: Warn
+        self,
+        request: ClusterRequest,
+        plan: RestorePlan,
+        storage: Storage,
+        stack: ExitStack,
+        warn: Warn | None,
     ) -> None:
+        """Connect to the cluster, and open the checkpoint. `warn` is None for a dry run."""
         self._request, self._plan, self._storage = request, plan, storage
-        self._pd, self._warn = pd, warn
+        self._pd = pd = stack.enter_context(PdClient(request.pd, request.tls))
+        self._warn: Warn = warn or (lambda message: None)
         self._layout = Layout.of(plan, storage)
         self._stores: StoreClient = self._layout.connect(pd)
         self._table_ids = TableIds.of(plan, storage, request.what.backup.cipher)
@@ -240,6 +195,13 @@ class _ClusterRestore:
                 PdConfig(request.pd, request.tls),
                 disables_ttl=request.disable_ttl,
             )
+        self._checkpoint = stack.enter_context(
+            open_file_checkpoint(pd.cluster_id, plan, request, warn)
+        )
+        self._fence = Fence(pd, self._checkpoint, self._warn)
+        self._ingested = self._checkpoint.state or Numbers()
+        self._taken_up = sum(each.number in self._ingested for each in plan.files)
+        self._bypassed: list[str] = []
 
     @cached_property
     def _chain(self) -> ChainReader:
@@ -249,7 +211,22 @@ class _ClusterRestore:
         pairs = Reader(self._layout, self._pd, self._pd.tso()).pairs(keys.start_key, keys.end_key)
         return next(pairs, None) is not None
 
-    def check(self, journal: RestoreCheckpoint) -> None:
+    def prepare(self, warn: Warn) -> None:
+        """Check the cluster, and decide whether the hosts load the data, or this machine does.
+
+        `warn` receives a message for each log backup task and changefeed that misses the data.
+        """
+        self._check()
+        subscribers = find_subscribers(self._request.pd, self._request.tls)
+        found = () if self._layout.is_raw else subscribers.of_keys(KeySet.of(self._windows))
+        self._bypassed = [describe_bypass(each, "the restored rows") for each in found]
+        for message in self._bypassed:
+            warn(message)
+        self._route, self._hosts = choose_route(
+            self._request, self._plan, self._stores, self._layout, self._fence, self._warn
+        )
+
+    def _check(self) -> None:
         """Raise UsageError unless the planned data can safely be restored into the cluster."""
         warn_of_stopped_stores(self._request.pd, self._request.tls, self._warn)
         check_clock(self._pd, self._plan.end_ts)
@@ -264,44 +241,67 @@ class _ClusterRestore:
                 "--into-nonempty if they are already restored), and omit it here."
             )
         if self._request.resume:
-            if not journal.is_started:
-                raise journal.missing_error()
+            if self._checkpoint.state is None:
+                raise self._checkpoint.missing_error()
             return
         if self._request.into_nonempty:
             return
         try:
             check_empty(self._pd, self._stores, self._layout, self._windows)
         except UsageError as not_empty_error:
-            if journal.is_started:
+            if self._checkpoint.state is not None:
                 raise UsageError(
                     f"{not_empty_error}. An earlier run of this restore did not finish: continue "
                     "it with --resume"
                 ) from None
             raise
 
-    def choose_route(self, fence: Fence) -> None:
-        """Decide whether the hosts load the data, or this machine does."""
-        self._route, self._hosts = choose_route(
-            self._request, self._plan, self._stores, self._layout, fence, self._warn
-        )
-
-    def _loader(self, folder: Path, guard: Guard) -> Loader:
-        request = self._request
-        return loader_for(
-            self._stores,
-            self._layout,
-            folder,
-            request.what.fetching.rate_limit,
-            request.deadline,
-            guard,
-        )
-
-    def check_again(self) -> None:
-        """Raise ClusterError if a TiDB started in the cluster during the restore.
-
-        Such a TiDB allocates table IDs that may collide with those of the restored rows.
-        """
+    def restore(
+        self, validator: SstValidator, advance: Advance, started_at: float
+    ) -> ClusterResult:
+        """Take all steps that change the cluster, and return the outcome."""
+        request, work_dir = self._request, self._request.what.fetching.work_dir
+        self._fence.expire("the earlier run's workers")
+        if not request.resume:
+            self._ingested, self._taken_up = Numbers(), 0
+            self._checkpoint.begin(self._ingested)
+        try:
+            settings = self.restore_settings(dry_run=False)
+            with PrivateFolder(_TEMPORARY, work_dir) as folder, self._prepare_regions():
+                findings = self._load(folder, validator, advance)
+            self._checkpoint.flush()
+        except BaseException as e:
+            warn_of_stopped_stores(request.pd, request.tls, self._warn, e)
+            self._warn(
+                "the restore did not finish; the data restored so far stays in the cluster. "
+                f"To continue, {how_to_resume(request.what, self._plan)}"
+            )
+            raise
+        for message in self._bypassed:
+            self._warn(message)
+        result = self.result(started_at, findings)
+        if findings:
+            return result
         self._table_ids.check_again(self._pd, self._layout)
+        if self._settings is not None:
+            self._settings.disable_ttl(self._layout)
+        result = replace(result, settings=settings)
+        if request.read_back:
+            result = self._read_back(result)
+            if result.differences:
+                return result
+        if self._repair is not None:
+            with PrivateFolder(_TEMPORARY, work_dir) as folder:
+                self._repair.remove_dangling_entries(self._loader(folder), folder)
+            result = replace(result, repair=self._repair.report)
+        with interrupts.settling():
+            # The checkpoint is kept after a failure, so that `resume` can try the settings again.
+            if not result.has_failed_settings:
+                self._checkpoint.finish()
+        return replace(result, seconds=round(time.monotonic() - started_at, 3))
+
+    def _loader(self, folder: Path) -> Loader:
+        return self._request.loader(self._stores, self._layout, folder, self._checkpoint.guard)
 
     def restore_settings(self, *, dry_run: bool) -> SettingsReport | None:
         """Create the backup's resource groups and placement rules in PD, and return a report.
@@ -310,22 +310,7 @@ class _ClusterRestore:
         """
         return self._settings.restore_to_pd(dry_run=dry_run) if self._settings else None
 
-    def disable_ttl(self) -> None:
-        """Turn TTL off in the restored table schemas, if `--disable-ttl` was specified."""
-        if self._settings is not None:
-            self._settings.disable_ttl(self._layout)
-
-    def repair_indexes(self, journal: RestoreCheckpoint) -> RepairReport:
-        """Delete the index entries that point to lost rows, and report on the damaged tables."""
-        if self._repair is None:
-            return RepairReport()
-        with PrivateFolder(_TEMPORARY, self._request.what.fetching.work_dir) as folder:
-            self._repair.remove_dangling_entries(self._loader(folder, journal.stored.guard), folder)
-        return self._repair.report
-
-    def result(
-        self, journal: RestoreCheckpoint, started_at: float, findings: tuple[Finding, ...] = ()
-    ) -> ClusterResult:
+    def result(self, started_at: float, findings: tuple[Finding, ...] = ()) -> ClusterResult:
         """Return the outcome of the restore so far, with its statistics and the elapsed time."""
         return ClusterResult(
             self._plan,
@@ -333,19 +318,13 @@ class _ClusterRestore:
             findings,
             len(self._regions),
             len(self._borders),
-            sum(map(journal.has, self._plan.files)),
+            self._taken_up,
             seconds=round(time.monotonic() - started_at, 3),
             repair=self._repair.report if self._repair and not findings else RepairReport(),
             route=self._route,
         )
 
-    def bypassed_subscribers(self) -> list[str]:
-        """Return a warning for each log backup task and changefeed that misses the data."""
-        subscribers = find_subscribers(self._request.pd, self._request.tls)
-        found = () if self._layout.is_raw else subscribers.of_keys(KeySet.of(self._windows))
-        return [describe_bypass(each, "the restored rows") for each in found]
-
-    def prepare_regions(self) -> AbstractContextManager[None]:
+    def _prepare_regions(self) -> AbstractContextManager[None]:
         """Split and scatter the Regions, and return a context manager that keeps them in place."""
         request, stores, windows = self._request, self._stores, self._windows
         is_in_use = request.into_nonempty or has_other_data(stores, self._layout, windows)
@@ -355,9 +334,7 @@ class _ClusterRestore:
         split_and_scatter(stores, self._borders, self._warn)
         return undisturbed(stores, request, windows, self._warn, is_in_use=is_in_use)
 
-    def load(
-        self, folder: Path, validator: SstValidator, journal: RestoreCheckpoint, advance: Advance
-    ) -> tuple[Finding, ...]:
+    def _load(self, folder: Path, validator: SstValidator, advance: Advance) -> tuple[Finding, ...]:
         """Fetch, validate and ingest the SST files that the checkpoint does not list yet.
 
         Stop at the first batch that has corrupt files, and return the findings about them. Return
@@ -366,23 +343,24 @@ class _ClusterRestore:
         counter = FileCounter(len(self._plan.files), self._plan.size, advance)
         todo = []
         for group in in_groups(self._plan.files):
-            if all(map(journal.has, group)):
+            if all(each.number in self._ingested for each in group):
                 for planned in group:
                     counter.add(planned.file.size)
             else:
                 todo.append(group)
 
         def on_loaded(planned: PlannedFile) -> None:
-            journal.add(planned)
+            with self._checkpoint.changing():
+                self._ingested.add(planned.number)
             counter.add(planned.file.size)
 
         what = self._request.what
         if self._hosts is not None:
             return load_on_hosts(todo, on_loaded, what, self._hosts)
-        here = HostContext(self._storage, self._loader(folder, journal.stored.guard), folder)
+        here = HostContext(self._storage, self._loader(folder), folder)
         return load_here(todo, on_loaded, what, here, validator)
 
-    def read_back(self, result: ClusterResult) -> ClusterResult:
+    def _read_back(self, result: ClusterResult) -> ClusterResult:
         """Read the restored data from the cluster and compare it with the backup.
 
         Return a copy of `result` with the differing key ranges and the number of key-value pairs

@@ -34,7 +34,7 @@ from bkctl.restore.plan import RestorePlan, RestoreRequest, planning
 from bkctl.restore.sst_check_and_build import ValidatingStoreBuilder
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
-from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.storage.url import StorageSpec
 from bkctl.verify.files.file import Finding
 
 
@@ -62,7 +62,7 @@ def plan_restore(request: RestoreRequest) -> RestorePlan:
     cannot be read.
     """
     target = check_target(request, _local_root(request.backup.storage))
-    with open_storage(request.backup.storage) as storage, planning(request, storage) as plan:
+    with planning(request) as (_, plan):
         return _compared_with_target(plan, request, target)
 
 
@@ -84,8 +84,7 @@ def restore(
     target = check_target(request, _local_root(request.backup.storage))
     with (
         ValidatingStoreBuilder(request.fetching) as builder,
-        open_storage(request.backup.storage) as storage,
-        planning(request, storage) as planned,
+        planning(request) as (storage, planned),
     ):
         plan = _compared_with_target(planned, request, target)
         findings, counts = plan.findings, dict.fromkeys(FetchMethod, 0)

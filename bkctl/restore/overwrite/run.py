@@ -36,7 +36,6 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
-from bkctl.restore.cluster.ingest import loader_for
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
 from bkctl.restore.cluster.request import ClusterRequest
@@ -368,13 +367,7 @@ class _OverwriteRun:
             PrivateFolder(_TEMPORARY, request.what.fetching.work_dir) as folder,
             self._pd.threads(jobs, "load") as threads,
         ):
-            loader = loader_for(
-                part.stores,
-                self._layout,
-                folder,
-                request.what.fetching.rate_limit,
-                request.deadline,
-            )
+            loader = request.loader(part.stores, self._layout, folder)
 
             def load(files: Sequence[RecordFile]) -> None:
                 # TiKV would split the Regions of ingested data only after a delay.

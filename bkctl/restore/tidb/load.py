@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import count, pairwise
+from itertools import pairwise
 
 from msgspec import Struct
 
@@ -31,8 +31,8 @@ from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.import_mode import undisturbed
-from bkctl.restore.cluster.ingest import loader_for, throttle
-from bkctl.restore.cluster.preflight import Layout, choose_split_keys
+from bkctl.restore.cluster.ingest import throttle
+from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.tidb.rewrite_worker import (
@@ -148,15 +148,16 @@ class TableLoader(Struct, frozen=True):
     def load(
         self,
         parts: Sequence[PartToLoad],
+        borders: Sequence[bytes],
         on_loaded: OnLoaded,
-        is_loaded: Callable[[PartToLoad, KeyRange], bool] = lambda moving, keys: False,
+        is_loaded: Callable[[PartToLoad, KeyRange], bool],
     ) -> None:
-        """Load tables' rows and indexes into the cluster, in key ranges of about one Region.
+        """Load tables' rows and indexes into the cluster, in the key ranges between `borders`.
 
         `parts` must be sorted by their new keys. A range is skipped if `is_loaded` returns True for
         its part and its keys in the backup. `on_loaded` is called after each loaded range.
         """
-        into, borders = self.into, choose_split_keys(self.plan, self.into.region_size)
+        into = self.into
         spans = [span for span in _spans(parts, borders) if not is_loaded(*span)]
         if not spans:
             return
@@ -211,16 +212,9 @@ class TableLoader(Struct, frozen=True):
         with PrivateFolder("bkctl-restore-", into.what.fetching.work_dir) as folder:
             jobs = (
                 LocalSlice(each, into.what.backup.storage, pd.tso(), folder / f"{number:06d}")
-                for number, each in zip(count(), slices)
+                for number, each in enumerate(slices)
             )
-            loader = loader_for(
-                self.stores,
-                LAYOUT,
-                folder,
-                into.what.fetching.rate_limit,
-                into.deadline,
-                self.guard,
-            )
+            loader = into.loader(self.stores, LAYOUT, folder, self.guard)
             with pd.threads(into.what.fetching.jobs, "load") as threads:
                 pool.move(jobs, threads, loader.load_all, on_loaded)
 

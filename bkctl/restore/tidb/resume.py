@@ -72,7 +72,8 @@ def load_remaining(
         with checkpoint.changing():
             record.add_slice(slicing.number(job.source.keys.start_key), totals, now)
 
-    loader.load(sorted(parts, key=lambda moving: moving.part.new.prefix), on_loaded, is_loaded)
+    parts.sort(key=lambda moving: moving.part.new.prefix)
+    loader.load(parts, borders, on_loaded, is_loaded)
     with checkpoint.changing():
         for each in tables:
             changing = changing_indexes(each.chosen.table, each.record)

@@ -20,8 +20,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cached_property
 
-from msgspec.structs import replace
-
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
@@ -56,7 +54,6 @@ from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_obje
 from bkctl.restore.tidb.rewrite_worker import RewritePool
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
-from bkctl.storage.url import open_storage
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild
 from bkctl.tidb.rewrite.rename_rules import TableName
@@ -71,8 +68,7 @@ def plan_tables(request: TablesRequest) -> TablesResult:
     """Return the result of a dry run of `restore_tables`, without changing the cluster."""
     started_at = time.monotonic()
     with ExitStack() as stack:
-        storage = stack.enter_context(open_storage(request.into.what.backup.storage))
-        plan = stack.enter_context(planning(request.into.what, storage))
+        _, plan = stack.enter_context(planning(request.into.what))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
         run = _TableRestore(request, plan, stack, None)
@@ -93,8 +89,7 @@ def restore_tables(
     # Fork the workers before any connection or thread exists.
     with ExitStack() as stack:
         rewriters = stack.enter_context(RewritePool(request.into.what.fetching.jobs))
-        storage = stack.enter_context(open_storage(request.into.what.backup.storage))
-        plan = stack.enter_context(planning(request.into.what, storage))
+        _, plan = stack.enter_context(planning(request.into.what))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
         run = _TableRestore(request, plan, stack, warn)
@@ -281,7 +276,6 @@ class _TableRestore:
             self._fence.expire("the earlier run's workers")
             self._begin()
             created = self._create()
-            into = replace(into, region_size=self._progress.region_size)
             workers, guard = self._hosts or rewriters, self._checkpoint.guard
             loader = TableLoader(
                 into, self._plan, self._stores, workers, guard, self._warn, advance
