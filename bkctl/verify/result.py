@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from bkctl.errors import BkctlError
 from bkctl.keys import NO_KEYS, KeySet
@@ -116,10 +116,7 @@ class Verification(Struct, frozen=True):
             "status": self.status,
             "files": self.files,
             "checked_bytes": self.checked_bytes,
-            "damages": [
-                {"file": damage.file, "offset": damage.offset, "what": damage.what}
-                for damage in self.damages
-            ],
+            "damages": [asdict(each) for each in self.damages],
             "seconds": self.seconds,
         }
         if self.log_range is not None:

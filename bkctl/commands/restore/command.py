@@ -23,7 +23,6 @@ from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.commands.options.key_range import KeysOfKeyspace
-    from bkctl.commands.restore.options import RestoreOptions
     from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.plan import RestoreRequest
@@ -129,7 +128,7 @@ def _into_running_cluster(
     """Restore into a running cluster in the mode that the options select; return the exit code.
 
     --tidb creates new tables, and --as-new writes with a new commit timestamp. Otherwise the keys
-      are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`.
+    are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`.
     """
     tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
     if tidb.tidb is not None:

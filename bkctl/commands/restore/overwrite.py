@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.codec.tso import format_ts
@@ -16,7 +17,6 @@ from bkctl.ui.terminal.output import Page, print_json
 if TYPE_CHECKING:
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.overwrite.run import AsNewResult
-    from bkctl.ui.terminal.output import Page
 
 AsNew = Annotated[
     bool,
@@ -50,8 +50,7 @@ def put_back(
     if request.into_nonempty:
         raise UsageError("--as-new already overwrites existing keys; remove --into-nonempty")
     keep_memory()
-    line = TransferLine(progress.value)
-    try:
+    with closing(TransferLine(progress.value)) as line:
         result = put_keys_back(
             request,
             lambda message: log.warning("cluster", message),
@@ -59,8 +58,6 @@ def put_back(
             dry_run=dry_run,
         )
         interrupts.settle()
-    finally:
-        line.close()
     if result.uncovered:
         message = (
             f"the backup does not cover keys {result.uncovered}, so they are left unchanged; "

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import asdict
 
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
@@ -30,7 +32,6 @@ if TYPE_CHECKING:
     from bkctl.restore.cluster.verify import Sums
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.security import Tls
-    from bkctl.ui.terminal.output import Page
     from bkctl.verify.files.file import Finding
 
 _MAX_SHOWN = 50
@@ -179,14 +180,11 @@ def into_cluster(
     if dry_run:
         result = plan_into_cluster(request, lambda message: log.warning("cluster", message))
     else:
-        line = TransferLine(progress.value)
-        try:
+        with closing(TransferLine(progress.value)) as line:
             result = restore_into_cluster(
                 request, lambda message: log.warning("cluster", message), line.show
             )
             interrupts.settle()
-        finally:
-            line.close()
     damage_report.warn_of_damage(request.what, result.plan)
     damage_report.warn_of_gaps(request.what, result.plan)
     document = _document(request, result, dry_run=dry_run)
@@ -261,10 +259,7 @@ def _document(
             }
             for each in result.differences
         ],
-        "damages": [
-            {"file": finding.file, "offset": finding.offset, "what": finding.what}
-            for finding in result.findings
-        ],
+        "damages": [asdict(each) for each in result.findings],
         "seconds": result.seconds,
         **read_place_fields(result.route),
         **damage_report.ranges_document(plan),

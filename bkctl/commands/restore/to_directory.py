@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
+
+from msgspec.structs import asdict
 
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import (
@@ -95,12 +98,9 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
     from bkctl.restore.directory.run import restore as restore_backup
     from bkctl.ui.progress.transfer import TransferLine
 
-    line = TransferLine(progress.value)
-    try:
+    with closing(TransferLine(progress.value)) as line:
         result = restore_backup(request, line.show, notify)
         interrupts.settle()
-    finally:
-        line.close()
     _warn(request, result.plan)
     status = "damaged" if result.findings else "partial" if result.plan.is_inexact else "ok"
     document = _document(result.target, result.plan, result.findings, status)
@@ -162,10 +162,7 @@ def _document(
         "files_in_part": plan.partial,
         "files_left_out": plan.left_out,
         "size": plan.size,
-        "damages": [
-            {"file": finding.file, "offset": finding.offset, "what": finding.what}
-            for finding in findings
-        ],
+        "damages": [asdict(each) for each in findings],
     }
 
 

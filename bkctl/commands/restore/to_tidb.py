@@ -6,6 +6,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import asdict
 
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
@@ -24,7 +25,6 @@ from bkctl.ui.terminal.output import Page, print_json
 if TYPE_CHECKING:
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.tidb.model import RestoredTable, TablesResult
-    from bkctl.ui.terminal.output import Page
 
 _MAX_SHOWN = 50
 _DIFFERENT, _PARTIAL = 5, 8
@@ -146,10 +146,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
             }
             for each in result.tables
         ],
-        "damages": [
-            {"file": finding.file, "offset": finding.offset, "what": finding.what}
-            for finding in result.findings
-        ],
+        "damages": [asdict(each) for each in result.findings],
         "seconds": result.seconds,
         "bytes_taken_up": result.taken_up,
         "check_seconds": result.check_seconds,

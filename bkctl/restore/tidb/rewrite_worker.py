@@ -97,8 +97,8 @@ class RewritePool:
                     continue
                 if isinstance(message := event.event, SliceFailed):
                     raise (DamagedBackupError if message.is_damage else StorageError)(message.what)
-                if isinstance(message, FilesWritten):
-                    steps.append(threads.submit(load, message.files))
+                if isinstance(message, tuple):
+                    steps.append(threads.submit(load, message))
                 else:
                     steps.append((event.job.slice, message))
             finish_steps(0)
@@ -138,15 +138,6 @@ class LocalSlice(Struct, frozen=True):
     folder: Path
 
 
-class FilesWritten(Struct, frozen=True):
-    """A worker's message that it has written a batch of SST files with rewritten table IDs.
-
-    The receiver must ingest the files together, and then delete them.
-    """
-
-    files: tuple[RecordFile, ...]
-
-
 class SliceTotals(Struct, frozen=True):
     """The row count of a restored key range, which is 0 for index entries, and its bytes."""
 
@@ -170,12 +161,13 @@ _storage = OpenedStorage()
 def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
     """Write a backed-up key range with new table IDs into SST files, in a worker process.
 
-    Emit FilesWritten for each batch of files, then SliceTotals or SliceFailed.
+    Emit a tuple for each batch of files, which the receiver must ingest together and then delete.
+    Finally emit SliceTotals or SliceFailed.
     """
     try:
         job.folder.mkdir()
         storage = _storage.get(job.storage)
-        emit(_rewrite(job.slice, storage, job.ts, job.folder, lambda own: emit(FilesWritten(own))))
+        emit(_rewrite(job.slice, storage, job.ts, job.folder, emit))
     except (BkctlError, OSError, MemoryError) as e:
         what = str(e) if isinstance(e, BkctlError) else describe_failure(e)
         emit(SliceFailed(what, isinstance(e, CorruptionError)))

@@ -41,8 +41,9 @@ class VerifyWorkers:
     The local processes start when they are needed.
     """
 
-    def __init__(self, jobs: int, hosts: BackupHosts | None = None) -> None:
-        self.jobs, self.hosts = jobs, hosts
+    def __init__(self, jobs: int) -> None:
+        self.jobs = jobs
+        self.hosts: BackupHosts | None = None
         self.pool = WorkerPool(run_verify_job)
 
     def hosts_reaching(self, *wanted: tuple[StorageSpec, Sequence[str]]) -> Workers | None:
