@@ -21,7 +21,6 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -105,16 +104,6 @@ class TransientError(StorageError):
         super().__init__(message)
         self.progressed, self.is_answer, self.pause = progressed, is_answer, pause
 
-    def __reduce__(self) -> tuple[object, ...]:
-        # Exceptions are pickled by their positional arguments alone.
-        constructor = partial(
-            TransientError,
-            progressed=self.progressed,
-            is_answer=self.is_answer,
-            pause=self.pause,
-        )
-        return constructor, self.args
-
 
 class ObjectInfo(Struct, frozen=True):
     """The metadata of one object (file) in backup storage.
@@ -158,6 +147,13 @@ def not_found(url: str, name: str) -> NotFoundError:
     return NotFoundError(_line(url, name, "no such object", "check the storage URL and the name"))
 
 
+def check_size(url: str, name: str, size: int, limit: int | None) -> None:
+    """Raise StorageError if an object has more bytes than the `limit` of a `read`."""
+    if limit is not None and size > limit:
+        what = f"has {size} bytes where at most {limit} are expected"
+        raise failure(url, name, what, "the object is corrupt or was not written by bkctl or br")
+
+
 def _line(url: str, name: str, what: str, check: str) -> str:
     return f"{url}: {name}: {what}; {check}" if name else f"{url}: {what}; {check}"
 
@@ -173,6 +169,11 @@ def check_name(name: str) -> None:
     if problem:
         quoted_name = ascii(name if len(name) <= 80 else name[:77] + "...")
         raise StorageError(f"invalid object name {quoted_name}: {problem}")
+
+
+def is_valid_name(name: str) -> bool:
+    """Return whether `check_name` accepts `name`."""
+    return not _name_problem(name)
 
 
 def _name_problem(name: str) -> str:
@@ -276,6 +277,15 @@ class RandomReader(ABC):
         Never allocates more than the object's size, however large `length` is. Raises ValueError
         for a negative argument, and StorageError if the read fails.
         """
+
+    def _available(self, offset: int, length: int) -> int:
+        """Return how many of `length` bytes at `offset` exist; raise ValueError if negative."""
+        if offset < 0 or length < 0:
+            raise ValueError(
+                f"cannot read {length} bytes at offset {offset}: check the length and the offset; "
+                "neither may be negative"
+            )
+        return min(length, max(self.size - offset, 0))
 
     def close(self) -> None:  # noqa: B027 - closing is optional for a reader that holds nothing
         """Release the reader's resources. It may be closed twice, but not read afterwards."""

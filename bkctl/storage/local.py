@@ -36,9 +36,11 @@ from bkctl.storage.base import (
     already_exists,
     changed,
     check_name,
+    check_size,
     failure,
     folder_parts,
     is_temporary,
+    is_valid_name,
     map_concurrently,
     not_found,
 )
@@ -150,13 +152,7 @@ class LocalStorage(Storage):
 
     def read(self, name: str, limit: int | None = None) -> bytes:
         with self.open(name) as reader:
-            if limit is not None and reader.size > limit:
-                raise failure(
-                    self.url,
-                    name,
-                    f"has {reader.size} bytes where at most {limit} are expected",
-                    "the object is corrupt or was not written by bkctl or br",
-                )
+            check_size(self.url, name, reader.size, limit)
             return reader.read_at(0, reader.size)
 
     def open(self, name: str) -> LocalReader:
@@ -391,13 +387,7 @@ def _is_shared(name: str) -> bool:
 
 def _is_listed(parts: tuple[str, ...]) -> bool:
     # A file system's own lost+found is no backup, and only root may look into it.
-    if parts == ("lost+found",):
-        return False
-    try:
-        check_name("/".join(parts))
-    except StorageError:
-        return False
-    return True
+    return parts != ("lost+found",) and is_valid_name("/".join(parts))
 
 
 def _is_old(folder: int, leaf: str) -> bool:
@@ -430,12 +420,7 @@ class LocalReader(RandomReader):
         return self._size
 
     def read_at(self, offset: int, length: int) -> bytes:
-        if offset < 0 or length < 0:
-            raise ValueError(
-                f"cannot read {length} bytes at offset {offset}: check the length and the offset; "
-                "neither may be negative"
-            )
-        length = min(length, max(self._size - offset, 0))
+        length = self._available(offset, length)
         pieces = []
         try:
             while length and (piece := os.pread(self._fd, length, offset)):

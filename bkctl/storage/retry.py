@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import TypeVar
@@ -127,30 +128,16 @@ class RetryStorage(WrappedStorage):
         the object already contains `data`. Two writers that race to create the same object must
         pass different `data`, or both could be told that they won.
         """
-        self._create(name, data, self._inner.create)
+        write = partial(self._inner.create, name, data)
+        self._write_once("create", write, AlreadyExistsError, name, data)
 
     def create_retained(self, name: str, data: bytes) -> None:
         """Create an object that is protected from deletion, retrying transient errors.
 
         If a retry finds that an earlier attempt already wrote the same content, the call succeeds.
         """
-        self._create(name, data, self._inner.create_retained)
-
-    def _create(self, name: str, data: bytes, create: Callable[[str, bytes], None]) -> None:
-        is_ambiguous = False
-
-        def attempt() -> None:
-            nonlocal is_ambiguous
-            try:
-                create(name, data)
-            except AlreadyExistsError:
-                if not is_ambiguous or not self._has_content(name, data):
-                    raise
-            except TransientError:
-                is_ambiguous = True
-                raise
-
-        self.call("create", attempt)
+        write = partial(self._inner.create_retained, name, data)
+        self._write_once("create", write, AlreadyExistsError, name, data)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
         """Replace an object's content `old` with `new`, or delete the object if `new` is None.
@@ -158,31 +145,42 @@ class RetryStorage(WrappedStorage):
         Transient errors are retried. An attempt may succeed although its response is lost, so a
         retry reports success if it finds that the change has already been made.
         """
+        write = partial(self._inner.exchange, name, old, new)
+        self._write_once("exchange", write, ChangedError, name, new)
+
+    def _write_once(
+        self,
+        operation: str,
+        write: Callable[[], None],
+        conflict: type[StorageError],
+        name: str,
+        new: bytes | None,
+    ) -> None:
+        """Retry a conditional write, ignoring a `conflict` that an earlier attempt caused."""
         is_ambiguous = False
 
         def attempt() -> None:
             nonlocal is_ambiguous
             try:
-                self._inner.exchange(name, old, new)
-            except ChangedError:
+                write()
+            except conflict:
                 if not is_ambiguous or not self._is_applied(name, new):
                     raise
             except TransientError:
                 is_ambiguous = True
                 raise
 
-        self.call("exchange", attempt)
+        self.call(operation, attempt)
 
     def _is_applied(self, name: str, new: bytes | None) -> bool:
-        return self._inner.stat(name) is None if new is None else self._has_content(name, new)
-
-    def _has_content(self, name: str, data: bytes) -> bool:
+        if new is None:
+            return self._inner.stat(name) is None
         try:
-            return self._inner.read(name, len(data)) == data
+            return self._inner.read(name, len(new)) == new
         except TransientError:
             raise
         except StorageError:
-            # The object is longer than `data`, or has been deleted.
+            # The object is longer than `new`, or has been deleted.
             return False
 
     def delete_all(self, names: Iterable[str]) -> None:

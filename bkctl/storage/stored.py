@@ -28,7 +28,7 @@ class StoredObject:
     def __init__(self, read_at: ReadAt, size: int) -> None:
         self._read_at, self.size = read_at, size
         self._hash = hashlib.sha256()
-        self._stream = ByteStream(self._read_once, 0, size, self._hash.update)
+        self._stream = ByteStream(self.read_at, 0, size, self._hash.update)
         self._kept: bytes | None = None
 
     @classmethod
@@ -49,23 +49,20 @@ class StoredObject:
         Reading from it does not affect the main stream or the SHA-256 that the main stream
         computes.
         """
-        return ByteStream(self._read_once, start, end)
+        return ByteStream(self.read_at, start, end)
 
     def read_at(self, offset: int, length: int) -> bytes:
         """Read `length` bytes of the object at `offset`, or fewer if the object ends first."""
-        return self._read_once(offset, length)
-
-    def sha256(self) -> bytes:
-        """Return the SHA-256 of the entire object, first reading any bytes not yet hashed."""
-        self._stream.read_to_end()
-        return self._hash.digest()
-
-    def _read_once(self, offset: int, length: int) -> bytes:
         if self.size > CHUNK:
             return self._read_at(offset, length)
         if self._kept is None:
             self._kept = self._read_at(0, self.size)
         return self._kept[offset : offset + length]
+
+    def sha256(self) -> bytes:
+        """Return the SHA-256 of the entire object, first reading any bytes not yet hashed."""
+        self._stream.read_to_end()
+        return self._hash.digest()
 
 
 @contextmanager

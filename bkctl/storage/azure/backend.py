@@ -49,6 +49,8 @@ from bkctl.storage.cloud.backend import (
     ListingPage,
     ObjectMetadata,
     Upload,
+    decode_crc32c,
+    encode_crc32c,
 )
 from bkctl.storage.cloud.failures import (
     TRANSIENT_STATUSES,
@@ -115,11 +117,11 @@ class AzureStorage(CloudStorage):
 
     def put_options(self, crc: int, *, is_file: bool = True) -> dict[str, Any]:
         """Return the Azure request options for uploading an object whose CRC-32C is `crc`."""
-        metadata = {CRC32C_METADATA: base64.b64encode(crc.to_bytes(4, "big")).decode()}
+        metadata = {CRC32C_METADATA: encode_crc32c(crc)}
         tier = self._tier if is_file else {}
         return {"metadata": metadata, **self._put_options, **self.key_options, **tier}
 
-    def _head(self, name: str) -> ObjectMetadata | None:
+    def head(self, name: str) -> ObjectMetadata | None:
         blob = self._client.get_blob_client(self._key(name))
         with self.reporting(name, "cannot be looked up"):
             try:
@@ -197,14 +199,8 @@ class AzureStorage(CloudStorage):
                 if e.status_code in (404, 412):
                     raise not_found(self.url, name) from None
                 raise
-        if len(data) != length:
-            raise damaged(
-                self.url,
-                name,
-                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
-            )
-        if length == stored.size and stored.crc32c not in (None, crc32c(data)):
-            raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
+        self._check_length(name, data, length, length)
+        self._check_crc32c(name, data, stored, "checksum")
         return data
 
     def _get_end(self, name: str, length: int, size: int) -> tuple[ObjectMetadata, bytes] | None:
@@ -226,14 +222,8 @@ class AzureStorage(CloudStorage):
             total = int(str(found.content_range).rpartition("/")[2])
             crc, modified = _read_crc32c(found.metadata), found.last_modified.timestamp()
             stored = ObjectMetadata(total, modified, found.etag, crc)
-        if len(data) != min(length, total - offset):
-            raise damaged(
-                self.url,
-                name,
-                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
-            )
-        if len(data) == total and crc not in (None, crc32c(data)):
-            raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
+        self._check_length(name, data, min(length, total - offset), length)
+        self._check_crc32c(name, data, stored, "checksum")
         return stored, data if offset + len(data) == total else b""
 
     def _check_place(self) -> None:
@@ -283,7 +273,7 @@ class AzureStorage(CloudStorage):
         del file, size
         return BlockUpload(self, self._client.get_blob_client(self._key(name)), name)
 
-    def _delete(self, name: str) -> None:
+    def delete(self, name: str) -> None:
         blob = self._client.get_blob_client(self._key(name))
         with self.reporting(name, "cannot be deleted"):
             try:
@@ -447,7 +437,7 @@ def _read_crc32c(metadata: dict[str, str]) -> int | None:
     encoded = {name.lower(): value for name, value in metadata.items()}.get(CRC32C_METADATA, "")
     if not re.fullmatch(r"[A-Za-z0-9+/]{6}==", encoded):
         return None
-    return int.from_bytes(base64.b64decode(encoded), "big")
+    return decode_crc32c(encoded)
 
 
 def _code(error: HttpResponseError) -> str:

@@ -55,12 +55,7 @@ class BlockUpload:
         # Block IDs are scoped to the blob name, so concurrent uploads need distinct IDs.
         self._id = uuid.uuid4().hex
         self._blocks: list[str] = []
-        self._offset = self._crc = 0
-
-    @property
-    def offset(self) -> int:
-        """The total size in bytes of the blocks uploaded so far."""
-        return self._offset
+        self.offset = self._crc = 0
 
     def resume(self, file: BinaryIO) -> None:
         """Prepare to continue an interrupted upload, which needs no work on Azure.
@@ -78,7 +73,7 @@ class BlockUpload:
             )
         self._blocks.append(block)
         self._crc = crc32c(data, self._crc)
-        self._offset += len(data)
+        self.offset += len(data)
 
     def complete(self) -> None:
         """Finish the upload by asking Azure to assemble the uploaded blocks into one blob."""

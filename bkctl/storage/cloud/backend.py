@@ -8,15 +8,18 @@ after a failed call, so that the next call for the same file resumes it.
 
 from __future__ import annotations
 
+import base64
 from abc import abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO, ClassVar, Protocol
+from typing import BinaryIO, ClassVar
 
 from msgspec import Struct
 
+from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.process.shortage import os_error_reason
 from bkctl.storage.base import (
@@ -27,10 +30,13 @@ from bkctl.storage.base import (
     TransientError,
     changed,
     check_name,
+    check_size,
     failure,
     folder_parts,
+    is_valid_name,
     not_found,
 )
+from bkctl.storage.cloud.failures import damaged
 from bkctl.storage.cloud.file_part import FilePart
 from bkctl.storage.cloud.options import chunk_size_option
 from bkctl.storage.cloud.retention import retention_option
@@ -95,7 +101,7 @@ class CloudStorage(Storage):
         return self._root + name
 
     def stat(self, name: str) -> ObjectInfo | None:
-        stored = self._head(name)
+        stored = self.head(name)
         return None if stored is None else _info(name, stored)
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
@@ -104,7 +110,7 @@ class CloudStorage(Storage):
         for page in self._pages(prefix, folder, start):
             for key, stored in page.objects:
                 name = key[len(self._root) :]
-                if _is_name(name) and name > after:
+                if is_valid_name(name) and name > after:
                     yield _info(name, stored)
 
     def list_folders(self, prefix: str = "") -> tuple[str, ...]:
@@ -114,7 +120,7 @@ class CloudStorage(Storage):
             for page in self._pages(prefix, folder, "", delimiter="/")
             for key in page.prefixes
         }
-        return tuple(sorted(filter(_is_name, found)))
+        return tuple(sorted(filter(is_valid_name, found)))
 
     def _folder(self, prefix: str) -> str:
         return self._root + "".join(f"{part}/" for part in folder_parts(prefix))
@@ -122,11 +128,7 @@ class CloudStorage(Storage):
     def read(self, name: str, limit: int | None = None) -> bytes:
         """Return an object's content, verified against the service's checksum."""
         stored = self._require(name)
-        if limit is not None and stored.size > limit:
-            what = f"has {stored.size} bytes where at most {limit} are expected"
-            raise failure(
-                self.url, name, what, "the object is corrupt or was not written by bkctl or br"
-            )
+        check_size(self.url, name, stored.size, limit)
         if stored.size == 0:
             return b""
         try:
@@ -137,25 +139,28 @@ class CloudStorage(Storage):
 
     def open(self, name: str) -> RandomReader:
         """Open an object for reading at any offset; all reads use the version that exists now."""
-        return CloudReader(self, name, self._require(name))
+        return CloudReader(partial(self._get, name), self._require(name))
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
         found = self._get_end(name, length, size)
-        return self.open(name) if found is None else CloudReader(self, name, *found)
+        return self.open(name) if found is None else CloudReader(partial(self._get, name), *found)
 
     def _require(self, name: str) -> ObjectMetadata:
-        stored = self._head(name)
+        stored = self.head(name)
         if stored is None:
             raise not_found(self.url, name)
         return stored
 
-    def read_version(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
-        """Read `length` bytes at `offset` from one version of the cloud object `name`.
+    def _check_length(self, name: str, data: bytes, expected: int, requested: int) -> None:
+        """Raise TransientError unless a download has the `expected` number of bytes."""
+        if len(data) != expected:
+            received = f"received {len(data)} bytes instead of {requested}"
+            raise damaged(self.url, name, f"was not downloaded correctly: {received}")
 
-        `stored` is the metadata that identifies the version by its generation or ETag. The entire
-        byte range must exist.
-        """
-        return self._get(name, stored, offset, length)
+    def _check_crc32c(self, name: str, data: bytes, stored: ObjectMetadata, label: str) -> None:
+        """Raise TransientError if `data` is the entire object, and its CRC-32C is wrong."""
+        if len(data) == stored.size and stored.crc32c not in (None, crc32c(data)):
+            raise damaged(self.url, name, f"was corrupted during download ({label} mismatch)")
 
     def write(self, name: str, data: bytes) -> None:
         self._put(name, data, exclusive=False)
@@ -185,13 +190,13 @@ class CloudStorage(Storage):
             raise
         except StorageError:
             # Services refuse to shorten an existing retention period.
-            stored = self._head(name)
+            stored = self.head(name)
             if stored is None or stored.kept_until < until.timestamp():
                 raise
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
         self._check_once()
-        stored = self._head(name)
+        stored = self.head(name)
         if stored is None or stored.size != len(old):
             raise changed(self.url, name)
         try:
@@ -295,15 +300,9 @@ class CloudStorage(Storage):
             "make sure that no other process writes to the temporary directory",
         )
 
-    def _file_crc32c(self, name: str, file: BinaryIO, size: int) -> int:
-        return self._part(name, file, 0, size).crc32c()
-
     def _local_failure(self, name: str, path: Path, error: OSError) -> StorageError:
         what = f"{path} cannot be read or removed ({os_error_reason(error)})"
         return failure(self.url, name, what, "check the temporary directory")
-
-    def delete(self, name: str) -> None:
-        self._delete(name)
 
     @property
     def deletes_at_once(self) -> int:
@@ -327,7 +326,7 @@ class CloudStorage(Storage):
     # Each backend implements the methods below. They take object names and raise as Storage does.
 
     @abstractmethod
-    def _head(self, name: str) -> ObjectMetadata | None:
+    def head(self, name: str) -> ObjectMetadata | None:
         """Return an object's metadata, or None if it does not exist."""
 
     @abstractmethod
@@ -347,6 +346,7 @@ class CloudStorage(Storage):
         `length` must be positive. If the entire object is read, its checksum is verified.
         """
 
+    @abstractmethod
     def _get_end(self, name: str, length: int, size: int) -> tuple[ObjectMetadata, bytes] | None:
         """Fetch an object's metadata and its last `length` bytes with a single request.
 
@@ -356,8 +356,6 @@ class CloudStorage(Storage):
         `size` is the object's expected size, or 0 if it is unknown. If `size` is wrong, fewer bytes
         or none may be returned. If the bytes are the entire object, its checksum is verified.
         """
-        del name, length, size
-        return None
 
     @abstractmethod
     def _check_place(self) -> None:
@@ -397,10 +395,6 @@ class CloudStorage(Storage):
         """Start a chunked upload of a large file, without changing the file's read position."""
 
     @abstractmethod
-    def _delete(self, name: str) -> None:
-        """Delete an object if it exists."""
-
-    @abstractmethod
     def _delete_many(self, names: Sequence[str]) -> Sequence[str] | None:
         """Delete several objects in one request, and return the names of those not deleted.
 
@@ -420,12 +414,14 @@ def _info(name: str, stored: ObjectMetadata) -> ObjectInfo:
     return ObjectInfo(name, stored.size, stored.modified, stored.kept_until)
 
 
-def _is_name(name: str) -> bool:
-    try:
-        check_name(name)
-    except StorageError:
-        return False
-    return True
+def encode_crc32c(crc: int) -> str:
+    """Encode a CRC-32C as the cloud services do: base64 of 4 bytes, big-endian."""
+    return base64.b64encode(crc.to_bytes(4, "big")).decode()
+
+
+def decode_crc32c(encoded: str) -> int:
+    """Decode a CRC-32C from base64; raise ValueError if the text is malformed."""
+    return int.from_bytes(base64.b64decode(encoded), "big")
 
 
 class ObjectMetadata(Struct, frozen=True):
@@ -445,17 +441,6 @@ class ObjectMetadata(Struct, frozen=True):
     kept_until: float = 0.0
 
 
-class VersionedObjects(Protocol):
-    """The interface through which a reader fetches byte ranges of one version of a cloud object."""
-
-    def read_version(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
-        """Read `length` bytes at `offset` from one version of the cloud object `name`.
-
-        `stored` is the metadata that identifies the version by its generation or ETag. The entire
-        byte range must exist.
-        """
-
-
 class CloudReader(RandomReader):
     """A reader of byte ranges of an object in a cloud bucket.
 
@@ -465,9 +450,12 @@ class CloudReader(RandomReader):
     """
 
     def __init__(
-        self, storage: VersionedObjects, name: str, stored: ObjectMetadata, end: bytes = b""
+        self,
+        get: Callable[[ObjectMetadata, int, int], bytes],
+        stored: ObjectMetadata,
+        end: bytes = b"",
     ) -> None:
-        self._storage, self._name, self._stored = storage, name, stored
+        self._get, self._stored = get, stored
         self._end, self._end_at = end, stored.size - len(end)
 
     @property
@@ -480,14 +468,9 @@ class CloudReader(RandomReader):
         return self._stored.crc32c
 
     def read_at(self, offset: int, length: int) -> bytes:
-        if offset < 0 or length < 0:
-            raise ValueError(
-                f"cannot read {length} bytes at offset {offset}: check the length and the offset; "
-                "neither may be negative"
-            )
-        length = min(length, max(self._stored.size - offset, 0))
+        length = self._available(offset, length)
         if length == 0:
             return b""
         if offset >= self._end_at:
             return self._end[offset - self._end_at :][:length]
-        return self._storage.read_version(self._name, self._stored, offset, length)
+        return self._get(self._stored, offset, length)

@@ -32,9 +32,8 @@ class Upload(Protocol):
     An interrupted upload can be resumed after the bytes that the service has already stored.
     """
 
-    @property
-    def offset(self) -> int:
-        """The file offset at which the next chunk starts."""
+    offset: int
+    """The number of bytes that the service has stored, and so where the next chunk starts."""
 
     def resume(self, file: BinaryIO) -> None:
         """Prepare to continue an interrupted upload of `file`.

@@ -7,7 +7,6 @@ stored object. The client's retries are disabled in favour of retry.py.
 
 from __future__ import annotations
 
-import base64
 import http.client
 import math
 import os
@@ -42,6 +41,7 @@ from bkctl.storage.cloud.backend import (
     ListingPage,
     ObjectMetadata,
     Upload,
+    decode_crc32c,
 )
 from bkctl.storage.cloud.failures import (
     TRANSIENT_STATUSES,
@@ -57,7 +57,7 @@ from bkctl.storage.gcs.client import (
     open_anonymous_session,
     open_session,
 )
-from bkctl.storage.gcs.upload import CHUNK_MULTIPLE, Session, SessionUpload
+from bkctl.storage.gcs.upload import CHUNK_MULTIPLE, Session, SessionUpload, error_text
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.spec import StorageSpec
 
@@ -117,7 +117,7 @@ class GcsStorage(CloudStorage):
         number = None if generation is None else int(generation)
         return self._bucket.blob(self._key(name), generation=number)
 
-    def _head(self, name: str) -> ObjectMetadata | None:
+    def head(self, name: str) -> ObjectMetadata | None:
         blob = self._blob(name)
         with self._reporting(name, "cannot be looked up"):
             try:
@@ -156,14 +156,8 @@ class GcsStorage(CloudStorage):
                 )
             except NotFound:
                 raise not_found(self.url, name) from None
-        if len(data) != length:
-            raise damaged(
-                self.url,
-                name,
-                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
-            )
-        if length == stored.size and stored.crc32c not in (None, crc32c(data)):
-            raise damaged(self.url, name, "was corrupted during download (crc32c mismatch)")
+        self._check_length(name, data, length, length)
+        self._check_crc32c(name, data, stored, "crc32c")
         return bytes(data)
 
     def _get_end(self, name: str, length: int, size: int) -> tuple[ObjectMetadata, bytes] | None:
@@ -184,14 +178,8 @@ class GcsStorage(CloudStorage):
                 if stored is None or (answer.status_code != 206 and stored.size > length):
                     return None
                 data = answer.raw.read(length + 1, decode_content=False)
-        if len(data) != min(length, stored.size):
-            raise damaged(
-                self.url,
-                name,
-                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
-            )
-        if len(data) == stored.size and stored.crc32c not in (None, crc32c(data)):
-            raise damaged(self.url, name, "was corrupted during download (crc32c mismatch)")
+        self._check_length(name, data, min(length, stored.size), length)
+        self._check_crc32c(name, data, stored, "crc32c")
         return stored, data
 
     def _check_place(self) -> None:
@@ -267,7 +255,7 @@ class GcsStorage(CloudStorage):
     def _generation(self, name: str) -> int:
         if name in self._new_names:
             return 0
-        stored = self._head(name)
+        stored = self.head(name)
         return 0 if stored is None else int(stored.version)
 
     def _begin_upload(self, name: str, file: BinaryIO, size: int) -> Upload:
@@ -292,7 +280,7 @@ class GcsStorage(CloudStorage):
         CRC-32C, the earlier attempt wrote it and only its response was lost. Otherwise another
         writer changed the object, and StorageError is raised.
         """
-        stored = self._head(name)
+        stored = self.head(name)
         if stored is None or (stored.size, stored.crc32c) != (size, crc):
             raise status_failure(
                 self.url, name, "was replaced by another writer during the upload", 412
@@ -315,7 +303,7 @@ class GcsStorage(CloudStorage):
             self.url, name, "was corrupted during upload (crc32c mismatch) and has been removed"
         )
 
-    def _delete(self, name: str) -> None:
+    def delete(self, name: str) -> None:
         with self._reporting(name, "cannot be deleted"), suppress(NotFound):
             self._blob(name).delete(retry=None, timeout=self._timeout)
 
@@ -364,7 +352,9 @@ class GcsStorage(CloudStorage):
         except GoogleAPICallError as e:
             status = int(e.code or 0)
             retry_after = getattr(e.response, "headers", {}).get("Retry-After")
-            raise self.answer_failure(name, what, status, _message(e), retry_after) from e
+            raise self.answer_failure(
+                name, what, status, error_text(e.response), retry_after
+            ) from e
         except DataCorruption as e:
             raise damaged(self.url, name, "was corrupted in transit (wrong checksum)") from e
         except TransportError as e:
@@ -420,7 +410,7 @@ def _stored(blob: Any) -> ObjectMetadata:
         size=int(blob.size),
         modified=blob.updated.timestamp(),
         version=str(blob.generation),
-        crc32c=None if encoded is None else int.from_bytes(base64.b64decode(encoded), "big"),
+        crc32c=None if encoded is None else decode_crc32c(encoded),
         kept_until=kept_until(blob),
     )
 
@@ -430,18 +420,6 @@ def _is_done(answer: requests.Response) -> bool:
     if answer.status_code in TRANSIENT_STATUSES:
         raise from_http_response(answer)  # type: ignore[no-untyped-call]
     return answer.ok
-
-
-def _message(error: GoogleAPICallError) -> str:
-    """Extract the error text that GCS sent from a client exception.
-
-    The exception's own text is not used, because it contains the request's URL.
-    """
-    try:
-        body = error.response.json()["error"]
-        return str(body["message"] if isinstance(body, dict) else body)
-    except (AttributeError, ValueError, KeyError, TypeError, RecursionError):
-        return ""
 
 
 # GCS describes an object in these headers of the response to a range request:
@@ -469,7 +447,7 @@ def parse_object_headers(headers: Mapping[str, str]) -> ObjectMetadata | None:
         size=int(size[1]),
         modified=parsedate_to_datetime(modified).timestamp() if modified else 0.0,
         version=generation,
-        crc32c=None if crc is None else int.from_bytes(base64.b64decode(crc[1]), "big"),
+        crc32c=None if crc is None else decode_crc32c(crc[1]),
     )
 
 

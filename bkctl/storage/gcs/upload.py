@@ -12,7 +12,6 @@ Source: Google Cloud Storage documentation, "Perform resumable uploads".
 
 from __future__ import annotations
 
-import base64
 import http.client
 import os
 import re
@@ -27,7 +26,12 @@ from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.process.shortage import os_error_reason
 from bkctl.storage.base import TransientError, failure
-from bkctl.storage.cloud.backend import ObjectMetadata, UploadLostError
+from bkctl.storage.cloud.backend import (
+    ObjectMetadata,
+    UploadLostError,
+    decode_crc32c,
+    encode_crc32c,
+)
 from bkctl.storage.cloud.failures import status_failure
 from bkctl.storage.cloud.file_part import FileBody, FilePart
 
@@ -84,55 +88,50 @@ class SessionUpload:
 
     def __init__(self, owner: GcsUploadTarget, session: Session, name: str, size: int) -> None:
         self._owner, self._session, self._name, self._size = owner, session, name, size
-        self._offset = self._crc = 0
+        self.offset = self._crc = 0
         self._stored: ObjectMetadata | None = None
         self._is_ours = False
 
-    @property
-    def offset(self) -> int:
-        """The number of bytes that the service has stored."""
-        return self._offset
-
     def send(self, part: FilePart) -> None:
         """Upload one chunk; the last chunk completes the object."""
-        end = self._offset + len(part)
-        headers = {"Content-Range": f"bytes {self._offset}-{end - 1}/{self._size}"}
+        end = self.offset + len(part)
+        headers = {"Content-Range": f"bytes {self.offset}-{end - 1}/{self._size}"}
         crc = part.crc32c(self._crc)
         if end == self._size:
             # This lets the service reject a corrupt upload before it becomes visible.
-            headers["X-Goog-Hash"] = "crc32c=" + base64.b64encode(crc.to_bytes(4, "big")).decode()
-        response = self._put(FileBody(part), headers)
+            headers["X-Goog-Hash"] = "crc32c=" + encode_crc32c(crc)
+        response = self._request("PUT", FileBody(part), headers)
         if response.status_code == http.client.PRECONDITION_FAILED and end == self._size:
             self._owner.accept_if_ours(self._name, self._size, crc)
             self._is_ours = True
-            self._offset, self._crc = end, crc
+            self.offset, self._crc = end, crc
             return
         reached = self._reached(response)
-        if not self._offset <= reached <= end:
+        if not self.offset <= reached <= end:
             raise self._lost(
                 f"{_WHAT} (the service reports {reached} bytes stored after {end} were sent)"
             )
-        if reached == self._offset:
+        if reached == self.offset:
             what = f"{_WHAT} (the service stored no bytes of a chunk)"
             raise status_failure(self._owner.url, self._name, what, 503)
-        self._crc = crc if reached == end else part.crc32c(self._crc, reached - self._offset)
-        self._offset = reached
+        self._crc = crc if reached == end else part.crc32c(self._crc, reached - self.offset)
+        self.offset = reached
 
     def resume(self, file: BinaryIO) -> None:
         """Prepare to continue an interrupted upload, by asking GCS how many bytes it has stored.
 
         The running CRC-32C of the uploaded bytes is updated to cover exactly those bytes of `file`.
         """
-        if self._offset == self._size:
+        if self.offset == self._size:
             return
-        response = self._put(b"", {"Content-Range": f"bytes */{self._size}"})
+        response = self._request("PUT", b"", {"Content-Range": f"bytes */{self._size}"})
         reached = self._reached(response)
-        if not self._offset <= reached <= self._size:
+        if not self.offset <= reached <= self._size:
             raise self._lost(f"{_WHAT} (the service lost part of the upload)")
-        while self._offset < reached:
-            length = min(_READ_SIZE, reached - self._offset)
+        while self.offset < reached:
+            length = min(_READ_SIZE, reached - self.offset)
             try:
-                data = os.pread(file.fileno(), length, self._offset)
+                data = os.pread(file.fileno(), length, self.offset)
             except OSError as e:
                 what = f"{_WHAT} ({file.name} cannot be read: {os_error_reason(e)})"
                 check = "check the temporary directory"
@@ -140,7 +139,7 @@ class SessionUpload:
             if not data:
                 raise self._lost(f"{_WHAT} ({file.name} became shorter)")
             self._crc = crc32c(data, self._crc)
-            self._offset += len(data)
+            self.offset += len(data)
 
     def complete(self) -> None:
         """Verify the stored object's size and checksum against the local file."""
@@ -157,9 +156,6 @@ class SessionUpload:
         """Cancel the upload, so that GCS discards the bytes that it has received."""
         if self._stored is None:
             self._request("DELETE", b"", {})
-
-    def _put(self, data: bytes | FileBody, headers: dict[str, str]) -> requests.Response:
-        return self._request("PUT", data, headers)
 
     def _request(
         self, method: str, data: bytes | FileBody, headers: dict[str, str]
@@ -202,7 +198,7 @@ class SessionUpload:
             return int(found[1]) + 1 if found else 0
         retry_after = response.headers.get("Retry-After")
         error = self._owner.answer_failure(
-            self._name, _WHAT, status, _message(response), retry_after
+            self._name, _WHAT, status, error_text(response), retry_after
         )
         if status in _LOST or (status == 400 and isinstance(error, TransientError)):
             raise UploadLostError(str(error)) from None
@@ -215,7 +211,7 @@ class SessionUpload:
                 size=int(body["size"]),
                 modified=0.0,  # of no interest here
                 version=str(int(body["generation"])),
-                crc32c=int.from_bytes(base64.b64decode(body["crc32c"]), "big"),
+                crc32c=decode_crc32c(body["crc32c"]),
             )
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as e:
             raise self._lost(f"{_WHAT} (the response is malformed)") from e
@@ -227,9 +223,13 @@ class SessionUpload:
         return UploadLostError(str(line))
 
 
-def _message(response: requests.Response) -> str:
+def error_text(response: Any) -> str:
+    """Return the error text that GCS sent in a response, or "" if there is none.
+
+    The text of the client's exception is not used, because it contains the request's URL.
+    """
     try:
         body = response.json()["error"]
         return str(body["message"] if isinstance(body, dict) else body)
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except (AttributeError, ValueError, KeyError, TypeError, RecursionError):
         return ""

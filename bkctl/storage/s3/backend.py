@@ -34,6 +34,7 @@ from bkctl.storage.cloud.backend import (
     ListingPage,
     ObjectMetadata,
     Upload,
+    encode_crc32c,
 )
 from bkctl.storage.cloud.claims import exclusive_claim
 from bkctl.storage.cloud.failures import damaged
@@ -43,7 +44,6 @@ from bkctl.storage.retry import RetryStorage
 from bkctl.storage.s3.checks import (
     CRC32C_METADATA,
     download_matches_checksum,
-    encode,
     encoded_crc32c,
     has_md5,
     object_crc32c,
@@ -149,7 +149,7 @@ class S3Storage(CloudStorage):
         is_final = self._retention is not None and self._retention.mode == COMPLIANCE
         return "COMPLIANCE" if is_final else "GOVERNANCE"
 
-    def _head(self, name: str) -> ObjectMetadata | None:
+    def head(self, name: str) -> ObjectMetadata | None:
         key = self._key(name)
         with self.reporting(name, "cannot be looked up"):
             try:
@@ -209,12 +209,7 @@ class S3Storage(CloudStorage):
     def _get(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         part = f"bytes={offset}-{offset + length - 1}"
         found, data = self._fetch(name, Range=part, IfMatch=stored.version)
-        if len(data) != length:
-            raise damaged(
-                self.url,
-                name,
-                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
-            )
+        self._check_length(name, data, length, length)
         if length == stored.size and not download_matches_checksum(data, stored, found):
             raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return data
@@ -306,7 +301,7 @@ class S3Storage(CloudStorage):
             self._put_body(name, data, settings)
             return
         if self._has_conditions:
-            if exclusive and self._head(name) is not None:
+            if exclusive and self.head(name) is not None:
                 raise already_exists(self.url, name)
             condition = {"IfNoneMatch": "*"} if exclusive else {"IfMatch": version}
             try:
@@ -325,7 +320,7 @@ class S3Storage(CloudStorage):
         Raises ChangedError if the object no longer has `version`. If `version` is None, raises
         AlreadyExistsError if the object exists.
         """
-        stored = self._head(name)
+        stored = self.head(name)
         if version is None and stored is not None:
             raise already_exists(self.url, name)
         if version is not None and (stored is None or stored.version != version):
@@ -356,7 +351,7 @@ class S3Storage(CloudStorage):
                 raise
         if not upload_matches_checksum(data, crc, answer):
             # The service stored corrupt data without verifying it. No object is better than that.
-            self._delete(name)
+            self.delete(name)
             raise damaged(
                 self.url,
                 name,
@@ -379,7 +374,7 @@ class S3Storage(CloudStorage):
 
     def _begin_upload(self, name: str, file: BinaryIO, size: int) -> Upload:
         key = self._key(name)
-        crc = encode(self._file_crc32c(name, file, size))
+        crc = encode_crc32c(self._part(name, file, 0, size).crc32c())
         with self.reporting(name, "cannot be uploaded"):
             response = self._begin_parts(key, crc)
             return MultipartUpload(self, self._bucket, key, response["UploadId"], name)
@@ -399,14 +394,7 @@ class S3Storage(CloudStorage):
                 raise
         return self._begin_parts(key, crc)
 
-    def head(self, name: str) -> ObjectMetadata | None:
-        """Return an S3 object's metadata, or None if it does not exist.
-
-        This method is public so that multipart uploads can look up the object that they write.
-        """
-        return self._head(name)
-
-    def _delete(self, name: str) -> None:
+    def delete(self, name: str) -> None:
         key = self._key(name)
         with self.reporting(name, "cannot be deleted"):
             self.client.delete_object(Bucket=self._bucket, Key=key)
@@ -428,7 +416,7 @@ class S3Storage(CloudStorage):
             with exclusive_claim(self, name) as check:
                 self._check_version(name, version)
                 check()
-                self._delete(name)
+                self.delete(name)
             return
         key = self._key(name)
         with self.reporting(name, "cannot be deleted"):
@@ -438,7 +426,7 @@ class S3Storage(CloudStorage):
                 if is_not_implemented(e):
                     # Conditional deletion is newer than the other conditions, so some services
                     # reject it.
-                    self._delete(name)
+                    self.delete(name)
                 elif http_status(e) in (404, 412):
                     raise changed(self.url, name) from None
                 else:

@@ -18,24 +18,19 @@ from collections.abc import Mapping
 from typing import Any
 
 from bkctl.codec.crc32c import crc32c
-from bkctl.storage.cloud.backend import ObjectMetadata
+from bkctl.storage.cloud.backend import ObjectMetadata, decode_crc32c, encode_crc32c
 
 CRC32C_METADATA = "bkctl-crc32c"
 
 
 def encoded_crc32c(data: bytes) -> str:
     """Return the CRC-32C of `data` in S3's base64 encoding."""
-    return encode(crc32c(data))
+    return encode_crc32c(crc32c(data))
 
 
 def encoded_md5(data: bytes) -> str:
     """Return the MD5 of `data`, encoded for the Content-MD5 header."""
     return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
-
-
-def encode(crc: int) -> str:
-    """Encode a CRC-32C as S3 does: base64 of 4 bytes, big-endian."""
-    return base64.b64encode(crc.to_bytes(4, "big")).decode()
 
 
 def upload_matches_checksum(data: bytes, crc: str, answer: Mapping[str, Any]) -> bool:
@@ -94,9 +89,9 @@ def object_crc32c(found: Mapping[str, Any]) -> int | None:
     """
     ours = str(found.get("Metadata", {}).get(CRC32C_METADATA, ""))
     if re.fullmatch(r"[A-Za-z0-9+/]{6}==", ours):
-        return int.from_bytes(base64.b64decode(ours), "big")
+        return decode_crc32c(ours)
     encoded = str(found.get("ChecksumCRC32C", ""))
     covers_entire_object = "-" not in found["ETag"] or found.get("ChecksumType") == "FULL_OBJECT"
     if not encoded or not covers_entire_object or "-" in encoded:
         return None
-    return int.from_bytes(base64.b64decode(encoded), "big")
+    return decode_crc32c(encoded)

@@ -77,12 +77,7 @@ class MultipartUpload:
         self._owner, self._name = owner, name
         self._place: dict[str, Any] = {"Bucket": bucket, "Key": key, "UploadId": upload_id}
         self._parts: list[UploadPart] = []
-        self._offset = 0
-
-    @property
-    def offset(self) -> int:
-        """The total size in bytes of the parts uploaded so far."""
-        return self._offset
+        self.offset = 0
 
     def resume(self, file: BinaryIO) -> None:
         """Prepare to continue an interrupted upload, which needs no work on S3.
@@ -113,7 +108,7 @@ class MultipartUpload:
                 "a part was corrupted during upload (checksum mismatch)",
             )
         self._parts.append(UploadPart(answer["ETag"], crc))
-        self._offset += len(data)
+        self.offset += len(data)
 
     def complete(self) -> None:
         """Complete the upload, or check whether an earlier attempt already completed it."""
@@ -136,12 +131,12 @@ class MultipartUpload:
                     ) from e
                 return
         stored = self._owner.head(self._name)
-        if stored is None or stored.size != self._offset:
+        if stored is None or stored.size != self.offset:
             raise self._lost("the stored object's size differs from the local file's")
 
     def _is_completed(self) -> bool:
         stored = self._owner.head(self._name)
-        if stored is None or stored.size != self._offset:
+        if stored is None or stored.size != self.offset:
             return False
         etags = [part.etag.strip('"') for part in self._parts]
         if not all(re.fullmatch("[0-9a-f]{32}", etag) for etag in etags):
