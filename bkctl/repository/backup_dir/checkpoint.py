@@ -29,11 +29,10 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.codec.json_struct import Count, Hex, decode, encode
-from bkctl.errors import StorageError
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
-from bkctl.storage.base import Storage, check_name, map_concurrently
+from bkctl.storage.base import Storage, is_valid_name, map_concurrently
 
 _MAX_RECORD = 64 << 20
 # Enough JSON values for the files of a 10 TiB range.
@@ -169,11 +168,10 @@ def _read(storage: Storage, name: str) -> list[FinishedRange]:
             found: tuple[FinishedRange, ...] = (decode(data, FinishedRange, _MAX_VALUES),)
         else:
             found = decode(data, _Ranges, _MAX_VALUES).ranges
-        for file in (file for each in found for file in each.files):
-            check_name(file.name)
-            if "/" in file.name:
-                return []
-    except (ValueError, StorageError):
+
+    except ValueError:
+        return []
+    if any("/" in f.name or not is_valid_name(f.name) for each in found for f in each.files):
         return []
     if is_alone and not name.endswith(_file_name(found[0].start_key)):
         return []
@@ -185,7 +183,7 @@ def _file_name(named_after: bytes) -> str:
     return f"/{hashlib.sha256(named_after).hexdigest()}.json"
 
 
-def remove_checkpoints(storage: Storage, backup_name: str, folder: str = CHECKPOINT_FOLDER) -> None:
-    """Remove all checkpoints of a backup, or all objects in its subdirectory `folder`."""
-    names = [info.name for info in storage.list(f"{backup_name}/{folder}")]
+def remove_checkpoints(storage: Storage, backup_name: str) -> None:
+    """Remove all checkpoints of a backup."""
+    names = [info.name for info in storage.list(f"{backup_name}/{CHECKPOINT_FOLDER}")]
     storage.delete_all(names)

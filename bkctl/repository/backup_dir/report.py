@@ -64,7 +64,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct, structs
 
 from bkctl.codec.json_struct import Count, Hex, read_struct
-from bkctl.codec.stream import ByteStream, read_bytes
+from bkctl.codec.stream import ByteStream
 from bkctl.keys import KeyRange as KeyRange
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock import DecidedLock
@@ -276,36 +276,24 @@ class Report(Struct, frozen=True):
             "base": self.base,
             "decided_locks": list(map(written, self.decided_locks)),
         }
-        if self.base_end_ts:
-            document["base_end_ts"] = self.base_end_ts
-        if self.base_sha256:
-            document["base_sha256"] = self.base_sha256.hex()
-        if self.merged_from:
-            document["merged_from"] = list(self.merged_from)
-        if self.merged_sha256:
-            document["merged_sha256"] = self.merged_sha256.hex()
-        if self.parts:
-            document["parts"] = [
+        return document | _without_empty(
+            base_end_ts=self.base_end_ts,
+            base_sha256=self.base_sha256.hex(),
+            merged_from=list(self.merged_from),
+            merged_sha256=self.merged_sha256.hex(),
+            parts=[
                 {**structs.asdict(part), "pinned_at": format_time(part.pinned_at)}
                 for part in self.parts
-            ]
-        if self.lineages:
-            document["lineages"] = [
+            ],
+            lineages=[
                 {"store_id": each.store_id, **each.lineage.to_json_dict()} for each in self.lineages
-            ]
-        if self.store_sequences:
-            document["sequences"] = list(map(structs.asdict, self.store_sequences))
-        if self.contents:
-            document["contents"] = [
-                written(each) | {"digest": each.digest.hex()} for each in self.contents
-            ]
-        if self.pace is not None:
-            document["pace"] = self.pace.to_json_dict()
-        if self.held_back_bytes:
-            document["held_back_bytes"] = self.held_back_bytes
-        if self.backupmeta_sha256:
-            document["backupmeta_sha256"] = self.backupmeta_sha256.hex()
-        return document
+            ],
+            sequences=list(map(structs.asdict, self.store_sequences)),
+            contents=[written(each) | {"digest": each.digest.hex()} for each in self.contents],
+            pace=None if self.pace is None else self.pace.to_json_dict(),
+            held_back_bytes=self.held_back_bytes,
+            backupmeta_sha256=self.backupmeta_sha256.hex(),
+        )
 
     def _coverage(self) -> dict[str, object]:
         """Return the report.json fields that say which keys and replicas were backed up.
@@ -320,37 +308,21 @@ class Report(Struct, frozen=True):
         }
         if self.complete_through is not None:
             document["complete_through"] = self.complete_through
-        if self.stopped:
-            document["stopped"] = True
-        if self.filter:
-            document["filter"] = list(self.filter)
-        if self.lost:
-            document["lost"] = list(map(written, self.lost))
-        if self.uncertain:
-            document["uncertain"] = list(map(written, self.uncertain))
-        if self.older:
-            document["older"] = list(map(written, self.older))
-        if self.repairs:
-            document["repairs"] = list(self.repairs)
-        if self.replicas:
-            document["replicas"] = [structs.asdict(each) for each in self.replicas]
-        if self.minority:
-            document["minority"] = list(self.minority)
-        if self.notes:
-            document["notes"] = list(self.notes)
-        return document
+        return document | _without_empty(
+            stopped=bool(self.stopped),
+            filter=list(self.filter),
+            lost=list(map(written, self.lost)),
+            uncertain=list(map(written, self.uncertain)),
+            older=list(map(written, self.older)),
+            repairs=list(self.repairs),
+            replicas=list(map(structs.asdict, self.replicas)),
+            minority=list(self.minority),
+            notes=list(self.notes),
+        )
 
     def to_json(self) -> bytes:
         """Return the report as indented JSON."""
         return json.dumps(self.to_json_dict(), indent=2, ensure_ascii=False).encode() + b"\n"
-
-    @classmethod
-    def from_json(cls, data: bytes, source: str) -> Report:
-        """Parse the contents of a backup's report.json; raise CorruptionError if invalid.
-
-        `source` is the name of the file for error messages.
-        """
-        return cls.read(ByteStream(read_bytes(data), 0, len(data)), source)
 
     @classmethod
     def read(cls, stream: ByteStream, source: str, *, figures_only: bool = False) -> Report:
@@ -373,3 +345,7 @@ def _nested(entry: Any) -> Any:
     if not isinstance(entry, dict):
         return entry
     return entry | {"keys" if "start_key" in entry else "lineage": entry}
+
+
+def _without_empty(**fields: object) -> dict[str, object]:
+    return {name: value for name, value in fields.items() if value}

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from bkctl.codec.json_struct import Count, Hex
 from bkctl.codec.proto import backup_pb2
@@ -172,21 +173,7 @@ def encode_meta(meta: BackupMeta) -> bytes:
 
 def file_message(file: BackupFile) -> backup_pb2.File:
     """Convert a BackupFile to the protobuf File message used in backupmeta."""
-    return backup_pb2.File(
-        name=file.name,
-        sha256=file.sha256,
-        start_key=file.start_key,
-        end_key=file.end_key,
-        start_version=file.start_version,
-        end_version=file.end_version,
-        crc64xor=file.crc64xor,
-        total_kvs=file.total_kvs,
-        total_bytes=file.total_bytes,
-        cf=file.cf,
-        size=file.size,
-        cipher_iv=file.cipher_iv,
-        content=file.content,
-    )
+    return backup_pb2.File(**asdict(file))
 
 
 def read_meta(

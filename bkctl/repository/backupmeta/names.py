@@ -91,6 +91,11 @@ def check_backup_name(name: str) -> None:
         )
 
 
+def is_backup_name(name: str) -> bool:
+    """Return whether `check_backup_name` accepts `name`."""
+    return not _backup_name_problem(name)
+
+
 def _backup_name_problem(name: str) -> str:
     if not name:
         return "is empty"

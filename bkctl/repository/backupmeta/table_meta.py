@@ -84,7 +84,8 @@ class MetaWriter:
     """Writes the lists of SST files and schemas to separate files if they outgrow backupmeta."""
 
     def __init__(self, write: Write, limit: int = MAX_INLINE_BYTES) -> None:
-        self._write, self._limit = write, limit
+        """Keep a list in backupmeta up to `limit` bytes, and pass larger ones to `write`."""
+        self._write, self.limit = write, limit
         self.names: list[str] = []
 
     def open(self, kind: str) -> MetaEntries:
@@ -105,11 +106,6 @@ class MetaWriter:
         self.names.append(name)
         self._write(name, data)
         return IndexObject(name, hashlib.sha256(data).digest(), len(data))
-
-    @property
-    def limit(self) -> int:
-        """The size in bytes up to which the SST file list, or the schemas, stay in backupmeta."""
-        return self._limit
 
 
 class MetaEntries:

@@ -30,12 +30,11 @@ from bkctl.repository.backup_dir.recovery_point import (
 )
 from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.repository.backup_dir.table_scope import TableScope, keys_of_ids, read_table_scope
-from bkctl.repository.backupmeta.br_compat import REPLAYED_TABLES, is_by_br_of_tables
+from bkctl.repository.backupmeta.br_compat import REPLAYED_TABLES, is_by_br_of_tables, is_own
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.store.datadir.store_ident import API_V2
 
-_OWN_WRITER = "bkctl "
 _KEYSPACE_SIZE = 4
 _BACKFILLED = "a DDL job was writing them while its base backup was taken"
 _NO_REPORT = "its report.json, which records the covered keys, is missing"
@@ -157,7 +156,7 @@ def link_of(
         if report.parts and start_ts:
             # Before version 0.4.0, seal did not record the ranges that a store had read in full.
             covered = taken_in_full(covered, (f.keys for f in meta.files if not f.start_version))
-    elif report is None and _is_own(meta):
+    elif report is None and is_own(meta.br_version):
         # Without the report, only the key ranges of the files are certain: an incremental backup
         # has no files either for unchanged keys or for keys that it left out.
         covered = tuple(CoveredKeys(file.keys, file.start_version) for file in meta.files)
@@ -168,7 +167,9 @@ def link_of(
     if report is None and start_ts:
         uncovered = tuple(UncoveredKeys(keys, 0, _NO_REPORT) for keys in requested.ranges)
     if any(each.through is None for each in covered):
-        recovery_point = infer_recovery_point(report, meta.end_version, is_own=_is_own(meta))
+        recovery_point = infer_recovery_point(
+            report, meta.end_version, is_own=is_own(meta.br_version)
+        )
         if report is not None and any(each.above for each in report.replicas):
             recovery_point = 0  # The report does not record which keys are affected.
         covered = tuple(replace(each, through=recovery_point) for each in covered)
@@ -234,10 +235,6 @@ def _link_of_tables(name: str, meta: BackupMeta, scope: TableScope) -> ChainLink
         is_of_tables=True,
         possibly_new=((NO_KEYS, system), *partitions) if meta.start_version else (),
     )
-
-
-def _is_own(meta: BackupMeta) -> bool:
-    return meta.br_version.startswith(_OWN_WRITER)
 
 
 class ChainSoFar(Struct, frozen=True):

@@ -24,7 +24,7 @@ from bkctl.repository.backupmeta.names import (
     LOCKS_FOLDER,
     META_NAME,
     REPOSITORY_LOCK_NAME,
-    check_backup_name,
+    is_backup_name,
 )
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords
@@ -227,7 +227,7 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
     catalog is only suitable for display.
     """
     names = storage.list_folders()
-    folders = [BackupDir(storage, name) for name in names if _is_usable(name)]
+    folders = [BackupDir(storage, name) for name in names if is_backup_name(name)]
     is_single = storage.stat(META_NAME) is not None
     if is_single:
         # Next to a backupmeta, directories usually hold that backup's files, one directory per
@@ -256,7 +256,7 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
 
 def backup_folders(storage: Storage) -> list[str]:
     """Return the names of the repository's directories that are valid backup names."""
-    return [name for name in storage.list_folders() if _is_usable(name)]
+    return [name for name in storage.list_folders() if is_backup_name(name)]
 
 
 class _Summaries:
@@ -317,12 +317,4 @@ def root_name(storage: Storage) -> str:
         parts = urlsplit(storage.url)
         place = f"{parts.netloc}{parts.path}"
     name = place.rstrip("/").rpartition("/")[2]
-    return name if _is_usable(name) else _UNNAMED
-
-
-def _is_usable(name: str) -> bool:
-    try:
-        check_backup_name(name)
-    except UsageError:
-        return False
-    return True
+    return name if is_backup_name(name) else _UNNAMED

@@ -36,7 +36,9 @@ from bkctl.repository.backup_dir.pins_tags import NO_MARKS, UNREADABLE, Marks, r
 from bkctl.repository.backup_dir.recovery_point import infer_recovery_point
 from bkctl.repository.backup_dir.report import MODES, KeyRange, Report, StoreSequence
 from bkctl.repository.backup_dir.table_scope import TableScope
+from bkctl.repository.backupmeta.br_compat import detect_layout, is_own, least_br
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError, key_problem
+from bkctl.repository.backupmeta.meta import PARTIAL_RESULT
 from bkctl.repository.backupmeta.names import (
     KEY_CHECK_SETTING,
     META_NAME,
@@ -46,7 +48,7 @@ from bkctl.repository.backupmeta.names import (
 )
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding, backup_subject
 from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_range
-from bkctl.repository.catalog.meta_totals import MetaTotals, read_meta_totals
+from bkctl.repository.catalog.meta_totals import MetaTotals
 from bkctl.repository.catalog.scope import BackupScope
 from bkctl.repository.locking.liveness import is_running
 from bkctl.storage.base import Storage
@@ -373,12 +375,12 @@ def _summarize_log(
     storage: Storage, backup_dir: BackupDir, meta: MetaTotals, created: float
 ) -> BackupSummary:
     """Summarize br's log backup. Its data files are not listed: there may be millions."""
-    facts = BackupFacts(mode="log", cluster_id=meta.cluster_id or None, sha256=meta.sha256)
+    facts = BackupFacts(mode="log", cluster_id=meta.head.cluster_id or None, sha256=meta.sha256)
     remark = "br log backup; br restore point applies it to a full backup"
     marks = NO_MARKS
     try:
         truncated_to = read_base_truncation(backup_dir)
-        restorable = read_log_range(storage, backup_dir, meta.start_version, truncated_to)
+        restorable = read_log_range(storage, backup_dir, meta.start_ts, truncated_to)
         facts = replace(facts, start_ts=restorable.start_ts, end_ts=restorable.end_ts)
         marks = read_marks(storage, backup_dir)
     except CorruptionError as e:
@@ -440,7 +442,7 @@ def _read_figures(backup_dir: BackupDir, size: int) -> MetaTotals:
     Only one thread at a time reads a large file, to save memory.
     """
     with contextlib.nullcontext() if size < _LARGE_META else _reading_large:
-        return read_meta_totals(backup_dir)
+        return MetaTotals(backup_dir)
 
 
 class _ClaimSettings(Struct, frozen=True):
@@ -560,28 +562,28 @@ def _count(fields: dict[str, object], name: str) -> int | None:
 
 
 def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | None) -> BackupFacts:
-    totals = meta.totals
+    layout = detect_layout(meta.head)
     claim = claim or Claim()
     window = claim.window or meta.window or _requested_range(report)
     # A backup of several stores may happen to have files from only one of them.
     named = None if claim.is_of_several else meta.store_id
     base = (report.base if report else "") or claim.base
     return BackupFacts(
-        mode="raw" if meta.is_raw_kv else "txn",
-        start_ts=meta.start_version,
-        end_ts=meta.end_version,
+        mode="raw" if meta.head.is_raw_kv else "txn",
+        start_ts=meta.start_ts,
+        end_ts=meta.head.end_version,
         store_id=(report.store_id if report else 0) or claim.store_id or named,
-        cluster_id=meta.cluster_id or None,
+        cluster_id=meta.head.cluster_id or None,
         window=window,
-        files=totals.files,
-        size=totals.size or meta.backup_size,
-        total_kvs=totals.total_kvs,
-        total_bytes=totals.total_bytes,
-        cf=", ".join(meta.families) or claim.cf,
-        layout=meta.layout,
-        least_br=meta.least_br,
-        is_partial=meta.is_partial,
-        base=base if meta.start_version else "",
+        files=meta.files,
+        size=meta.size or meta.head.backup_size,
+        total_kvs=meta.total_kvs,
+        total_bytes=meta.total_bytes,
+        cf=", ".join(sorted(meta.families)) or claim.cf,
+        layout=layout,
+        least_br=least_br(layout, has_bare_database=meta.has_bare_database),
+        is_partial=meta.head.backup_result == PARTIAL_RESULT,
+        base=base if meta.start_ts else "",
         base_end_ts=report.base_end_ts if report else 0,
         base_sha256=report.base_sha256 if report else b"",
         sha256=meta.sha256,
@@ -591,7 +593,7 @@ def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | Non
         through=_recovery_point(report, meta),
         filter_rules=claim.filter_rules or _normalized(report.filter if report else ()),
         key_check=claim.key_check,
-        api_version=meta.api_version,
+        api_version=meta.head.api_version,
         br_tables=meta.tables,
         sequences=report.store_sequences if report else (),
     )
@@ -608,45 +610,37 @@ def _requested_range(report: Report | None) -> KeyRange | None:
 
 def _recovery_point(report: Report | None, meta: MetaTotals) -> int | None:
     if report is None:
-        return 0 if meta.is_own else None
+        return 0 if is_own(meta.head.br_version) else None
     if report.complete_through is not None:
         return report.complete_through
-    return 0 if report.uncovered else infer_recovery_point(report, meta.end_version)
+    return 0 if report.uncovered else infer_recovery_point(report, meta.head.end_version)
 
 
 def _facts_from_run(report: Report | None, claim: Claim | None) -> BackupFacts:
     claim = claim or Claim()
-    if report is None:
-        return BackupFacts(
-            mode=claim.mode if claim.mode in MODES else "",
-            start_ts=claim.start_ts,
-            end_ts=claim.end_ts,
-            store_id=claim.store_id or None,
-            cluster_id=claim.cluster_id or None,
-            window=claim.window,
-            cf=claim.cf,
-            base=claim.base,
-            same_as=_other_names(report, claim),
-            filter_rules=claim.filter_rules,
-            key_check=claim.key_check,
-        )
-    return BackupFacts(
-        mode=report.mode,
-        start_ts=report.start_ts,
-        end_ts=report.end_ts,
-        store_id=report.store_id or None,
-        cluster_id=report.cluster_id or None,
+    run = report or claim
+    facts = BackupFacts(
+        mode=run.mode if run.mode in MODES else "",
+        start_ts=run.start_ts,
+        end_ts=run.end_ts,
+        store_id=run.store_id or None,
+        cluster_id=run.cluster_id or None,
         window=claim.window,
+        cf=claim.cf,
+        base=run.base or claim.base,
+        same_as=_other_names(report, claim),
+        filter_rules=claim.filter_rules,
+        key_check=claim.key_check,
+    )
+    if report is None:
+        return facts
+    return replace(
+        facts,
         files=report.files,
         size=report.size,
         total_kvs=report.total_kvs,
         total_bytes=report.total_bytes,
-        cf=claim.cf,
-        base=report.base or claim.base,
         base_end_ts=report.base_end_ts,
-        same_as=_other_names(report, claim),
-        filter_rules=claim.filter_rules,
-        key_check=claim.key_check,
     )
 
 

@@ -115,15 +115,6 @@ class _SortedFiles:
             if not file_end or start < file_end:
                 yield file
 
-    def entries(
-        self, file: BackupFile, start: bytes, opened: contextlib.ExitStack, *, ahead: bool
-    ) -> _Pairs:
-        """Iterate over the (data key, value) entries of a backup's SST file, from `start` on.
-
-        The file stays open until the exit stack `opened` is closed.
-        """
-        return self.open(file, opened).entries(start, ahead=ahead)
-
     def open(self, file: BackupFile, opened: contextlib.ExitStack) -> SstReader:
         """Open a backup's SST file until the exit stack `opened` is closed."""
         # Prefetch the index (about 1/400 of the file), the properties and the footer.
@@ -204,7 +195,7 @@ class BackupSnapshot:
         first = DATA_PREFIX + encode(start)
         with contextlib.ExitStack() as opened:
             default_cf_values: _Pairs | None = None
-            for data_key, stored in self._writes.entries(file, first, opened, ahead=ahead):
+            for data_key, stored in self._writes.open(file, opened).entries(first, ahead=ahead):
                 raw_key, commit_ts = split_versioned(data_key)
                 if end and raw_key >= end:
                     return
@@ -217,8 +208,8 @@ class BackupSnapshot:
                     continue
                 wanted = data_key[:-TS_SIZE] + encode_ts(record.start_ts)
                 if default_cf_values is None:
-                    default = self._default_of(file)
-                    default_cf_values = self._writes.entries(default, wanted, opened, ahead=ahead)
+                    default = self._writes.open(self._default_of(file), opened)
+                    default_cf_values = default.entries(wanted, ahead=ahead)
                 yield BackedUpVersion(
                     raw_key, _find(default_cf_values, wanted, file.name), commit_ts
                 )
@@ -250,7 +241,7 @@ class RawSnapshot:
         first = DATA_PREFIX + (start if self._is_plain else encode(start))
         for file in self._files.between(start, end):
             with contextlib.ExitStack() as opened:
-                for data_key, stored in self._files.entries(file, first, opened, ahead=ahead):
+                for data_key, stored in self._files.open(file, opened).entries(first, ahead=ahead):
                     raw_key, ts = data_key[1:], 0
                     if not self._is_plain:
                         raw_key, ts = split_versioned(data_key)

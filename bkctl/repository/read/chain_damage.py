@@ -43,7 +43,7 @@ class ChainDamage(Struct, frozen=True):
     def within(self, keys: KeySet) -> ChainDamage:
         """Return a copy in which all damaged key ranges are clipped to `keys`."""
         kinds = self.lost, self.absent, self.uncertain, self.older
-        return ChainDamage(*(_clipped(losses, keys) for losses in kinds))
+        return ChainDamage(*(tuple(losses_within(losses, keys)) for losses in kinds))
 
 
 def chain_damage(chain: LoadedChain, unreadable: Iterable[Loss] = ()) -> ChainDamage:
@@ -83,9 +83,3 @@ def keys_to_take(chain: LoadedChain) -> tuple[KeySet, ...]:
 def keys_of(losses: Iterable[Loss]) -> KeySet:
     """Return the union of the key ranges of `losses`."""
     return KeySet.of(each.keys for each in losses)
-
-
-def _clipped(losses: Iterable[Loss], keys: KeySet) -> tuple[Loss, ...]:
-    return tuple(
-        Loss(part, each.reason) for each in losses for part in keys.within(each.keys).ranges
-    )

@@ -44,7 +44,7 @@ class Loss(Struct, frozen=True):
     reason: str
 
 
-def losses_within(ranges: Iterable[UncoveredKeys], keys: KeySet) -> list[Loss]:
+def losses_within(ranges: Iterable[UncoveredKeys | Loss], keys: KeySet) -> list[Loss]:
     """Return the parts of `ranges` that are among `keys`, each with its reason."""
     return [Loss(part, each.reason) for each in ranges for part in keys.within(each.keys).ranges]
 
