@@ -24,10 +24,9 @@ class Ddl(Struct, frozen=True, order=True):
     statement: str
 
 
-class _JobWithQuery(DdlJob, frozen=True):
+class _JobWithNames(DdlJob, frozen=True):
     schema_name: str = ""
     table_name: str = ""
-    query: str = ""
 
 
 @phase("reading the DDL history")
@@ -56,9 +55,9 @@ def list_ddl(
     return sorted(found)
 
 
-def _decode(value: bytes) -> _JobWithQuery:
+def _decode(value: bytes) -> _JobWithNames:
     try:
-        return msgspec.json.decode(value, type=_JobWithQuery)
+        return msgspec.json.decode(value, type=_JobWithNames)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
         raise CorruptionError(f"cannot read TiDB's DDL history: invalid DDL job ({e})") from None
 

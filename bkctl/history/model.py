@@ -89,7 +89,7 @@ class HasGaps(Protocol):
 
 @runtime_checkable
 class SearchesAhead(Protocol):
-    """A history that finds changes faster if it is told in advance which key ranges are needed."""
+    """A history that can search several key ranges together, which is faster than one by one."""
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:
         """Announce the disjoint ranges of later `changed` calls, so they are searched together."""

@@ -227,9 +227,7 @@ def _table_commands(
 
 
 def _csv_statements(table: ExportedTable, time_zone: str, *, is_tidb: bool) -> str:
-    """Return the SQL that loads a CSV file into `table`, then prints any
-    warnings and their count.
-    """
+    """Return the SQL that loads a CSV file into `table`, and prints and counts any warnings."""
     return (
         session_settings(sql_time_zone(time_zone), is_random=table.model.auto_random_bits > 0)
         + f"{load_data_statement(table, _CSV_INPUT, is_tidb=is_tidb)};\n"

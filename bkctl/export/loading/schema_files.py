@@ -139,8 +139,7 @@ class SchemaFiles:
             f"table {table.shown_name}: the exported CREATE TABLE omits the indexes "
             f"{', '.join(lost)}, because they require TiFlash"
         )
-        left = [each for each in table.model.indexes if not each.is_columnar]
-        return replace(table.model, index_info=left)
+        return table.model.without_columnar_indexes()
 
     def _constraints(self, table: ExportedTable) -> Iterator[str]:
         """Yield the table's foreign key clauses, renaming those whose names are already taken.

@@ -133,8 +133,7 @@ class ExportedTables(Struct, frozen=True, dict=True):
         return {each: table for table in self.tables for each in table.ids}
 
     def of(self, part: TablePart | None) -> ExportedTable | None:
-        """Return the exported table that a group of keys belongs to, or None if they are not
-        exported.
+        """Return the exported table that a group of keys belongs to, or None to skip them.
 
         `part` says which TiDB table or index the keys are from; it is None for keys not written by
         TiDB.
@@ -161,9 +160,7 @@ class ExportedTables(Struct, frozen=True, dict=True):
         return rows if self.pairs is None else rows | _NON_TABLE_KEYS
 
     def save(self, path: Path) -> None:
-        """Write the list of tables to export to a JSON file, from which worker
-        processes load it.
-        """
+        """Write the tables to export to a JSON file, from which worker processes load them."""
         path.write_bytes(msgspec.json.encode(self))
 
     @classmethod
@@ -242,8 +239,7 @@ def pairs_as_table(
     is_raw: bool,
     api_version: int,
 ) -> ExportedTable:
-    """Create `tikv.pairs`, the extra table whose rows are the key-value pairs outside TiDB's
-    tables.
+    """Create `tikv.pairs`, the extra table for the key-value pairs outside TiDB's tables.
 
     `others` are the exported TiDB tables. If one of them is also named `tikv.pairs`, underscores
     are appended to the extra table's name to make it unique.

@@ -59,9 +59,7 @@ class Destination:
         return self.storage.url if self.storage.discards else f"{self.storage.url}/{self.name}"
 
     def saved_settings(self) -> Mapping[str, object]:
-        """Return the settings of the unfinished export in this directory, or {}
-        if there is none.
-        """
+        """Return the settings of this directory's unfinished export, or {} if there is none."""
         claim = self.backup_dir.read_claim() or b""
         return settings_in(claim) if parse_holder(claim).command == _COMMAND else {}
 

@@ -88,9 +88,7 @@ class OutputFile:
             raise self._error(e) from None
 
     def write(self, data: Any) -> int:
-        """Append `data`, which can be any bytes-like object, and return the number of bytes
-        written.
-        """
+        """Append `data`, which can be any bytes-like object, and return its size in bytes."""
         view = memoryview(data).cast("B")
         try:
             self._file.write(view if self._encryptor is None else self._encryptor.update(view))

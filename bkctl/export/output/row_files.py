@@ -220,9 +220,7 @@ class RowFiles:
     def _write_table(
         self, table: ExportedTable, raw_keys: ByteStrings, stored: ByteStrings
     ) -> None:
-        """Write rows of a table to its export file. With --skip-damaged,
-        corrupt rows are skipped.
-        """
+        """Write rows of a table to its export file, skipping corrupt ones with --skip-damaged."""
         for _ in range(_FEW_DAMAGED):
             if not len(raw_keys):
                 return

@@ -54,8 +54,7 @@ class Contents:
 def tables_to_export(
     schemas: Schemas, request: ExportRequest, *, is_raw: bool, api_version: int
 ) -> tuple[ExportedTables, list[DatabaseInfo]]:
-    """Select the tables to export according to the request's filter; return them and their
-    databases.
+    """Return the tables that the request's filter selects, and their databases.
 
     Without a filter, the tables include `tikv.pairs`, an extra table for the keys outside TiDB's
     tables. Raise UsageError if the filter selects no table.

@@ -32,12 +32,12 @@ from bkctl.tidb.schema.meta_reader import (
     to_json,
 )
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import META, META_END, hash_range
+from bkctl.tidb.tablecodec import META_KEYS
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-_META_KEYS = KeySet((KeyRange(META, META_END),))
+
 # br stores the values of a table's counters in these fields of its definition.
 _COUNTERS = frozenset({"auto_inc_id", "auto_inc_id_extra", "auto_rand_id"})
 
@@ -105,12 +105,8 @@ class _ComparedChain:
 
     def definitions(self) -> dict[bytes, DatabaseInfo | TableInfo]:
         """Return each database and table by its meta key."""
-        found: dict[bytes, DatabaseInfo | TableInfo] = {
-            hash_range(b"DBs", b"DB:%d" % each.id)[0]: each for each in self.databases
-        }
-        for table in self.tables:
-            found[hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]] = table
-        return found
+        every: list[DatabaseInfo | TableInfo] = [*self.databases, *self.tables]
+        return {each.meta_key: each for each in every}
 
 
 def _document(definition: DatabaseInfo | TableInfo | None) -> Document | None:
@@ -167,7 +163,7 @@ class _NetHistory:
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         wanted = KeySet.of([KeyRange(start, end)]) - self._dropped
         is_rebuilt = any(side.databases and not side.has_meta_keys for side in self._sides)
-        rebuilt = wanted & _META_KEYS if is_rebuilt else KeySet.of([])
+        rebuilt = wanted & META_KEYS if is_rebuilt else KeySet.of([])
         stored = wanted - rebuilt
         self._check_covered(self._old, stored - self._created)
         self._check_covered(self._new, stored)

@@ -34,7 +34,7 @@ from bkctl.source.gc_check import parse_time
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import OnlineCluster
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
-from bkctl.tidb.row.decode import text_in_handle, text_in_row
+from bkctl.tidb.row.collations import read_setting
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
 
@@ -120,13 +120,9 @@ class ClusterHistory:
         tables = (t for d in reader.databases if d.name == "mysql" for t in reader.tables(d))
         if (table := next((each for each in tables if each.name == "tidb"), None)) is None:
             return None
-        name, value = (table.column_id(each) for each in ("variable_name", "variable_value"))
-        rows = self._mysql_tidb = TablePart(table.id)
-        for key, row in visible_pairs(self._records(rows.prefix, rows.end), MAX_TS):
-            found = text_in_row(row, name) or text_in_handle(key[len(rows.prefix) :])
-            if found == b"tikv_gc_safe_point":
-                return parse_time((text_in_row(row, value) or b"").decode(errors="replace"))
-        return None
+        self._mysql_tidb = TablePart(table.id)
+        text = read_setting(reader, table, b"tikv_gc_safe_point")
+        return None if text is None else parse_time(text.decode(errors="replace"))
 
     def _schemas_at(self, ts: int) -> SchemaReader:
         return SchemaReader(lambda start, end: visible_pairs(self._records(start, end), ts))

@@ -29,7 +29,6 @@ SCHEMA = """
 """
 _CONVERTED = "SELECT new FROM conversions WHERE table_id = ? AND column_id = ? AND old = ?"
 _CHANGING = "_col$_"
-_BITS = {kinds.TINY: 8, kinds.SHORT: 16, kinds.INT24: 24, kinds.LONG: 32, kinds.LONGLONG: 64}
 _EXACT_NUMBERS = kinds.INTEGER_TYPES | {kinds.DECIMAL}
 _BLOBS = range(249, 253)
 
@@ -123,7 +122,7 @@ def same_value(literal: str, old: Column, new: Column) -> str:
 
 
 def _same_number(number: Decimal, column: Column) -> str:
-    if bits := _BITS.get(column.type.kind):
+    if bits := kinds.INTEGER_BITS.get(column.type.kind):
         scale, limit = 0, 1 << bits - (not column.has(UNSIGNED))
         fits = -limit <= number < limit
     else:

@@ -16,7 +16,6 @@ from bkctl.tidb.schema.table_info import UNSIGNED
 from bkctl.tidb.values import decode_column as kinds
 
 _ROW_ID_BITS = 63
-_BITS = {kinds.TINY: 8, kinds.SHORT: 16, kinds.INT24: 24, kinds.LONG: 32, kinds.LONGLONG: 64}
 # A counter counts as exhausted in this last fraction of its range.
 _RESERVE = 16
 
@@ -33,8 +32,8 @@ class Counters:
         self._is_random = model.auto_random_bits > 0
         column = model.primary_columns[0] if self._is_random else model.auto_increment_column
         self._column, self._limit = "", 0
-        if column is not None and column.type.kind in _BITS:
-            bits = _BITS[column.type.kind] - (not column.has(UNSIGNED))
+        if column is not None and column.type.kind in kinds.INTEGER_BITS:
+            bits = kinds.INTEGER_BITS[column.type.kind] - (not column.has(UNSIGNED))
             if self._is_random:
                 bits -= model.auto_random_bits + 64 - (model.auto_random_range_bits or 64)
             self._column, self._limit = column.name.folded, (1 << bits) - 1

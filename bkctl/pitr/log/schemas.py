@@ -70,11 +70,9 @@ def base_records(chain: ChainReader) -> Records:
     for database in databases_named_in(backup_dir):
         # This restores the names of the system databases, which br changes.
         name = {"O": database.name, "L": database.name.lower()}
-        key = hash_range(b"DBs", b"DB:%d" % database.id)[0]
-        rebuilt[key] = to_json({**database.document, "db_name": name})
+        rebuilt[database.meta_key] = to_json({**database.document, "db_name": name})
     for table in tables_named_in(backup_dir):
-        key = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
-        rebuilt[key] = table
+        rebuilt[table.meta_key] = table
     keys = sorted(rebuilt)
 
     def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:

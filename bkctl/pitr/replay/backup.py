@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -46,9 +45,6 @@ from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.named_keys import NamedKeys
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TABLE, table_prefix
-
-if TYPE_CHECKING:
-    pass
 
 # A log backup task observes only TiDB's keys.
 LOGGED_KEYS = META_KEYS | KeySet((KeyRange(TABLE, b"u"),))

@@ -18,7 +18,6 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -47,10 +46,7 @@ from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import NOT_NULL, read_model
-from bkctl.tidb.tablecodec import META_KEYS, hash_range, string_key
-
-if TYPE_CHECKING:
-    pass
+from bkctl.tidb.tablecodec import META_KEYS, string_key
 
 NAME_PREFIX = "filled-"
 # TiDB takes the IDs of tables and DDL jobs from this counter, and has taken more since the older
@@ -97,12 +93,10 @@ def superseded_definitions(schemas: SchemaReader, filled: KeySet) -> KeySet:
     after TRUNCATE, or the same ID, as after RENAME.
     """
     entries: list[tuple[bytes, tuple[object, ...]]] = [
-        (hash_range(b"DBs", b"DB:%d" % each.id)[0], (each.name.lower(),))
-        for each in schemas.databases
+        (each.meta_key, (each.name.lower(),)) for each in schemas.databases
     ]
     for table in schemas.all_tables(keep_unreadable=True) if filled else ():
-        key = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
-        entries.append((key, (table.id, (table.database.id, table.name.lower()))))
+        entries.append((table.meta_key, (table.id, (table.database.id, table.name.lower()))))
     later = {mark for key, marks in entries if key not in filled for mark in marks}
     return KeySet.of(
         KeyRange(key, key + b"\0")

@@ -23,7 +23,6 @@ from bkctl.tidb.values import decode_column as kinds
 
 _TEXT, _SIGNED, _UNSIGNED, _REAL, _DECIMAL, _TIME = b"\1", b"\3", b"\4", b"\5", b"\6", b"\7"
 _SIGN_BIT, _ALL_BITS = 1 << 63, (1 << 64) - 1
-_BITS = {kinds.TINY: 8, kinds.SHORT: 16, kinds.INT24: 24, kinds.LONG: 32, kinds.LONGLONG: 64}
 _MICROS, _DAY = 10**6, 86400 * 10**6
 _MAX_TIME = (839 * 3600 - 1) * _MICROS
 _UTF8_BINARY = frozenset({"utf8mb4_bin", "utf8_bin", "utf8mb4_0900_bin"})
@@ -79,7 +78,7 @@ def key_column(column: Column, prefix_length: int = -1) -> KeyColumn:
     name, kind = quoted(column.name.text), column.type.kind
     if kind in kinds.INTEGER_TYPES:
         flag = _UNSIGNED if column.has(UNSIGNED) else _SIGNED
-        locate = _integers(name, flag, _BITS[kind], is_unsigned=column.has(UNSIGNED))
+        locate = _integers(name, flag, kinds.INTEGER_BITS[kind], is_unsigned=column.has(UNSIGNED))
     elif kind in (kinds.ENUM, kinds.SET, kinds.BIT):
         flag, locate = _UNSIGNED, _integers(f"{name} + 0", _UNSIGNED, 64, is_unsigned=True)
     elif kind == kinds.YEAR:
@@ -106,7 +105,7 @@ def integer_handle(column: Column | None, *, in_index: bool) -> KeyColumn:
     flip the first bit of an unsigned column's bytes.
     """
     name = "_tidb_rowid" if column is None else quoted(column.name.text)
-    bits = 64 if column is None else _BITS.get(column.type.kind, 64)
+    bits = 64 if column is None else kinds.INTEGER_BITS.get(column.type.kind, 64)
     is_unsigned = column is not None and column.has(UNSIGNED)
     if not in_index:
         return KeyColumn(name, b"", _integers(name, b"", bits, is_unsigned=is_unsigned))

@@ -1,4 +1,4 @@
-"""Reads from the table mysql.tidb whether a cluster has new collations enabled."""
+"""Reads settings from the table mysql.tidb, such as whether new collations are enabled."""
 
 from __future__ import annotations
 
@@ -28,10 +28,15 @@ def read_new_collations(schemas: SchemaReader, table: TableInfo) -> bool:
     `table` must be that system table. Return False if it has no row for this setting, as in
     clusters older than the framework.
     """
+    return (read_setting(schemas, table, _SETTING) or b"").lower() == b"true"
+
+
+def read_setting(schemas: SchemaReader, table: TableInfo, setting: bytes) -> bytes | None:
+    """Return the value of a variable in `table`, which is mysql.tidb, or None if it has no row."""
     name, value = (table.column_id(each) for each in ("variable_name", "variable_value"))
     part = TablePart(table.id)
     for raw_key, row in schemas.records(part.prefix, part.end):
         found = text_in_row(row, name) or text_in_handle(raw_key[len(part.prefix) :])
-        if found == _SETTING:
-            return (text_in_row(row, value) or b"").lower() == b"true"
-    return False
+        if found == setting:
+            return text_in_row(row, value) or b""
+    return None

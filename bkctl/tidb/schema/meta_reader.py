@@ -61,6 +61,11 @@ class DatabaseInfo(Struct, frozen=True):
         """Whether this is one of TiDB's system databases."""
         return self.name.lower() in SYSTEM_DATABASES
 
+    @property
+    def meta_key(self) -> bytes:
+        """The raw user key under which TiDB stores the database's definition."""
+        return hash_range(_DATABASES, _database_hash_key(self.id))[0]
+
 
 class Needed(Struct, frozen=True):
     """Predicates that select the tables a command may need, so that no other table is decoded.
@@ -145,6 +150,11 @@ class TableInfo(Struct, frozen=True, dict=True):
     def full_name(self) -> str:
         """The qualified name, `db.table`."""
         return f"{self.database.name}.{self.name}"
+
+    @property
+    def meta_key(self) -> bytes:
+        """The raw user key under which TiDB stores the table's definition."""
+        return hash_range(_database_hash_key(self.database.id), _TABLE + b"%d" % self.id)[0]
 
     @property
     def physical_ids(self) -> tuple[int, ...]:

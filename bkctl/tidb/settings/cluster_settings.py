@@ -252,5 +252,5 @@ def _add_table(
         statement = f"{alter} AUTO_INCREMENT={min(last_id + 1, (1 << 64) - 1)};"
         settings.auto_increments.append(Statements(table.full_name, (statement,)))
     if own.ttl_info is not None and own.ttl_info.enable:
-        meta_key, _ = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)
-        settings.ttl_tables.append(TtlTable(table.full_name, meta_key, f"{alter} TTL_ENABLE='ON';"))
+        enable = f"{alter} TTL_ENABLE='ON';"
+        settings.ttl_tables.append(TtlTable(table.full_name, table.meta_key, enable))
