@@ -168,7 +168,6 @@ def _read(storage: Storage, name: str) -> list[FinishedRange]:
             found: tuple[FinishedRange, ...] = (decode(data, FinishedRange, _MAX_VALUES),)
         else:
             found = decode(data, _Ranges, _MAX_VALUES).ranges
-
     except ValueError:
         return []
     if any("/" in f.name or not is_valid_name(f.name) for each in found for f in each.files):

@@ -34,6 +34,29 @@ _TAIL = 8
 _TRIED_FILES = 3
 
 
+class DecryptingReader(RandomReader):
+    """A reader that decrypts an encrypted file as it is read.
+
+    Closing it also closes the underlying reader.
+    """
+
+    def __init__(self, stored: RandomReader, cipher: Cipher, iv: bytes) -> None:
+        """Wrap the reader `stored` of an encrypted file. Raises ValueError if `iv` is invalid."""
+        self._stored, self._cipher, self._iv = stored, cipher, iv
+        cipher.at(iv, 0)
+
+    @property
+    def size(self) -> int:
+        """The file's length in bytes, which is the same for plaintext and ciphertext."""
+        return self._stored.size
+
+    def read_at(self, offset: int, length: int) -> bytes:
+        return self._cipher.at(self._iv, offset).update(self._stored.read_at(offset, length))
+
+    def close(self) -> None:
+        self._stored.close()
+
+
 def without_unused_ivs(open_file: OpenFile, meta: BackupMeta) -> BackupMeta:
     """Clear the encryption IVs that TiKV recorded for SST files that it did not encrypt.
 
@@ -73,7 +96,6 @@ def plain_reader(reader: RandomReader, file: BackupFile, cipher: Cipher | None) 
         return reader
     if cipher is None:
         raise _no_key(file.name)
-    from bkctl.storage.encrypted import DecryptingReader
 
     try:
         return DecryptingReader(reader, cipher, file.cipher_iv)

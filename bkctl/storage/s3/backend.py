@@ -41,8 +41,9 @@ from bkctl.storage.cloud.failures import damaged
 from bkctl.storage.cloud.retention import COMPLIANCE
 from bkctl.storage.limit import ThrottledBody
 from bkctl.storage.retry import RetryStorage
-from bkctl.storage.s3.checks import (
+from bkctl.storage.s3.checksums import (
     CRC32C_METADATA,
+    SentChecksums,
     download_matches_checksum,
     encoded_crc32c,
     has_md5,
@@ -50,7 +51,6 @@ from bkctl.storage.s3.checks import (
     parse_get_response,
     upload_matches_checksum,
 )
-from bkctl.storage.s3.checksums import SentChecksums
 from bkctl.storage.s3.client import is_amazon, open_client
 from bkctl.storage.s3.failures import (
     UNSUPPORTED_STATUSES,

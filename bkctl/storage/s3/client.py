@@ -32,7 +32,7 @@ from bkctl.storage.cloud.options import (
     endpoint_option,
     timeouts_option,
 )
-from bkctl.storage.s3.checks import encoded_md5
+from bkctl.storage.s3.checksums import encoded_md5
 from bkctl.storage.s3.failures import credentials_unavailable_error, reporting
 from bkctl.storage.spec import StorageSpec
 

@@ -22,8 +22,7 @@ from bkctl.storage.base import failure
 from bkctl.storage.cloud.backend import ObjectMetadata, UploadLostError
 from bkctl.storage.cloud.failures import damaged
 from bkctl.storage.cloud.file_part import FilePart
-from bkctl.storage.s3.checks import encoded_crc32c, upload_matches_checksum
-from bkctl.storage.s3.checksums import SentChecksums
+from bkctl.storage.s3.checksums import SentChecksums, encoded_crc32c, upload_matches_checksum
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client

@@ -15,7 +15,7 @@ from bkctl.storage.base import TEMPORARY_PREFIX, AlreadyExistsError, TransientEr
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.s3.backend import S3Storage, open_bucket
-from bkctl.storage.s3.checks import encoded_crc32c, object_crc32c, upload_matches_checksum
+from bkctl.storage.s3.checksums import encoded_crc32c, object_crc32c, upload_matches_checksum
 from bkctl.storage.url import parse_storage
 from tests.storage.clouds import Endpoints
 from tests.storage.servers import (
