@@ -14,9 +14,10 @@ from msgspec import Struct
 
 from bkctl.codec import memcomparable
 from bkctl.errors import CorruptionError, RegionMapError, UsageError
+from bkctl.keys import KeyRange
 from bkctl.regions.collector import collector_paused
 from bkctl.regions.region import Region
-from bkctl.regions.region_map import RegionGap, RegionMap, SkippedRegion, is_before_end
+from bkctl.regions.region_map import RegionMap, SkippedRegion, is_before_end
 
 _DATA_PREFIX = b"z"
 _DATA_END = b"{"
@@ -69,19 +70,34 @@ class BackupRange(msgspec.Struct, frozen=True, gc=False):
         """The range's end as a data key (with the `z` prefix); never empty."""
         return _DATA_PREFIX + self.end_key if self.end_key else _DATA_END
 
+    @property
+    def raw_keys(self) -> KeyRange:
+        """The range as raw user keys."""
+        return KeyRange(self.raw_start_key, self.raw_end_key)
+
+    @property
+    def encoded_keys(self) -> KeyRange:
+        """The range with its keys encoded as in the Region map."""
+        return KeyRange(self.start_key, self.end_key)
+
+    @property
+    def data_keys(self) -> KeyRange:
+        """The range as data keys."""
+        return KeyRange(self.data_start_key, self.data_end_key)
+
 
 class Plan(Struct, frozen=True):
     """The plan of a backup: the key ranges that it reads, and those that it does not.
 
     - `ranges`: the ranges to read, in key order.
     - `skipped`: the Regions that are not read, for example because another store leads them.
-    - `gaps`: the key ranges that no Region of the map covers. A skipped Region is not a gap.
+    - `gaps`: the encoded keys that no Region of the map covers. A skipped Region is not a gap.
     - `unchanged`: the ranges that need not be read, because they have not changed.
     """
 
     ranges: tuple[BackupRange, ...]
     skipped: tuple[SkippedRegion, ...]
-    gaps: tuple[RegionGap, ...]
+    gaps: tuple[KeyRange, ...]
     unchanged: tuple[BackupRange, ...] = ()
 
 
@@ -224,6 +240,12 @@ def to_data_bounds(start_key: bytes, end_key: bytes, is_raw: bool) -> tuple[byte
     return _DATA_PREFIX + _to_encoded_key(
         start_key, is_raw
     ), _DATA_PREFIX + end if end else _DATA_END
+
+
+def to_encoded_range(raw_keys: KeyRange, is_raw: bool) -> KeyRange:
+    """Encode a range of raw user keys like the boundaries of a Region."""
+    start_key, end_key = raw_keys.start_key, raw_keys.end_key
+    return KeyRange(_to_encoded_key(start_key, is_raw), _to_encoded_key(end_key, is_raw))
 
 
 def _to_encoded_key(raw_key: bytes, is_raw: bool) -> bytes:

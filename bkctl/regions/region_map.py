@@ -15,6 +15,7 @@ from typing import Literal
 from msgspec import Struct
 
 from bkctl.codec.json_struct import Count
+from bkctl.keys import KeyRange
 from bkctl.regions.region import Peer, Region, RegionEpoch
 
 _start_key = attrgetter("start_key")
@@ -34,13 +35,6 @@ class SkippedRegion:
     keys: tuple[bytes, bytes] | None = field(default=None, compare=False)
 
 
-class RegionGap(Struct, frozen=True):
-    """A range of encoded keys [start, end) that no Region covers; an empty end means unbounded."""
-
-    start_key: bytes
-    end_key: bytes
-
-
 class DroppedRegion(Struct, frozen=True):
     """A Region that was listed but dropped from the Region map, and the reason."""
 
@@ -57,7 +51,7 @@ class Problems(Struct, frozen=True):
     """The problems of a Region map: dropped Regions, and key ranges that no Region covers."""
 
     overlaps: tuple[SkippedRegion, ...]
-    gaps: tuple[RegionGap, ...]
+    gaps: tuple[KeyRange, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,21 +102,21 @@ class RegionMap:
             position -= 1
         return position
 
-    def gaps(self, start_key: bytes, end_key: bytes) -> list[RegionGap]:
+    def gaps(self, start_key: bytes, end_key: bytes) -> list[KeyRange]:
         """Return the parts of [start_key, end_key) that no Region covers, in key order.
 
         The keys are encoded, and an empty end key means unbounded.
         """
-        gaps: list[RegionGap] = []
+        gaps: list[KeyRange] = []
         covered_to = start_key
         for region in self.within(start_key, end_key):
             if region.start_key > covered_to:
-                gaps.append(RegionGap(covered_to, region.start_key))
+                gaps.append(KeyRange(covered_to, region.start_key))
             if not region.end_key:
                 return gaps
             covered_to = region.end_key
         if is_before_end(covered_to, end_key):
-            gaps.append(RegionGap(covered_to, end_key))
+            gaps.append(KeyRange(covered_to, end_key))
         return gaps
 
     def problems(self) -> Problems:

@@ -129,7 +129,7 @@ def _results_from_splits_and_merges(
         return False
     if any(each.epoch.version >= record.epoch.version for each in mapped):
         return False
-    if not _is_covered(record, mapped):
+    if RegionMap(tuple(mapped)).gaps(record.start_key, record.end_key):
         return False
     same = [each for each in mapped if each.id == record.id]
     if any(each.epoch.conf_ver != record.epoch.conf_ver for each in same or mapped):
@@ -152,18 +152,6 @@ def _stores(region: Region) -> tuple[tuple[int, str], ...]:
     return tuple(sorted((peer.store_id, peer.role) for peer in region.peers))
 
 
-def _is_covered(region: Region, by: Sequence[Region]) -> bool:
-    """Return whether the sorted, disjoint Regions `by` cover all keys of `region`."""
-    at = region.start_key
-    for each in by:
-        if each.start_key > at:
-            return False
-        if not each.end_key:
-            return True
-        at = each.end_key
-    return bool(region.end_key) and at >= region.end_key
-
-
 def _drop_partial_replacements(
     old: dict[int, Region], usable: dict[int, tuple[Region, list[Region]]]
 ) -> None:
@@ -177,11 +165,7 @@ def _drop_partial_replacements(
     while has_shrunk:
         ordered = sorted((record for record, _ in usable.values()), key=lambda e: e.start_key)
         records = RegionMap(tuple(ordered))
-        lost = [
-            region
-            for region in old.values()
-            if not _is_covered(region, list(records.within(region.start_key, region.end_key)))
-        ]
+        lost = [each for each in old.values() if records.gaps(each.start_key, each.end_key)]
         for region in lost:
             del old[region.id]
         lost_too = [

@@ -96,7 +96,7 @@ def with_store_states(job: Reading, read: ReadPlan) -> ReadPlan:
     state = (_store_state_digest(job),)
 
     def marked(brange: BackupRange) -> BackupRange:
-        keys = KeyRange(brange.raw_start_key, brange.raw_end_key)
+        keys = brange.raw_keys
         return replace(brange, as_of=state) if incomplete.within(keys) else brange
 
     plan = replace(read.plan, ranges=tuple(map(marked, read.plan.ranges)))
@@ -238,7 +238,7 @@ def _limits(
         if brange.region.id not in settled:
             recovery_point = min(recovery_point, guaranteed_ts)
         if recovery_point < end_ts:
-            limited.append((KeyRange(brange.raw_start_key, brange.raw_end_key), recovery_point))
+            limited.append((brange.raw_keys, recovery_point))
     return end_ts, limited
 
 

@@ -4,9 +4,10 @@ from hypothesis import strategies as st
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import RegionMapError, UsageError
+from bkctl.keys import KeyRange
 from bkctl.regions.plan import BackupRange, RegionWalker, make_plan, to_raw_key
 from bkctl.regions.region import Peer, Region
-from bkctl.regions.region_map import RegionGap, RegionMap, is_before_end, whole_key_space
+from bkctl.regions.region_map import RegionMap, is_before_end, whole_key_space
 from tests.regions.maps import ON_STORE_1, ON_STORE_4, REGION_LISTS, region, txn_region
 
 TIKV_REGIONS = [(b"", b"1"), (b"1", b"2"), (b"3", b"4"), (b"7", b"9"), (b"9", b"")]
@@ -137,7 +138,7 @@ def test_skipped_regions_and_gaps_outside_the_key_range_are_not_reported() -> No
     assert [skipped.region_id for skipped in plan.skipped] == [3, 5]
     assert plan.skipped[0].reason == "leader is on store 4"
     assert plan.skipped[1].reason.startswith("overlapped by region 4")
-    assert plan.gaps == (RegionGap(b"d", b"e"), RegionGap(b"k", b"m"))
+    assert plan.gaps == (KeyRange(b"d", b"e"), KeyRange(b"k", b"m"))
 
 
 @pytest.mark.parametrize("leader", [ON_STORE_1, ON_STORE_4])

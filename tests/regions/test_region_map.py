@@ -4,14 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bkctl.keys import KeyRange
 from bkctl.regions.region import Region
-from bkctl.regions.region_map import (
-    RegionGap,
-    RegionMap,
-    SkippedRegion,
-    is_before_end,
-    whole_key_space,
-)
+from bkctl.regions.region_map import RegionMap, SkippedRegion, is_before_end, whole_key_space
 from tests.regions.maps import ON_STORE_1, ON_STORE_4, REGION_LISTS, region
 
 
@@ -156,22 +151,22 @@ def test_each_key_in_a_range_is_in_one_region_or_one_gap(
 def test_gaps_are_limited_to_the_key_range() -> None:
     built = RegionMap.build([region(1, b"b", b"d"), region(2, b"d", b"f"), region(3, b"h", b"m")])
     assert built.gaps(b"", b"") == [
-        RegionGap(b"", b"b"),
-        RegionGap(b"f", b"h"),
-        RegionGap(b"m", b""),
+        KeyRange(b"", b"b"),
+        KeyRange(b"f", b"h"),
+        KeyRange(b"m", b""),
     ]
-    assert built.gaps(b"c", b"g") == [RegionGap(b"f", b"g")]
+    assert built.gaps(b"c", b"g") == [KeyRange(b"f", b"g")]
     assert built.gaps(b"b", b"f") == []
-    assert built.gaps(b"f", b"h") == [RegionGap(b"f", b"h")]
-    assert built.gaps(b"x", b"y") == [RegionGap(b"x", b"y")]
-    assert RegionMap.build([]).gaps(b"", b"") == [RegionGap(b"", b"")]
+    assert built.gaps(b"f", b"h") == [KeyRange(b"f", b"h")]
+    assert built.gaps(b"x", b"y") == [KeyRange(b"x", b"y")]
+    assert RegionMap.build([]).gaps(b"", b"") == [KeyRange(b"", b"")]
 
 
 def test_problems_list_dropped_regions_and_gaps() -> None:
     built = RegionMap.build([region(1, b"", b"k", version=2), region(2, b"a", b"")])
     problems = built.problems()
     assert [skipped.region_id for skipped in problems.overlaps] == [2]
-    assert problems.gaps == (RegionGap(b"k", b""),)
+    assert problems.gaps == (KeyRange(b"k", b""),)
 
 
 def test_the_whole_key_space_is_one_region_without_peers() -> None:

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
+from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.split_ranges import Sizes
@@ -26,6 +27,12 @@ class JoinedRange(BackupRange, frozen=True, gc=False):
     """Several adjacent key ranges that are backed up as one, under the first range's Region ID."""
 
     members: tuple[BackupRange, ...] = ()
+
+    @classmethod
+    def of(cls, members: Sequence[BackupRange]) -> JoinedRange:
+        """Join adjacent ranges into one that is read in the same way as the first."""
+        joined: dict[str, Any] = {"end_key": members[-1].end_key, "members": tuple(members)}
+        return cls(**asdict(members[0]) | joined)
 
 
 def join(ranges: Sequence[BackupRange], sizes: Sizes, jobs: int) -> list[BackupRange]:
@@ -103,17 +110,7 @@ def _joined(group: Sequence[BackupRange]) -> BackupRange:
         approximate_size=_sum(group, "approximate_size"),
         approximate_keys=_sum(group, "approximate_keys"),
     )
-    return JoinedRange(
-        region,
-        first.start_key,
-        group[-1].end_key,
-        first.is_raw,
-        first.takes_all,
-        first.view,
-        as_of=first.as_of,
-        is_compared=first.is_compared,
-        members=tuple(group),
-    )
+    return replace(JoinedRange.of(group), region=region)
 
 
 def _sum(group: Iterable[BackupRange], estimate: str) -> int | None:

@@ -8,9 +8,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from bkctl.codec.memcomparable import encode
-from bkctl.keys import KeyRange
-from bkctl.regions.plan import BackupRange
+from bkctl.regions.plan import BackupRange, to_encoded_range
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.source.dispatch.coalesce_ranges import JoinedRange
 
@@ -47,17 +45,10 @@ def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[ContentDigest]) ->
     are. All `ranges` must belong to one store snapshot. Return all ranges in key order.
     """
     ranges = list(ranges)
-    encoded = [
-        replace(each, keys=KeyRange(_encoded(each.keys.start_key), _encoded(each.keys.end_key)))
-        for each in sums
-    ]
+    encoded = [replace(each, keys=to_encoded_range(each.keys, is_raw=False)) for each in sums]
     found = [brange for brange in ranges if not brange.is_compared]
     found += cut_by_contents((brange for brange in ranges if brange.is_compared), encoded)
     return sorted(found, key=attrgetter("start_key"))
-
-
-def _encoded(raw_key: bytes) -> bytes:
-    return encode(raw_key) if raw_key else b""
 
 
 def _start_key(content: ContentDigest) -> bytes:
@@ -109,16 +100,4 @@ def _join_under_digest(
         return (replace(first, content=content.digest),)
     if len(first.as_of) > 1 or any(member.as_of != first.as_of for member in members):
         return members
-    joined = JoinedRange(
-        first.region,
-        first.start_key,
-        members[-1].end_key,
-        first.is_raw,
-        takes_all=first.takes_all,
-        view=first.view,
-        as_of=first.as_of,
-        content=content.digest,
-        is_compared=first.is_compared,
-        members=members,
-    )
-    return (joined,)
+    return (replace(JoinedRange.of(members), content=content.digest),)

@@ -21,7 +21,7 @@ from bkctl.errors import (
     ShortageError,
     WorkerDiedError,
 )
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock import BlockingLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.job_loop import JobLoop, Runner
@@ -213,7 +213,7 @@ class BackupRun:
         if self._chain is None:
             return ()
         reading = (each for each in ranges if each.is_compared or self._task.chain is not None)
-        keys = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in reading)
+        keys = KeySet.of(each.raw_keys for each in reading)
         return tuple(map(self._chain.of, keys.ranges))
 
     def _handle(self, event: PoolEvent) -> None:
@@ -264,14 +264,11 @@ class BackupRun:
         self._result.done_ranges.append(backup_range)
         self._result.files += range_event.files
         if backup_range.takes_all and not range_event.is_unchanged:
-            keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
-            self._result.in_full.append(keys)
+            self._result.in_full.append(backup_range.raw_keys)
         if range_event.is_unchanged:
-            keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
-            self._result.unchanged.append(keys)
+            self._result.unchanged.append(backup_range.raw_keys)
         if range_event.content:
-            keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
-            self._result.contents.append(ContentDigest(keys, range_event.content))
+            self._result.contents.append(ContentDigest(backup_range.raw_keys, range_event.content))
         self._result.decided_locks += range_event.decided_locks
         if range_event.omitted is not None:
             self._note_omitted(range_event.omitted, backup_range)

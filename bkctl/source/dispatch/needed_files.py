@@ -144,4 +144,4 @@ class NeededFiles(UnfinishedRanges):
 
 
 def _keys(ranges: Iterable[BackupRange]) -> KeySet:
-    return KeySet.of(KeyRange(brange.data_start_key, brange.data_end_key) for brange in ranges)
+    return KeySet.of(brange.data_keys for brange in ranges)

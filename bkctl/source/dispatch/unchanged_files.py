@@ -58,10 +58,8 @@ def find_changes(
     Ranges that are backed up in full or compared with the base are always read.
     """
     files = source.live_files()
-    read_in_full = KeySet.of(
-        _data_key_range(brange) for brange in ranges if _needs_full_scan(brange)
-    )
-    planned = KeySet.of(map(_data_key_range, ranges))
+    read_in_full = KeySet.of(brange.data_keys for brange in ranges if _needs_full_scan(brange))
+    planned = KeySet.of(brange.data_keys for brange in ranges)
     changed: list[LiveFile] = []
     unread: list[LiveFile] = []
     for file in files:
@@ -79,7 +77,7 @@ def find_changes(
     skipped: list[SkippedRegion] = []
     unchanged: list[BackupRange] = []
     for brange in ranges:
-        keys = _data_key_range(brange)
+        keys = brange.data_keys
         if _needs_full_scan(brange) or written.meets(keys) or locked.meets(keys):
             read.append(brange)
         else:
@@ -176,10 +174,6 @@ def _union_of_key_ranges(files: Iterable[LiveFile]) -> KeySet:
 
 def _file_key_range(file: LiveFile) -> KeyRange:
     return KeyRange(file.smallest_key, _after(file.largest_key))
-
-
-def _data_key_range(brange: BackupRange) -> KeyRange:
-    return KeyRange(brange.data_start_key, brange.data_end_key)
 
 
 def _after(key: bytes) -> bytes:

@@ -5,16 +5,14 @@ Boundaries are combined in encoded form, which preserves their order, and decode
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet, assign_keys_to_ranges
-from bkctl.regions.plan import BackupRange, Plan, to_raw_key
+from bkctl.regions.plan import BackupRange, Plan, to_encoded_range, to_raw_key
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 
 _GAP = "no region in the region map covers these keys"
@@ -39,10 +37,10 @@ def compute_coverage(plan: Plan, asked: KeySet, start_ts: int, is_raw: bool) -> 
         by_read_mode.setdefault(
             (range_start_ts, bool(range_start_ts) and brange.is_compared), []
         ).append(brange)
-    uncovered = KeySet.of(_encoded(keys, is_raw) for keys in asked.ranges)
+    uncovered = _encoded(asked, is_raw)
     covered: list[CoveredKeys] = []
     for (range_start_ts, is_compared), ranges in by_read_mode.items():
-        keys = _to_key_set(ranges)
+        keys = KeySet.of(brange.encoded_keys for brange in ranges)
         uncovered = uncovered - keys
         covered += (
             CoveredKeys(_raw(each, is_raw), range_start_ts, is_compared=is_compared)
@@ -75,9 +73,11 @@ def _marked(
     A range that is only partly outside `keys` is split first.
     """
     ranges: list[BackupRange] = []
-    for brange, own, near in _with_nearby_keys(plan.ranges, keys, is_raw):
-        parts = [(each, False) for each in (own & near).ranges]
-        parts += [(each, True) for each in (own - near).ranges]
+    encoded = _encoded(keys, is_raw)
+    for brange in plan.ranges:
+        inside = encoded.within(brange.encoded_keys)
+        parts = [(each, False) for each in inside.ranges]
+        parts += [(each, True) for each in (KeySet.of([brange.encoded_keys]) - inside).ranges]
         for each, is_outside in sorted(parts, key=lambda part: part[0].start_key):
             part = replace(brange, start_key=each.start_key, end_key=each.end_key)
             ranges.append(mark(part) if is_outside else part)
@@ -86,36 +86,13 @@ def _marked(
 
 def limited_to(plan: Plan, wanted: KeySet, is_raw: bool) -> Plan:
     """Return the plan, restricted to the raw user keys in `wanted`."""
+    encoded = _encoded(wanted, is_raw)
     ranges = (
         replace(brange, start_key=keys.start_key, end_key=keys.end_key)
-        for brange, own, near in _with_nearby_keys(plan.ranges, wanted, is_raw)
-        for keys in (own & near).ranges
+        for brange in plan.ranges
+        for keys in encoded.within(brange.encoded_keys).ranges
     )
-    encoded = KeySet.of(_encoded(keys, is_raw) for keys in wanted.ranges)
-    gaps = [gap for gap in plan.gaps if KeySet.of([KeyRange(gap.start_key, gap.end_key)]) & encoded]
-    return replace(plan, ranges=tuple(ranges), gaps=tuple(gaps))
-
-
-def _with_nearby_keys(
-    ranges: Iterable[BackupRange], keys: KeySet, is_raw: bool
-) -> Iterator[tuple[BackupRange, KeySet, KeySet]]:
-    """Yield each backup range with the part of `keys` that lies near it, for fast intersection.
-
-    Each item is (the range, the range as a KeySet, the nearby part of `keys`). The nearby part
-    includes everything in `keys` that overlaps the range. Both sets use the key encoding of Region
-    boundaries.
-    """
-    known = [_encoded(each, is_raw) for each in keys.ranges]
-    starts = [each.start_key for each in known]
-    for brange in ranges:
-        own = KeySet.of([KeyRange(brange.start_key, brange.end_key)])
-        first = max(0, bisect_right(starts, brange.start_key) - 1)
-        stop = bisect_left(starts, brange.end_key) if brange.end_key else len(starts)
-        yield brange, own, KeySet(tuple(known[first:stop]))
-
-
-def _to_key_set(ranges: Iterable[BackupRange]) -> KeySet:
-    return KeySet.of(KeyRange(brange.start_key, brange.end_key) for brange in ranges)
+    return replace(plan, ranges=tuple(ranges), gaps=tuple(filter(encoded.within, plan.gaps)))
 
 
 def _explain(plan: Plan, left: KeySet, is_raw: bool) -> Iterator[UncoveredKeys]:
@@ -138,11 +115,9 @@ def _explain(plan: Plan, left: KeySet, is_raw: bool) -> Iterator[UncoveredKeys]:
     yield from sorted(found, key=lambda each: each.keys.start_key)
 
 
+def _encoded(keys: KeySet, is_raw: bool) -> KeySet:
+    return KeySet.of(to_encoded_range(each, is_raw) for each in keys.ranges)
+
+
 def _raw(keys: KeyRange, is_raw: bool) -> KeyRange:
     return KeyRange(to_raw_key(keys.start_key, is_raw), to_raw_key(keys.end_key, is_raw))
-
-
-def _encoded(keys: KeyRange, is_raw: bool) -> KeyRange:
-    if is_raw:
-        return keys
-    return KeyRange(*(key and encode(key) for key in (keys.start_key, keys.end_key)))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.regions.check import Mismatch
 from bkctl.regions.plan import Plan, make_plan
 from bkctl.regions.region_map import whole_key_space
@@ -44,7 +44,7 @@ def refuse_doubtful(plan: Plan, assignment: Assignment) -> Iterator[Mismatch]:
     lost, uncertain = KeyReasons(assignment.lost), KeyReasons(assignment.uncertain)
     pieces = limited_to(plan, assignment.doubtful, plan.ranges[0].is_raw).ranges
     for piece in pieces:
-        keys = [KeyRange(piece.raw_start_key, piece.raw_end_key)]
+        keys = [piece.raw_keys]
         cause = (lost.of(keys) or uncertain.of(keys))[0]
         yield Mismatch(piece, CorruptionError.kind, f"{cause.reason}; {NO_REPLICA}")
 

@@ -196,7 +196,7 @@ class _Assigner:
         else:
             region_map = stores.regions.region_map
             ranges = make_plan(None, b"", b"", region_map, self._scope.has_plain_keys).ranges
-            covered = [KeyRange(each.raw_start_key, each.raw_end_key) for each in ranges]
+            covered = [each.raw_keys for each in ranges]
             gaps = ALL_KEYS - KeySet.of(covered)
             self._pieces = sorted((*covered, *gaps.ranges), key=lambda each: each.start_key)
             for brange, keys in zip(ranges, covered, strict=True):
@@ -306,11 +306,11 @@ class _Assigner:
         `doubt`, the reason why no replica is provably up to date.
         """
         left = keys
-        intact = {n: _minus(keys, self._lost_in[n], self._unsure_in[n]) for n in current}
+        intact = {n: keys - self._lost_in[n] - self._unsure_in[n] for n in current}
         # Prefer a replica that has lost no value here, since resolving a lock may need any value.
         for number in current:
             self._current[number] += intact[number].ranges
-            untouched = _minus(intact[number], self._touched_in[number])
+            untouched = intact[number] - self._touched_in[number]
             left -= self._take(left & untouched, number, selected)
         for number in current:
             left -= self._take(left & intact[number], number, selected)
@@ -330,7 +330,7 @@ class _Assigner:
         """
         is_several = len(self._stores.sources) > 1
         unlogged = self._unlogged & self._scope.asked if is_several else NO_KEYS
-        ranges = [keys for rest in self._rests for keys in _common(rest.keys, unlogged).ranges]
+        ranges = [keys for rest in self._rests for keys in (rest.keys & unlogged).ranges]
         ranges.sort(key=lambda each: each.start_key)
         ranked = (
             rank_stores(self._stores, ranges, self._scope, self._is_cancelled) if ranges else []
@@ -340,7 +340,7 @@ class _Assigner:
             for place in (n for keys in rest.keys.ranges for n in overlapping(pieces, keys)):
                 piece, order = ranked[place]
                 self._assign_rest(replace(rest, keys=KeySet((piece,))), order)
-            if others := _minus(rest.keys, unlogged):
+            if others := rest.keys - unlogged:
                 self._assign_rest(replace(rest, keys=others), None)
 
     def _assign_rest(self, rest: _Rest, order: Sequence[int] | None) -> None:
@@ -361,11 +361,11 @@ class _Assigner:
         replicas = [*((n, keys) for n in current), *self._other_replicas(keys, region_id)]
         if order is not None:
             replicas.sort(key=lambda each: order.index(each[0]))
-        whole = [(n, _minus(held, self._incomplete_in[n])) for n, held in replicas]
+        whole = [(n, held - self._incomplete_in[n]) for n, held in replicas]
         for number, held in (*whole, *replicas):
             if not left:
                 return
-            if taken := left & _minus(held, self._lost_in[number]):
+            if taken := left & (held - self._lost_in[number]):
                 left -= self._take(taken, number, rest.selected)
                 own = self._why_unsure[number].of(taken.ranges)
                 path = self._stores.sources[number].path
@@ -387,7 +387,7 @@ class _Assigner:
         for replica in self._replicas_near(keys):
             number, status, held = replica.number, replica.status, keys & replica.keys
             if status.trouble:  # Only its keys that are marked as uncertain can be read.
-                held = _common(held, self._unsure_in[number])
+                held &= self._unsure_in[number]
             if held:
                 found.append(((status.version, status.applied_to, -number), number, held))
         for _, number, held in sorted(found, key=lambda each: each[0], reverse=True):
@@ -396,7 +396,7 @@ class _Assigner:
             yield number, keys
         for number, statuses in enumerate(self._statuses):
             if region_id not in statuses:  # Its record of the Region may be what was lost.
-                yield number, _common(keys, self._unsure_in[number])
+                yield number, keys & self._unsure_in[number]
 
     def _replicas_near(self, keys: KeySet) -> Iterable[_Replica]:
         """Return the replicas that may hold some of `keys`, judging by Region boundaries alone."""
@@ -420,18 +420,6 @@ class _Assigner:
         except CorruptionError:
             return NO_KEYS  # The replica holds data of the other mode, RawKV or transactional.
         return KeySet.of([KeyRange(*bounds)])
-
-
-def _common(keys: KeySet, other: KeySet) -> KeySet:
-    """Return the keys that are in both sets, at a cost independent of the size of `other`."""
-    return KeySet.of(part for each in keys.ranges for part in other.within(each).ranges)
-
-
-def _minus(keys: KeySet, *others: KeySet) -> KeySet:
-    for other in others:
-        if other:
-            keys -= _common(keys, other)
-    return keys
 
 
 def _joined(ranges: Iterable[UncoveredKeys]) -> tuple[UncoveredKeys, ...]:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import KeySet
 from bkctl.raft.replica_choice import Choice, ReplicaCandidate
 from bkctl.raft.spread import is_identical
 from bkctl.regions.check import Mismatch, find_mismatches
@@ -167,11 +167,7 @@ def plan_reads(
 
 def _is_needed(failure: RangeFailure, asked: KeySet) -> bool:
     """Return whether a failed range must be reported; corruption outside `asked` need not be."""
-    return failure.kind != CorruptionError.kind or asked.meets(_raw_keys(failure.backup_range))
-
-
-def _raw_keys(brange: BackupRange) -> KeyRange:
-    return KeyRange(brange.raw_start_key, brange.raw_end_key)
+    return failure.kind != CorruptionError.kind or asked.meets(failure.backup_range.raw_keys)
 
 
 def _with_damage(read: ReadPlan, job: Reading, regions: Regions) -> ReadPlan:
@@ -302,7 +298,7 @@ def find_refused(
     found = find_raft_log_failures(plan, source.replica_statuses)
     if regions.assignment is not None:
         reported = regions.assignment.doubtful
-        found = [each for each in found if not reported.has(_raw_keys(each.backup_range))]
+        found = [each for each in found if not reported.has(each.backup_range.raw_keys)]
     if regions.region_map.origin == "pd" and source.has_region_records():
         found += find_mismatches(plan.ranges, source.region_records(), store_id)
     first = {mismatch.backup_range.start_key: mismatch for mismatch in reversed(found)}

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from bkctl.errors import CorruptionError
-from bkctl.keys import KeyRange
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 
 if TYPE_CHECKING:
@@ -41,7 +40,7 @@ def find_corruption_losses(
     for each in found.refused:
         if each.kind == CorruptionError.kind:
             brange = each.backup_range
-            keys = KeyRange(brange.raw_start_key, brange.raw_end_key)
+            keys = brange.raw_keys
             lost.append(UncoveredKeys(keys, brange.region.id, each.message))
         else:
             refused.append(each)

@@ -23,7 +23,7 @@ def find_raft_log_failures(plan: Plan, replica_statuses: Iterable[ReplicaStatus]
     These belong to Regions whose Raft log bkctl could not apply the way TiKV would. The result is
     in key order.
     """
-    ranges = [KeyRange(brange.start_key, brange.end_key) for brange in plan.ranges]
+    ranges = [brange.encoded_keys for brange in plan.ranges]
     troubles: dict[int, str] = {}
     for each in replica_statuses:
         if each.trouble:

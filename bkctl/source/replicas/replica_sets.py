@@ -52,7 +52,7 @@ class ReplicaSet(Struct, frozen=True):
     @property
     def keys(self) -> KeyRange:
         """The range as raw user keys."""
-        return KeyRange(self.brange.raw_start_key, self.brange.raw_end_key)
+        return self.brange.raw_keys
 
 
 def replica_sets(
@@ -86,7 +86,7 @@ def _by_damage(
 
     `damaged` has the damaged keys of each store.
     """
-    whole = KeyRange(brange.raw_start_key, brange.raw_end_key)
+    whole = brange.raw_keys
     pieces: dict[frozenset[int], KeySet] = {frozenset(): KeySet((whole,))}
     for view, keys in enumerate(damaged):
         if own := keys.within(whole):

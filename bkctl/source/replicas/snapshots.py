@@ -144,7 +144,7 @@ class SnapshotComparison:
         self._sizes = [Sizes(each.files, each.blobs) for each in reads]
         task = build_task(job, ReadPlan(plan, reads, Cover((), ())), output, staging)
         self._task = replace(task, decides_locks=False)
-        covered = KeySet.of(_keys(each) for each in plan.ranges if not job.scope.is_raw)
+        covered = KeySet.of(each.raw_keys for each in plan.ranges if not job.scope.is_raw)
         self._dropped = DroppedTables(job.stores.sources, job.scope.end_ts, covered)
 
     def screen(self, sets: Sequence[ReplicaSet]) -> Iterator[tuple[ReplicaSet, bool]]:
@@ -157,7 +157,10 @@ class SnapshotComparison:
                 joined.append((as_one(each), list(islice(members, len(members_of(each))))))
         answers = self._ask(Detail.RANGE, [(each, own[0].views) for each, own in joined])
         for brange, own in joined:
-            summaries, corrupt = answers.summaries[_keys(brange)], answers.corrupt[_keys(brange)]
+            summaries, corrupt = (
+                answers.summaries[brange.raw_keys],
+                answers.corrupt[brange.raw_keys],
+            )
             if len(summaries) + len(corrupt) == len(own[0].views):
                 agrees = not corrupt and len({e.chunks[0] for e in summaries.values()}) == 1
                 yield from ((each, agrees) for each in own)
@@ -194,7 +197,7 @@ class SnapshotComparison:
             for start, end in differing_spans(chunks, level, brange.data_end_key)
         )
         for batch in _batches(spans, _SPANS_AT_A_TIME):
-            kept = [each for each in batch if not self._dropped.has_all(_keys(each))]
+            kept = [each for each in batch if not self._dropped.has_all(each.raw_keys)]
             tally.has_dropped |= len(kept) < len(batch)
             answers = self._ask(Detail.KEYS, [(each, tuple(summaries)) for each in kept])
             if answers.interruption is not None:
@@ -202,7 +205,7 @@ class SnapshotComparison:
             for message in (e for own in answers.corrupt.values() for e in own.values()):
                 raise CorruptionError(message)
             for each in kept:
-                tally.add({n: own.keys for n, own in answers.summaries[_keys(each)].items()})
+                tally.add({n: own.keys for n, own in answers.summaries[each.raw_keys].items()})
         unequal = (view for view in others if all(chunks[view] != chunks[n] for n in level))
         differences = (*unreadable, *tally.differences())
         return RangeComparison(replicas, differences, tuple(unequal), tally.has_dropped)
@@ -235,15 +238,11 @@ class SnapshotComparison:
             elif failure.is_host_lost:
                 answers.interruption = ReaderLostError(message)
             elif failure.kind == CorruptionError.kind:
-                answers.corrupt[_keys(brange)][brange.view] = message
+                answers.corrupt[brange.raw_keys][brange.view] = message
             else:
                 error = failure.host_error or BkctlError
                 raise error(f"cannot compare the replicas of Region {brange.region.id}: {message}")
         return answers
-
-
-def _keys(brange: BackupRange) -> KeyRange:
-    return KeyRange(brange.raw_start_key, brange.raw_end_key)
 
 
 def _batches(items: Iterable[_T], size: int) -> Iterator[list[_T]]:

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import KeySet
 from bkctl.regions.check import NOT_LEADER
-from bkctl.regions.plan import BackupRange
 from bkctl.source.model.context import ReadPlan
 from bkctl.source.results import RangeFailure
 
@@ -22,7 +21,7 @@ _LOST = (
 def minority_keys(read: ReadPlan) -> KeySet:
     """Return the data keys that a plan reads without a quorum."""
     minority = set(read.minority)
-    return KeySet.of(_keys(each) for each in read.plan.ranges if each.region.id in minority)
+    return KeySet.of(each.data_keys for each in read.plan.ranges if each.region.id in minority)
 
 
 def refuse_lost_quorums(read: ReadPlan, reported: KeySet) -> ReadPlan:
@@ -34,10 +33,6 @@ def refuse_lost_quorums(read: ReadPlan, reported: KeySet) -> ReadPlan:
     lost = [
         RangeFailure(each, NOT_LEADER, _LOST)
         for each in read.ranges
-        if each.region.id in minority and not reported.has(_keys(each))
+        if each.region.id in minority and not reported.has(each.data_keys)
     ]
     return replace(read, refused=(*read.refused, *lost)) if lost else read
-
-
-def _keys(brange: BackupRange) -> KeyRange:
-    return KeyRange(brange.data_start_key, brange.data_end_key)

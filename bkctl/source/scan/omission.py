@@ -144,7 +144,7 @@ class _OmitFailedKeys:
             parts = () if self._rounds > _ROUNDS else tuple(_ranges_around_failed_key(failure))
             left += parts
             brange = failure.backup_range
-            keys = KeyRange(brange.raw_start_key, brange.raw_end_key)
+            keys = brange.raw_keys
             if parts and failure.raw_key is not None:
                 keys = KeyRange(failure.raw_key, failure.raw_key + b"\0")
             lost.append(UncoveredKeys(keys, brange.region.id, failure.message))

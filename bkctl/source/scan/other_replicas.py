@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import KeySet
 from bkctl.source.locks import Again
 from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan.retry import Remedy, ranges_of
@@ -38,7 +38,7 @@ class _OtherReplica(Struct):
             not self.is_used
             and failure.kind == CorruptionError.kind
             and brange.view != self.view
-            and self.keys.has(KeyRange(brange.raw_start_key, brange.raw_end_key))
+            and self.keys.has(brange.raw_keys)
         )
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:

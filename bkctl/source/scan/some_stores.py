@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
-from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -22,7 +20,6 @@ if TYPE_CHECKING:
     from bkctl.raft.regions import ClusterRegions
     from bkctl.raft.stores import Stores
     from bkctl.regions.plan import BackupRange
-    from bkctl.regions.region import Region
     from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.results import RangeFailure
@@ -31,7 +28,8 @@ if TYPE_CHECKING:
 def stores_of(first: Stores, brange: BackupRange) -> set[int]:
     """Return the indexes of the stores whose replicas were selected for the keys of a range."""
     chosen = first.regions
-    if chosen is None or not (regions := list(_regions_in(chosen, brange))):
+    bounds = brange.start_key, brange.end_key
+    if chosen is None or not (regions := list(chosen.region_map.within(*bounds))):
         return set(range(len(first.sources)))
     return {chosen.numbers.get(region.id, 0) for region in regions}
 
@@ -106,22 +104,6 @@ def _open_some(
 
 
 def _is_readable(chosen: ClusterRegions, brange: BackupRange) -> bool:
-    key = brange.start_key
-    for region in _regions_in(chosen, brange):
-        if region.start_key > key or region.id in chosen.refused:
-            return False
-        key = region.end_key
-        if not key or (brange.end_key and brange.end_key <= key):
-            return True
-    return False
-
-
-def _regions_in(chosen: ClusterRegions, brange: BackupRange) -> Iterator[Region]:
-    regions = chosen.region_map.regions
-    first = bisect_right(regions, brange.start_key, key=attrgetter("start_key")) - 1
-    for number in range(max(0, first), len(regions)):
-        region = regions[number]
-        if brange.end_key and region.start_key >= brange.end_key:
-            return
-        if not region.end_key or region.end_key > brange.start_key:
-            yield region
+    region_map, bounds = chosen.region_map, (brange.start_key, brange.end_key)
+    is_refused = any(region.id in chosen.refused for region in region_map.within(*bounds))
+    return not (is_refused or region_map.gaps(*bounds))

@@ -13,10 +13,11 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange
 from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key, with_raw_keys
 from bkctl.regions.region import Region
-from bkctl.regions.region_map import RegionGap, SkippedRegion
+from bkctl.regions.region_map import SkippedRegion
 from bkctl.ui.terminal.columns import (
     MIN_KEY_WIDTH,
     TextColumn,
@@ -77,7 +78,7 @@ class ClusterRow(Struct, frozen=True):
     refusal: tuple[str, str] | None
 
 
-def raw_gaps(gaps: Iterable[RegionGap], is_raw: bool) -> list[KeyRangeCell]:
+def raw_gaps(gaps: Iterable[KeyRange], is_raw: bool) -> list[KeyRangeCell]:
     """Convert the key ranges that no Region covers from encoded keys to raw user keys.
 
     `is_raw` is true for RawKV data. Raises CorruptionError if a key cannot be decoded.
