@@ -29,7 +29,7 @@ from bkctl.source.model.context import Reading, RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.replica_check import Difference, ReplicaCheck, name_stores
 from bkctl.source.plan.open_stores import RenewableStores, open_request
-from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.plan.replan import plan_and_check
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
 from bkctl.source.replicas.replica_sets import ReplicaSet, replica_sets
 from bkctl.source.replicas.snapshots import RangeComparison, SnapshotComparison
@@ -123,8 +123,8 @@ class _Rounds:
         with contextlib.ExitStack() as stack:
             opened = stack.enter_context(RenewableStores(opening))
             scope = request.scope.of_version(opened.stores.ident.api_version)
-            wanted = build_plan_input(request, scope, 0, context.is_cancelled)
-            regions, stores = plan_and_check(opened, wanted).regions, opened.stores
+            regions = plan_and_check(opened, request, scope, 0, context.is_cancelled).regions
+            stores = opened.stores
             is_live = any(source.is_live for source in stores.sources)
             narrows = not (is_live and self._unscreened)
             job = Reading(

@@ -25,7 +25,7 @@ from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.plan.build_plan import CheckedPlan, plan_reads
 from bkctl.source.plan.damaged_store import find_corruption_losses
 from bkctl.source.plan.open_stores import RenewableStores, open_request
-from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.plan.replan import plan_and_check
 from bkctl.source.scan.renewal import despite_releases, have_released, require_gc_held
 from bkctl.store.open_store import SourceOptions
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
@@ -83,8 +83,9 @@ class StoreSource:
 
         If that metadata contradicts the Region map, planning is repeated with new store snapshots.
         """
-        wanted = build_plan_input(self.request, scope, self.store_id, self.context.is_cancelled)
-        return plan_and_check(self._opened, wanted)
+        return plan_and_check(
+            self._opened, self.request, scope, self.store_id, self.context.is_cancelled
+        )
 
     def check_schemas(self) -> CheckedPlan:
         """Return the key ranges to read for TiDB's meta keys; this may take new snapshots."""

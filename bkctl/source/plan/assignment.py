@@ -60,7 +60,7 @@ class Assignment(Struct, frozen=True):
 
     - `stores`: the findings for the open stores, in their order, and then for the others.
     - `lost`, `uncertain`: the keys that no replica can supply intact, in key order.
-    - `with_quorum`, `without_quorum`: the IDs of the Regions with and without a Raft quorum.
+    - `without_quorum`: the IDs of the Regions without a Raft quorum.
     - `minority`: the Regions that would have no quorum even if the stores were undamaged.
     - `gaps`: the keys that no Region covers, although damage does not explain that.
     - `moved`: by store index, the keys that are read there instead of from the selected replica.
@@ -73,7 +73,6 @@ class Assignment(Struct, frozen=True):
     stores: tuple[StoreFindings, ...]
     lost: tuple[UncoveredKeys, ...] = ()
     uncertain: tuple[UncoveredKeys, ...] = ()
-    with_quorum: tuple[int, ...] = ()
     without_quorum: tuple[int, ...] = ()
     minority: tuple[int, ...] = ()
     gaps: KeySet = NO_KEYS
@@ -187,7 +186,6 @@ class _Assigner:
 
     def assign(self) -> Assignment:
         stores = self._stores
-        quorate: list[int] = []
         lacking: list[int] = []
         minority, settled = [], set()
         gaps = adopted = NO_KEYS
@@ -206,7 +204,8 @@ class _Assigner:
                     settled.add(choice.region_id)
                 elif not choice.has_majority:
                     minority.append(choice.region_id)
-                (lacking if doubt or choice.lacking else quorate).append(choice.region_id)
+                if doubt or choice.lacking:
+                    lacking.append(choice.region_id)
                 current = [] if doubt else self._current_replicas(choice)
                 selected = stores.regions.numbers.get(choice.region_id, 0)
                 self._assign(KeySet((keys,)), choice.region_id, selected, current, doubt)
@@ -216,7 +215,6 @@ class _Assigner:
             (*self._findings, *(StoreFindings(e.path, error=e.error) for e in stores.left_out)),
             disjoint_lost_keys(self._lost, ALL_KEYS),
             _joined(disjoint_lost_keys(self._uncertain, ALL_KEYS)),
-            tuple(quorate),
             tuple(lacking),
             tuple(minority),
             gaps - adopted,

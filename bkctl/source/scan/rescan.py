@@ -21,7 +21,7 @@ from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.source.model.context import Reading, RunContext
 from bkctl.source.plan.build_plan import plan_reads
 from bkctl.source.plan.open_stores import RenewableStores
-from bkctl.source.plan.replan import build_plan_input, plan_and_check
+from bkctl.source.plan.replan import plan_and_check
 from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan.lost_quorum import refuse_lost_quorums
@@ -75,9 +75,7 @@ class Rescan(Struct):
             except UsageError as e:
                 # The GC safe point passed the backup timestamp during the wait for locks.
                 return RunResult(failures=[RangeFailure(each, "other", str(e)) for each in ranges])
-            found = plan_and_check(
-                opened, build_plan_input(job.request, job.scope, job.store_id, cancelled)
-            )
+            found = plan_and_check(opened, job.request, job.scope, job.store_id, cancelled)
             if job.split_factor:
                 require_gc_held(job, opened.stores)
             # Only the first snapshots were checked for changes that timestamps do not show.

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, ShortageError
 from bkctl.mvcc.format.lock import BlockedError, DecidedLock
@@ -28,7 +29,6 @@ from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.source.worker.chain_view import ChainView
 from bkctl.source.worker.key_routes import Routes
 from bkctl.source.worker.messages import (
-    Omitted,
     RangeAdvanced,
     RangeDone,
     RangeFailed,
@@ -162,19 +162,24 @@ _ending: list[JobRun] = []
 
 
 class _Scanned(Struct, frozen=True):
-    """A scanned range and its files, which may still be uploading."""
+    """A scanned range and its files, which may still be uploading.
 
-    number: int
+    `done` is the event to report once they are saved, without the files and the durations.
+    """
+
     brange: BackupRange
     files: list[PendingFile]
-    decided: list[DecidedLock]
+    done: RangeDone
+    newest_ts: int
     snapshot_seconds: float
     scan_seconds: float
-    is_unchanged: bool = False
-    content: bytes = b""
-    summarized: tuple[int, int] = (0, 0)
-    omitted: Omitted | None = None
-    newest_ts: int = 0
+
+    def result_event(self, outcome: Outcome) -> RangeDone | RangeFailed:
+        """Return the event that ends the range, given the `outcome` of saving its files."""
+        if isinstance(outcome, (BkctlError, OSError, MemoryError)):
+            return _failure(self.done.number, outcome, "storage")
+        seconds = PhaseSeconds(self.snapshot_seconds, self.scan_seconds, outcome.seconds)
+        return replace(self.done, files=outcome.files, seconds=seconds)
 
 
 def _record(
@@ -196,11 +201,11 @@ def _record(
             one.brange.raw_start_key,
             one.brange.raw_end_key,
             files,
-            tuple(one.decided),
+            one.done.decided_locks,
             one.brange.as_of,
-            is_unchanged=one.is_unchanged,
-            content=one.content,
-            takes_all=one.brange.takes_all and not one.is_unchanged,
+            is_unchanged=one.done.is_unchanged,
+            content=one.done.content,
+            takes_all=one.brange.takes_all and not one.done.is_unchanged,
             newest_ts=one.newest_ts,
         )
         for one, files in ((scanned[place], files) for place, files in saved)
@@ -318,30 +323,24 @@ class JobRun:
                 if isinstance(database, ChainView):
                     write = partial(database.checked, brange, write, saver)
                 files = write()
-        except BkctlError as e:
-            if isinstance(e, CancelledError):
-                raise
-            self._emit(_failure(number, e))
-        except (OSError, MemoryError) as e:
+        except CancelledError:
+            raise
+        except (BkctlError, OSError, MemoryError) as e:
             self._emit(_failure(number, e))
         else:
             scanned = time.monotonic()
             seconds = opened - started_at, scanned - opened
             self._since = self._since if self._scanned else started_at
-            self._scanned.append(
-                _Scanned(
-                    number,
-                    brange,
-                    files,
-                    summarize_locks(decided, _opened.lock_counts),
-                    *seconds,
-                    is_unchanged=is_unchanged,
-                    content=self._ranges.content,
-                    summarized=self._ranges.summarized,
-                    omitted=self._ranges.omitted,
-                    newest_ts=self._ranges.newest_ts,
-                )
+            done = RangeDone(
+                number,
+                (),
+                tuple(summarize_locks(decided, _opened.lock_counts)),
+                is_unchanged=is_unchanged,
+                content=self._ranges.content,
+                summarized=self._ranges.summarized,
+                omitted=self._ranges.omitted,
             )
+            self._scanned.append(_Scanned(brange, files, done, self._ranges.newest_ts, *seconds))
             if len(self._scanned) >= _SHARED_RANGES or scanned - self._since >= _REPORT_SECONDS:
                 self._save()
         self.report_saved(wait=False)
@@ -369,7 +368,7 @@ class JobRun:
                 outcomes = heartbeat.result_of(pending)
             except (BkctlError, OSError, MemoryError) as e:  # writing the checkpoints failed
                 outcomes = [e] * len(scanned)
-            ends = tuple(map(_build_result_event, scanned, outcomes))
+            ends = tuple(map(_Scanned.result_event, scanned, outcomes))
             self._emit(RangesEnded(ends, self._ranges.newest_ts))
 
     def _advance(self, number: int) -> Advance:
@@ -406,22 +405,6 @@ def _failure(
         return RangeFailed(number, error.kind, str(error), error.raw_key, is_shortage, lock)
     is_shortage = shortage_from_error(error) is not None
     return RangeFailed(number, system_kind, describe_failure(error), None, is_shortage)
-
-
-def _build_result_event(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
-    if isinstance(outcome, (BkctlError, OSError, MemoryError)):
-        return _failure(one.number, outcome, "storage")
-    seconds = PhaseSeconds(one.snapshot_seconds, one.scan_seconds, outcome.seconds)
-    return RangeDone(
-        one.number,
-        outcome.files,
-        tuple(one.decided),
-        seconds,
-        is_unchanged=one.is_unchanged,
-        content=one.content,
-        omitted=one.omitted,
-        summarized=one.summarized,
-    )
 
 
 def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRun:

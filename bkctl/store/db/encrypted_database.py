@@ -14,7 +14,6 @@ from weakref import WeakSet
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.host_errors import read_failure
-from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.db.database import Database
 from bkctl.store.db.encrypted_fallback_scan import MemoryScan
 from bkctl.store.scan.batch_scan import ColumnScan, ScanReaders
@@ -86,12 +85,6 @@ class EncryptedDatabase(Database):
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> RecordScan:
         return _ColumnRecords(self.scan_columns(family, lower, upper))
-
-    def scan_columns(
-        self, family: str, lower: bytes, upper: bytes, suffixes: Suffixes | None = None
-    ) -> ColumnScan:
-        hidden = self._hidden_in(family)
-        return ColumnScan(family, lower, upper, self._readers(family, upper), suffixes, hidden)
 
     def _readers(self, family: str, upper: bytes) -> ScanReaders:
         def fall_back(start: bytes, why: BkctlError | OSError) -> RecordScan:

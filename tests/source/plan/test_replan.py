@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,8 +19,12 @@ from bkctl.regions.local_state import PeerState, encode_region_local_state, regi
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.source.model.key_coverage import compute_coverage
+from bkctl.source.model.request import SourceRequest
+from bkctl.source.model.scope import Scope
+from bkctl.source.plan import replan
 from bkctl.source.plan.build_plan import CheckedPlan
-from bkctl.source.plan.replan import PlanInput, plan_and_check
+from bkctl.source.plan.replan import plan_and_check
+from bkctl.store.open_store import SourceOptions
 from tests.support.soak import rounds
 
 ROUNDS = rounds(600, soak=50_000)
@@ -185,9 +190,21 @@ def in_turn(maps: list[RegionMap]) -> Any:
     return lambda source: ((left.pop(0) if len(left) > 1 else left[0]), [])
 
 
+@pytest.fixture(autouse=True)
+def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replan, "_PAUSE_SECONDS", 0)
+
+
+def _planned(opened: Any, load: Any, *, asks_pd: bool) -> CheckedPlan:
+    scope = Scope(1, is_raw=True)
+    request = SourceRequest(
+        source=SourceOptions(Path()), load_regions=load, scope=scope, asks_pd=asks_pd
+    )
+    return plan_and_check(opened, request, scope, OWN, lambda: False)
+
+
 def settled(opened: Any, maps: list[RegionMap], *, asks_pd: bool = True) -> CheckedPlan:
-    wanted = PlanInput(in_turn(maps), (b"", b""), OWN, True, asks_pd, pause=lambda seconds: None)
-    return plan_and_check(opened, wanted)
+    return _planned(opened, in_turn(maps), asks_pd=asks_pd)
 
 
 def _listed(world: World, first: int, last: int) -> RegionMap:
@@ -324,7 +341,7 @@ def test_static_map_is_reloaded_once_before_store_metadata_is_used() -> None:
         return RegionMap.build([OLD]), []
 
     opened: Any = Moving([Store(((LEFT, RIGHT), ()), is_live=False)])
-    found = plan_and_check(opened, PlanInput(load, (b"", b""), OWN, True))
+    found = _planned(opened, load, asks_pd=False)
     assert (len(reads), found.refused, len(found.plan.ranges)) == (2, (), 2)
     assert len(found.notes) == 1
 
