@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from bkctl.keys import KeyRange
 from bkctl.mvcc.scan.lock_watch import LockWatch
-from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest
 from bkctl.raft.open_store import OpenStore
@@ -25,7 +24,7 @@ from bkctl.source.worker.key_routes import NAME as ROUTES
 from bkctl.source.worker.key_routes import encode_routes
 from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.store.open_store import SourceOptions
-from bkctl.store.snapshot.probe_process import reader_death_error
+from bkctl.store.snapshot.probe_process import ask_reader
 
 
 def run_range_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
@@ -60,13 +59,8 @@ def has_store_files(path: Path) -> bool:
 
 def list_undecided_keys(job: RangeJob, is_cancelled: Callable[[], bool]) -> list[KeyRange]:
     """Return the keys in the job's ranges whose locks cannot be resolved, from a subprocess."""
-    helper = Helper(_lock_finder, "salvage", is_cancelled)
-    try:
-        return [keys for batch in helper.ask(job) for keys in batch]
-    except HelperDiedError as e:
-        raise reader_death_error(job.task.views[job.ranges[0][1].view].source, e) from None
-    finally:
-        helper.close()
+    source = job.task.views[job.ranges[0][1].view].source
+    return [keys for batch in ask_reader(_lock_finder, job, source, is_cancelled) for keys in batch]
 
 
 def _lock_finder() -> Callable[[RangeJob], Iterator[list[KeyRange]]]:

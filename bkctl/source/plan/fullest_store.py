@@ -16,9 +16,8 @@ from typing import TYPE_CHECKING
 
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.check.lost_keys import raw_keys_between
-from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.regions.spans import keys_span
-from bkctl.store.snapshot.probe_process import reader_death_error
+from bkctl.store.snapshot.probe_process import ask_reader
 
 if TYPE_CHECKING:
     from bkctl.mvcc.check.known_keys import CountKeys, KnownKeyCount
@@ -100,15 +99,8 @@ def _count(
         return [KnownKeyCount()] * len(pieces)
     spans = tuple(keys_span(each, scope.has_plain_keys) for each in pieces)
     raw_family = scope.family if scope.is_raw else ""
-    helper = Helper(_counter, "salvage", is_cancelled)
-    try:
-        return list(
-            helper.ask(CountKeys(source.db_dir, source.path, spans, scope.end_ts, raw_family))
-        )
-    except HelperDiedError as e:
-        raise reader_death_error(source.path, e) from None
-    finally:
-        helper.close()
+    request = CountKeys(source.db_dir, source.path, spans, scope.end_ts, raw_family)
+    return list(ask_reader(_counter, request, source.path, is_cancelled))
 
 
 def _counter() -> Callable[[CountKeys], Iterator[KnownKeyCount]]:

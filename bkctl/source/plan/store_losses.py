@@ -10,12 +10,11 @@ from msgspec.structs import replace
 
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.check.lost_keys import raw_keys_between
-from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.regions.spans import keys_span
 from bkctl.repository.backupmeta.covered_keys import KeyReasons, UncoveredKeys, disjoint_lost_keys
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.damage import ALL_DATA
-from bkctl.store.snapshot.probe_process import reader_death_error
+from bkctl.store.snapshot.probe_process import ask_reader
 
 if TYPE_CHECKING:
     from bkctl.mvcc.check.lost_values import LostValues
@@ -152,17 +151,11 @@ def _find_values(
         is_plain,
     )
     reasons = KeyReasons(disjoint_lost_keys(tuple(_as_raw(lost, scope)), ALL_KEYS))
-    helper = Helper(_finder, "salvage", is_cancelled)
-    try:
-        for batch in helper.ask(asked):
-            for found in batch:
-                causes = reasons.of([found])
-                why = causes[0].reason if causes else "the key's value cannot be read"
-                yield UncoveredKeys(found, 0, why)
-    except HelperDiedError as e:
-        raise reader_death_error(source.path, e) from None
-    finally:
-        helper.close()
+    for batch in ask_reader(_finder, asked, source.path, is_cancelled):
+        for found in batch:
+            causes = reasons.of([found])
+            why = causes[0].reason if causes else "the key's value cannot be read"
+            yield UncoveredKeys(found, 0, why)
 
 
 def _finder() -> Callable[[LostValues], Iterator[list[KeyRange]]]:

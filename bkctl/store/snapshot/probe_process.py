@@ -7,8 +7,9 @@ error that names the store.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from msgspec import Struct
 
@@ -26,6 +27,8 @@ _BATCH_RECORDS = 1024
 _BATCH_BYTES = 1 << 20
 # A store's metadata records are a few hundred bytes, plus Region keys of a few KiB.
 _MAX_VALUE = 1 << 20
+_Request = TypeVar("_Request")
+_Answer = TypeVar("_Answer")
 
 
 class StoreFacts(Struct, frozen=True):
@@ -44,43 +47,6 @@ class StoreFacts(Struct, frozen=True):
     has_regions: bool
 
 
-class _SnapshotRequest(Struct, frozen=True):
-    """The base class of requests to the subprocess that queries a store snapshot.
-
-    `db_dir` is the snapshot directory. `source` is the store's path, which is shown in messages.
-    """
-
-    db_dir: Path
-    source: Path
-
-
-class _AskFacts(_SnapshotRequest, frozen=True):
-    """A request for a store snapshot's column families, last sequence number and identity."""
-
-
-class _AskRecords(_SnapshotRequest, frozen=True):
-    """A request for the metadata records (at most 1 MiB each) in a key range of a column family."""
-
-    family: str
-    lower: bytes
-    upper: bytes
-
-
-class _AskMissing(_SnapshotRequest, frozen=True):
-    """A request for those of `keys` that do not exist in a column family."""
-
-    family: str
-    keys: tuple[bytes, ...]
-
-
-class _AskSize(_SnapshotRequest, frozen=True):
-    """A request for the total size of the keys and values in a key range of a column family."""
-
-    family: str
-    lower: bytes
-    upper: bytes
-
-
 class SnapshotInspector:
     """Queries one store snapshot through a subprocess that runs until `close`."""
 
@@ -96,7 +62,7 @@ class SnapshotInspector:
         Raise CorruptionError if the snapshot is corrupt.
         """
         self._db_dir, self._source = db_dir, source
-        (facts,) = self._ask(_AskFacts(db_dir, source))
+        (facts,) = self._ask(_RequestHandler.facts)
         return cast("StoreFacts", facts)
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -104,17 +70,17 @@ class SnapshotInspector:
 
         Raise CorruptionError if the data is corrupt or a record is larger than 1 MiB.
         """
-        for batch in self._ask(_AskRecords(self._db_dir, self._source, family, lower, upper)):
+        for batch in self._ask(_RequestHandler.records, family, lower, upper):
             yield from batch
 
     def missing(self, family: str, keys: Sequence[bytes]) -> tuple[bytes, ...]:
         """Return those of `keys` that do not exist in a column family."""
-        (found,) = self._ask(_AskMissing(self._db_dir, self._source, family, tuple(keys)))
+        (found,) = self._ask(_RequestHandler.missing, family, tuple(keys))
         return cast("tuple[bytes, ...]", found)
 
     def size(self, family: str, lower: bytes, upper: bytes) -> int:
         """Scan a column family in `[lower, upper)`, and return the bytes of its keys and values."""
-        return sum(self._ask(_AskSize(self._db_dir, self._source, family, lower, upper)))
+        return sum(self._ask(_RequestHandler.size, family, lower, upper))
 
     def rest(self) -> None:
         """Stop the subprocess without waiting; a later query starts a new one."""
@@ -124,9 +90,10 @@ class SnapshotInspector:
         """Stop the subprocess; safe to call twice."""
         self._helper.close()
 
-    def _ask(self, request: Any) -> Iterator[Any]:
+    def _ask(self, query: Callable[..., Iterator[Any]], *args: object) -> Iterator[Any]:
+        """Call a method of `_RequestHandler` in the subprocess, and yield its answers."""
         try:
-            yield from self._helper.ask(request)
+            yield from self._helper.ask((self._db_dir, self._source, query, args))
         except HelperDiedError as e:
             raise reader_death_error(self._source, e) from None
 
@@ -147,6 +114,23 @@ def reader_death_error(source: Path, death: HelperDiedError) -> BkctlError:
     )
 
 
+def ask_reader(
+    make: Callable[[], Callable[[_Request], Iterator[_Answer]]],
+    request: _Request,
+    source: Path,
+    is_cancelled: Callable[[], bool],
+) -> Iterator[_Answer]:
+    """Yield the answers to one request about the damaged store `source`, from a new subprocess.
+
+    `make` is called in that subprocess, and returns the function that handles the request.
+    """
+    with closing(Helper(make, "salvage", is_cancelled)) as helper:
+        try:
+            yield from helper.ask(request)
+        except HelperDiedError as e:
+            raise reader_death_error(source, e) from None
+
+
 def _has_regions(database: Database) -> bool:
     if "raft" not in database.families:
         return False
@@ -156,49 +140,56 @@ def _has_regions(database: Database) -> bool:
 class _RequestHandler:
     """Handles requests inside the subprocess, keeping the most recently queried snapshot open."""
 
+    _database: Database
+    _source: Path
+
     def __init__(self) -> None:
         from bkctl.store.db.open_database import open_database
 
         self._open = open_database
-        self._snapshot: _SnapshotRequest | None = None
-        self._database: Database | None = None
+        self._db_dir: Path | None = None
 
-    def __call__(self, request: _AskFacts | _AskRecords | _AskMissing | _AskSize) -> Iterator[Any]:
-        database = self._opened(_SnapshotRequest(request.db_dir, request.source))
-        if isinstance(request, _AskRecords):
-            database.require(request.family)
-            scan = database.scan(request.family, request.lower, request.upper)
-            while records := scan.take_bounded(_BATCH_RECORDS, _BATCH_BYTES):
-                for key, value in records:
-                    self._check_size(request.family, key, value)
-                yield records
-        elif isinstance(request, _AskSize):
-            columns = database.scan_columns(request.family, request.lower, request.upper)
-            while (read := columns.take()) is not None:
-                yield sum(int(each.lengths.sum()) for each in read)
-        elif isinstance(request, _AskMissing):
-            family = request.family
-            yield tuple(key for key in request.keys if not database.has(family, key))
-        else:
-            ident = database.get("default", IDENT_KEY)
-            if ident is not None:
-                self._check_size("default", IDENT_KEY, ident)
-            yield StoreFacts(
-                database.families, database.last_sequence, ident, _has_regions(database)
-            )
-
-    def _opened(self, snapshot: _SnapshotRequest) -> Database:
-        if self._database is None or self._snapshot != snapshot:
-            if self._database is not None:
+    def __call__(
+        self, request: tuple[Path, Path, Callable[..., Iterator[Any]], tuple[object, ...]]
+    ) -> Iterator[Any]:
+        db_dir, source, query, args = request
+        if self._db_dir != db_dir or self._source != source:
+            if self._db_dir is not None:
                 self._database.close()
-            self._database, self._snapshot = self._open(snapshot.db_dir, snapshot.source), snapshot
-        return self._database
+            self._database, self._db_dir, self._source = self._open(db_dir, source), db_dir, source
+        return query(self, *args)
+
+    def facts(self) -> Iterator[StoreFacts]:
+        """Yield the snapshot's column families, last sequence number and identity."""
+        database = self._database
+        ident = database.get("default", IDENT_KEY)
+        if ident is not None:
+            self._check_size("default", IDENT_KEY, ident)
+        yield StoreFacts(database.families, database.last_sequence, ident, _has_regions(database))
+
+    def records(self, family: str, lower: bytes, upper: bytes) -> Iterator[object]:
+        """Yield batches of the metadata records (at most 1 MiB each) in a key range."""
+        self._database.require(family)
+        scan = self._database.scan(family, lower, upper)
+        while records := scan.take_bounded(_BATCH_RECORDS, _BATCH_BYTES):
+            for key, value in records:
+                self._check_size(family, key, value)
+            yield records
+
+    def missing(self, family: str, keys: Sequence[bytes]) -> Iterator[tuple[bytes, ...]]:
+        """Yield one tuple with those of `keys` that do not exist in a column family."""
+        yield tuple(key for key in keys if not self._database.has(family, key))
+
+    def size(self, family: str, lower: bytes, upper: bytes) -> Iterator[int]:
+        """Yield the size of the keys and values of each batch in a key range."""
+        columns = self._database.scan_columns(family, lower, upper)
+        while (read := columns.take()) is not None:
+            yield sum(int(each.lengths.sum()) for each in read)
 
     def _check_size(self, family: str, key: bytes, value: bytes) -> None:
         if len(key) + len(value) > _MAX_VALUE:
-            assert self._snapshot is not None
             raise CorruptionError(
-                f"{self._snapshot.source}: the store's metadata is corrupt: a record of "
+                f"{self._source}: the store's metadata is corrupt: a record of "
                 f"{len(value)} bytes under the key {key[:32].hex().upper()} of column family "
                 f"{family} is too large to be a metadata record"
             )
