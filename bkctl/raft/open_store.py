@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -12,6 +12,8 @@ from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage
 from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 from bkctl.store.titan.manifest import BlobFileMeta
+
+_T = TypeVar("_T")
 
 
 class OpenStore(Protocol):
@@ -57,6 +59,9 @@ class OpenStore(Protocol):
     @property
     def lineage(self) -> Lineage | None:
         """The history of the store's SST files up to the snapshot, or None if it is unavailable."""
+
+    def run_on_host(self, function: Callable[..., _T], *args: object) -> _T:
+        """Call a picklable function with the snapshot and `args`, on the store's machine."""
 
     def live_files(self) -> tuple[LiveFile, ...]:
         """Return the SST files of the store snapshot."""

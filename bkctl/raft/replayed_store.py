@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 from bkctl.errors import DamagedStoreError
 from bkctl.keys import NO_KEYS, KeySet
@@ -19,6 +20,8 @@ from bkctl.store.datadir.damage import ALL_DATA, region_data_keys
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.snapshot.removed_files import affected_keys, doubts, refusal
+
+_T = TypeVar("_T")
 
 
 class RaftSource(Source):
@@ -88,6 +91,9 @@ class RaftSource(Source):
                 f"{self.path}: {LOST_WAL}, and TiKV would refuse to start; the missing writes "
                 "were restored from compacted entries that are still on disk"
             )
+
+    def run_on_host(self, function: Callable[..., _T], *args: object) -> _T:
+        return function(self, *args)
 
     def held_keys(self, *, only_applied: bool = False) -> KeySet:
         """Return the data keys of which the store has a replica.

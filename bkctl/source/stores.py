@@ -133,7 +133,7 @@ class StoreSource:
         if self._is_renewed:
             require_gc_held(job, self.stores, is_claimed=False)
         found, lost = find_corruption_losses(job, found)
-        return plan_reads(job, found, self.context.executor.find_changes, (*lost, *self._omitted))
+        return plan_reads(job, found, (*lost, *self._omitted))
 
 
 @contextlib.contextmanager

@@ -227,7 +227,7 @@ def _plan_stores(
     if needs_schemas and (keys := _read_tables(source, found, choose)) is not None:
         plan = limited_to(plan, keys, plain)
     if scope.start_ts and not scope.is_raw and not read_all:
-        plan = plan_changes(plan, stores, scope.start_ts, scope.end_ts, source.context.executor)
+        plan = plan_changes(plan, stores, scope.start_ts, scope.end_ts)
     return _PlanOutput(plan, list(found.refused), plain, stores.replica_statuses, stores.chosen())
 
 

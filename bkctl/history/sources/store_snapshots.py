@@ -40,8 +40,8 @@ class StoreSnapshots:
         )
         read = self.plan = source.plan(job, found)
         self._ranges = sorted(read.ranges, key=attrgetter("start_key"))
-        usable, executor = replace(read.plan, ranges=tuple(self._ranges)), source.context.executor
-        self._changed = plan_changes(usable, job.stores, scope.start_ts, MAX_TS, executor).ranges
+        usable = replace(read.plan, ranges=tuple(self._ranges))
+        self._changed = plan_changes(usable, job.stores, scope.start_ts, MAX_TS).ranges
         self._sizes = [Sizes(each.files, each.blobs) for each in read.reads]
 
     @property

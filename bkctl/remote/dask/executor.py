@@ -41,7 +41,6 @@ from bkctl.remote.dask.sent_jobs import SentJobs, adapted
 from bkctl.remote.dask.store import WorkerStore
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.lost_readers import ReaderLostError
-from bkctl.source.dispatch.unchanged_files import Changes
 from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions
@@ -188,12 +187,6 @@ class DaskExecutor:
 
     def dismiss(self) -> None:
         """Do nothing: the remote backup processes exit when their stores are closed."""
-
-    def find_changes(
-        self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
-    ) -> Changes:
-        assert isinstance(source, RemoteSource)
-        return source.find_changes(ranges, start_ts, end_ts)
 
     def route_locks(
         self,

@@ -15,7 +15,6 @@ from bkctl.process.files.access import lets_group_read
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.raft_log.excerpt import Excerpt, LogEnd
 from bkctl.raft.replica_choice import Choice
-from bkctl.regions.plan import BackupRange
 from bkctl.remote.dask import bridge
 from bkctl.remote.dask.cluster_file import ClusterStore
 from bkctl.remote.dask.messages import Parcel, Question, Refused
@@ -23,12 +22,11 @@ from bkctl.remote.dask.scheduler import DaskWorker, Scheduler, WorkerLostError
 from bkctl.remote.dask.store import RemoteStoreFacts, WorkerStore
 from bkctl.source.dispatch.executor import NotTheStoreError, StoreJob
 from bkctl.source.dispatch.lost_readers import ReaderLostError
-from bkctl.source.dispatch.unchanged_files import Changes
 from bkctl.source.worker.messages import RangeJob
 from bkctl.store.datadir.column_families import require_families
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
-from bkctl.store.open_store import SourceOptions
+from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 
 _CLOSING_SECONDS = 30.0
@@ -236,6 +234,10 @@ class RemoteSource:
                 self.apply(decided)
         self.finish()
 
+    def run_on_host(self, function: Callable[..., _T], *args: object) -> _T:
+        result: _T = self.agent.ask(WorkerStore.run_on_host, function, *args)
+        return result
+
     def live_files(self) -> tuple[LiveFile, ...]:
         return self._facts.live_files
 
@@ -263,7 +265,7 @@ class RemoteSource:
     def held_back_bytes(self) -> int:
         """Return the size of the deleted files that the agent keeps open; 0 if it cannot answer."""
         try:
-            return self.agent.ask(WorkerStore.held_back_bytes)
+            return self.run_on_host(Source.held_back_bytes)
         except (WorkerDiedError, CancelledError):
             # The run's outcome is already decided, and must still be reported.
             return 0
@@ -277,17 +279,14 @@ class RemoteSource:
         if not self.is_live or self._is_lost:
             return None
         try:
-            return self.agent.ask(WorkerStore.keep_only, needs)
+            return self.run_on_host(Source.keep_only, needs)
         except (WorkerDiedError, CancelledError):
             # The executor reports that, and a lost agent holds no files.
             self._is_lost = True
             return None
 
     def without(self, files: Iterable[LiveFile]) -> Path:
-        return self.agent.ask(WorkerStore.without, tuple(files))
-
-    def find_changes(self, ranges: Sequence[BackupRange], start_ts: int, end_ts: int) -> Changes:
-        return self.agent.ask(WorkerStore.find_changes, tuple(ranges), start_ts, end_ts)
+        return self.run_on_host(Source.without, tuple(files))
 
     def blocking_locks(
         self, spans: Sequence[tuple[bytes, bytes]], end_ts: int

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -21,17 +21,13 @@ from bkctl.raft.raft_apply.replayer import RaftReplayer
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.salvaged_stores import Inspection, open_alone, require_region_records
-from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch import unchanged_files as changes
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.local_executor import check_store, has_store_files, list_undecided_keys
-from bkctl.source.dispatch.unchanged_files import Changes
 from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.storage.url import RELAY
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
-from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 from bkctl.store.titan.manifest import BlobFileMeta
 
 if TYPE_CHECKING:
@@ -112,6 +108,9 @@ class WorkerStore:
 
     def has_store_files(self, path: Path) -> bool:
         return has_store_files(path)
+
+    def run_on_host(self, function: Callable[..., Any], *args: Any) -> Any:
+        return function(self._source, *args)
 
     def inspect(self, inspection: Inspection[Any]) -> Any:
         return inspection(self._source, self._is_cancelled)
@@ -194,12 +193,6 @@ class WorkerStore:
     def records(self, family: str, lower: bytes, upper: bytes) -> list[tuple[bytes, bytes]]:
         return list(self._source.records(family, lower, upper))
 
-    def held_back_bytes(self) -> int:
-        return self._source.held_back_bytes()
-
-    def keep_only(self, needs: Needs) -> ReleaseCause | None:
-        return self._source.keep_only(needs)
-
     def watch_locks(self) -> None:
         """Start to watch for transaction locks that TiKV has released since the store snapshot."""
         self._watch = LockWatch(self._source.options, self._source.mark)
@@ -207,12 +200,6 @@ class WorkerStore:
 
     def look_at_locks(self, query: LockQuery) -> LockNews:
         return self._watch.look(query)
-
-    def without(self, files: Iterable[LiveFile]) -> Path:
-        return self._source.without(files)
-
-    def find_changes(self, ranges: Sequence[BackupRange], start_ts: int, end_ts: int) -> Changes:
-        return changes.find_changes(self._source, ranges, start_ts, end_ts)
 
     def blocking_locks(
         self, spans: Sequence[tuple[bytes, bytes]], end_ts: int

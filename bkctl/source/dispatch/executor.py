@@ -19,7 +19,6 @@ from bkctl.process.job_loop import Runner
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch.unchanged_files import Changes
 from bkctl.source.worker.messages import ScanTask
 from bkctl.store.open_store import SourceOptions
 
@@ -106,11 +105,6 @@ class Executor(Workers, Protocol):
 
     def watch_locks(self, source: OpenStore) -> StoreLockWatch:
         """Return a watcher that detects when the transaction locks in a snapshot are released."""
-
-    def find_changes(
-        self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
-    ) -> Changes:
-        """Find the ranges and SST files of a store that can have commits in (start_ts, end_ts]."""
 
     def route_locks(
         self,

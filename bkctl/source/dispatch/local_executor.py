@@ -18,7 +18,6 @@ from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.salvaged_stores import open_salvaged_stores
 from bkctl.raft.stores import Elect, Stores, open_stores
 from bkctl.regions.plan import BackupRange
-from bkctl.source.dispatch.unchanged_files import Changes, find_changes_here
 from bkctl.source.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.source.worker.key_routes import NAME as ROUTES
 from bkctl.source.worker.key_routes import encode_routes
@@ -152,11 +151,6 @@ class LocalExecutor:
     def watch_locks(self, source: OpenStore) -> LockWatch:
         assert isinstance(source, RaftSource)
         return LockWatch(source.options, source.mark)
-
-    def find_changes(
-        self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
-    ) -> Changes:
-        return find_changes_here(source, ranges, start_ts, end_ts)
 
     def jobs_in(self, view: int) -> int:
         return self._jobs

@@ -12,7 +12,7 @@ A range is skipped if it overlaps no changed file and cannot contain a transacti
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -90,30 +90,14 @@ def _needs_full_scan(brange: BackupRange) -> bool:
     return brange.takes_all or brange.is_compared
 
 
-FindChanges = Callable[[OpenStore, Sequence[BackupRange], int, int], Changes]
-"""A function like `find_changes` that also works for a store on another machine."""
-
-
-def find_changes_here(
-    source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
-) -> Changes:
-    """Find a local store's SST files and key ranges that can have commits in the time range."""
-    assert isinstance(source, Source)
-    return find_changes(source, ranges, start_ts, end_ts)
-
-
 def without_unchanged(
-    plan: Plan,
-    source: OpenStore,
-    start_ts: int,
-    end_ts: int,
-    find: FindChanges = find_changes_here,
+    plan: Plan, source: OpenStore, start_ts: int, end_ts: int
 ) -> tuple[Plan, tuple[LiveFile, ...]]:
     """Remove from an incremental backup's plan the key ranges that cannot have changed.
 
     Return the reduced plan, and the SST files that need not be read.
     """
-    changes = find(source, plan.ranges, start_ts, end_ts)
+    changes = source.run_on_host(find_changes, plan.ranges, start_ts, end_ts)
     skipped = (*plan.skipped, *changes.skipped)
     plan = replace(plan, ranges=changes.ranges, skipped=skipped, unchanged=changes.unchanged)
     return plan, changes.unread

@@ -27,8 +27,7 @@ from bkctl.repository.backupmeta.covered_keys import (
     disjoint_lost_keys,
     without_lost_keys,
 )
-from bkctl.source.dispatch.executor import Executor
-from bkctl.source.dispatch.unchanged_files import FindChanges, find_changes_here, without_unchanged
+from bkctl.source.dispatch.unchanged_files import without_unchanged
 from bkctl.source.model.context import Reading, ReadPlan, StoreReads
 from bkctl.source.model.key_coverage import compute_coverage, limited_to, since_base
 from bkctl.source.plan.assigned_plan import describe_repairs, reassigned, refuse_doubtful
@@ -99,17 +98,12 @@ def plan_regions(
     return reassigned(plan, regions.assignment, window, is_raw=is_raw)
 
 
-def plan_reads(
-    job: Reading,
-    found: CheckedPlan,
-    find: FindChanges = find_changes_here,
-    lost: Sequence[UncoveredKeys] = (),
-) -> ReadPlan:
+def plan_reads(job: Reading, found: CheckedPlan, lost: Sequence[UncoveredKeys] = ()) -> ReadPlan:
     """Determine which key ranges and SST files the backup must read from each store.
 
+    An incremental backup skips the ranges that cannot have changed since the base backup.
+
     - `found`: the planned key ranges. Those that were found unsafe to read become failures.
-    - `find`: a function that reports which ranges may have changed since the base backup. An
-      incremental backup skips the others.
     - `lost`: the keys to skip because corruption has made them unreadable.
     """
     scope, stores, base = job.scope, job.stores, job.base
@@ -158,7 +152,7 @@ def plan_reads(
     if unreadable := KeySet.of(each.keys for each in lost_keys if each.region_id):
         asked -= unreadable
         plan = limited_to(plan, asked, scope.has_plain_keys)
-    plan, reads = plan_store_reads(plan, job, find)
+    plan, reads = plan_store_reads(plan, job)
     cover = compute_coverage(plan, asked, scope.start_ts, scope.has_plain_keys)
     cover = structs.replace(cover, covered=without_lost_keys(cover.covered, lost_keys))
     read = ReadPlan(plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), lost_keys)
@@ -209,9 +203,7 @@ def may_have_schemas_in(stores: Stores) -> bool:
     )
 
 
-def plan_store_reads(
-    plan: Plan, job: Reading, find: FindChanges = find_changes_here
-) -> tuple[Plan, tuple[StoreReads, ...]]:
+def plan_store_reads(plan: Plan, job: Reading) -> tuple[Plan, tuple[StoreReads, ...]]:
     """Decide which SST files a backup must read from each store.
 
     Return the plan without its unchanged key ranges, and each store's snapshot and files.
@@ -228,7 +220,7 @@ def plan_store_reads(
         files = [file for file in source.live_files() if file.family in families]
         db_dir = source.db_dir
         if skips_unchanged:
-            part, unread = without_unchanged(part, source, scope.start_ts, scope.end_ts, find)
+            part, unread = without_unchanged(part, source, scope.start_ts, scope.end_ts)
             left_out = set(unread)
             files = [file for file in files if file not in left_out]
             db_dir = source.without(unread) if unread else db_dir
@@ -245,17 +237,14 @@ def view_of(source: OpenStore, store_id: int) -> StoreSnapshotRef:
     return StoreSnapshotRef(source.db_dir, source.path, store_id, source.db_dir, source.place)
 
 
-def plan_changes(
-    plan: Plan, stores: Stores, start_ts: int, end_ts: int, remote: Executor | None = None
-) -> Plan:
+def plan_changes(plan: Plan, stores: Stores, start_ts: int, end_ts: int) -> Plan:
     """Return the plan without the ranges that cannot have changed in (start_ts, end_ts]."""
-    find = find_changes_here if remote is None else remote.find_changes
     parts = []
     for source, own in zip(
         stores.sources, group_by_store(plan.ranges, len(stores.sources)), strict=True
     ):
         part = structs.replace(plan, ranges=tuple(own), skipped=())
-        parts.append(without_unchanged(part, source, start_ts, end_ts, find)[0])
+        parts.append(without_unchanged(part, source, start_ts, end_ts)[0])
     return _joined(plan, parts)
 
 

@@ -86,7 +86,7 @@ class Rescan(Struct):
             )
             store_id = job.store_id or opened.stores.ident.store_id
             job = replace(job, stores=opened.stores, store_id=store_id, reads_all=True, base=base)
-            read = plan_reads(job, found, executor.find_changes)
+            read = plan_reads(job, found)
             read = refuse_lost_quorums(read, self.minority)
             usable = read.ranges
             if job.request.skips_damaged:  # Newly found damage would be missing from the report.

@@ -225,7 +225,8 @@ def test_a_host_that_dies_during_planning_is_left_out(hosts, tmp_path, monkeypat
 
     def kill_and_ask(agent, method, *arguments):
         is_running = hosts.processes[port].returncode is None
-        if (agent.store.id, method.__name__) == (3, question) and is_running:
+        function = arguments[0] if method.__name__ == "run_on_host" else method
+        if (agent.store.id, function.__name__) == (3, question) and is_running:
             os.kill(hosts.processes[port].pid, signal.SIGKILL)
         return ask(agent, method, *arguments)
 
