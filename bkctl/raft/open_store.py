@@ -30,7 +30,7 @@ class OpenStore(Protocol):
 
     @property
     def place(self) -> str:
-        """The name of the remote machine that holds the store, or "" if the store is local."""
+        """The ID of the remote process that holds the snapshot, or "" if the store is local."""
 
     @property
     def path(self) -> Path:

@@ -6,7 +6,7 @@ write, and all of its entries are treated as committed ("decided"). Logs with th
 prefixes of one another (Raft's log matching), so they are decided to their ends too.
 
 The set of voters is itself changed by log entries. Replicas are therefore selected before the logs
-are applied, and again afterwards, until nothing changes (`bkctl.raft.stores`).
+are applied, and again afterwards, until nothing changes (`bkctl.raft.replica_selection`).
 
 A peer that was removed from its store lost its log, and counts as unavailable. A peer that the
 store has not created yet has no log, and counts as available. The source of a merge accepts no

@@ -37,7 +37,7 @@ class BackupRange(msgspec.Struct, frozen=True, gc=False):
     - `takes_all`: whether the range is read in full, because the earlier backups do not cover it.
     - `is_compared`: whether the range is compared with the earlier backups, because timestamps
       do not show what changed.
-    - `content`: the hash of the range's RawKV data in the earlier backups, or empty if unknown.
+    - `content`: the digest of the range's data in the earlier backups, or empty if unknown.
     """
 
     region: Region

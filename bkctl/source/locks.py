@@ -50,9 +50,7 @@ DEFAULT_LOCK_WAIT_SECONDS = 600
 Again = Callable[[list[BackupRange]], RunResult]
 """A function that backs up ranges from a new store snapshot."""
 EndLocks = Callable[[list[RangeFailure]], tuple[list[RangeFailure], list[RangeFailure]]]
-"""A function that tries to resolve the locks of failed ranges; returns (still
-locked, retryable).
-"""
+"""A function that tries to resolve failed ranges' locks, and returns (still locked, retryable)."""
 IsDue = Callable[[Sequence[RangeFailure], bool], bool]
 """A function that says whether locked ranges are worth a retry; its flag marks the last chance."""
 
@@ -103,9 +101,8 @@ def wait_for_locks(
         if is_due(free, is_last):
             result = joined(result, again([failure.backup_range for failure in free]), others)
         elif not is_last and timeout.clock() >= deadline:
-            deadline = (
-                timeout.clock() + _SHORTEST_PAUSE
-            )  # The check itself used up the last chance.
+            # The check itself used up the last chance.
+            deadline = timeout.clock() + _SHORTEST_PAUSE
     result.failures += held
     return result
 

@@ -155,9 +155,8 @@ def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
         default=snapshot_ts,
     )
     if len(job.stores.sources) == 1:
-        active_ts = max(
-            active_ts, min(newest_commit_ts, snapshot_ts)
-        )  # a copy's file times are unreliable
+        # A copy's file times are unreliable.
+        active_ts = max(active_ts, min(newest_commit_ts, snapshot_ts))
     # GC may have removed the newest commits, so earlier backups also show what time was reached.
     earlier_backups_ts, trusted_clock_ts = (
         max(job.base.reached, job.base.through.least(job.base.covered_keys)),

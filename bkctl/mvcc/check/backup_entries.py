@@ -17,7 +17,6 @@ from __future__ import annotations
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Protocol
 
 import numpy as np
 from msgspec import Struct
@@ -72,29 +71,14 @@ class References:
         return (self.count, self._digest.digest()) == (other.count, other._digest.digest())
 
 
-class EntryChecker(Protocol):
-    """The interface for validating the records of one backup file, batch by batch in key order.
-
-    `accounting` holds the count, size and checksum of the valid records. `references` summarizes
-    the default CF keys that these records refer to or contain.
-    """
-
-    accounting: Accounting
-    references: References
-
-    def check(self, keys: ByteStrings, values: ByteStrings) -> list[EntryProblem]:
-        """Validate a batch of backup file records, and return a problem for each invalid record.
-
-        The valid records are added to `accounting`.
-        """
-        ...
-
-
-class _Checker(ABC):
-    """The base class for validating the records of a backup file in batches.
+class EntryChecker(ABC):
+    """The base class for validating the records of one backup file, in batches in key order.
 
     Subclasses check an entire batch at once. If the check fails, this class bisects the batch to
     find the invalid records.
+
+    `accounting` holds the count, size and checksum of the valid records. `references` summarizes
+    the default CF keys that these records refer to or contain.
     """
 
     def __init__(self, bounds: EntryBounds) -> None:
@@ -155,7 +139,7 @@ class _Checker(ABC):
         """
 
 
-class WriteChecker(_Checker):
+class WriteChecker(EntryChecker):
     """A checker for backup files of the write CF."""
 
     def _check_batch(
@@ -207,7 +191,7 @@ class WriteChecker(_Checker):
         return with_timestamps(keys.take(is_long), start_ts[is_long])
 
 
-class DefaultChecker(_Checker):
+class DefaultChecker(EntryChecker):
     """A checker for default CF files of a transactional backup."""
 
     def _check_batch(
@@ -223,7 +207,7 @@ class DefaultChecker(_Checker):
         return keys
 
 
-class RawChecker(_Checker):
+class RawChecker(EntryChecker):
     """A checker for files of a RawKV backup in the format of `api_version`.
 
     With API V2, a file must have one version per key, within its time range, and a full backup must

@@ -225,9 +225,7 @@ class Scheduler:
 
 
 def run_in_daemon_thread(call: Callable[[], _T]) -> futures.Future[_T]:
-    """Run `call` in a daemon thread, which does not delay exit, and return a
-    future for its result.
-    """
+    """Run `call` in a daemon thread, which does not delay exit; return a future of its result."""
     future: futures.Future[_T] = futures.Future()
 
     def run() -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -54,13 +54,6 @@ _SHARES = 2
 # Limits on the count and total bytes of a batch that is extended with small ranges.
 _MOST_SMALL = 512
 _SMALL_BYTES = 16 << 20
-
-
-class Forward(Protocol):
-    """An interface that hands out, in batches, the key ranges that remain to be backed up."""
-
-    def forward(self, limit: int) -> list[BackupRange]:
-        """Return up to `limit` further ranges, or an empty list if none are left."""
 
 
 class FairShares:
@@ -142,7 +135,7 @@ class BackupRun:
         self,
         pool: Runner,
         task: ScanTask,
-        progress: Forward,
+        progress: FairShares,
         listener: Listener,
         *,
         batch_size: int = DEFAULT_BATCH_SIZE,

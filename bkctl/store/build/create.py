@@ -49,14 +49,6 @@ _FAMILY_OPTIONS = """
 """
 
 
-class IngestedFile(Struct, frozen=True):
-    """An ingested SST file: its name in the store and its first and last key."""
-
-    name: str
-    first_key: bytes
-    last_key: bytes
-
-
 class RefusedFile(Struct, frozen=True):
     """An SST file that RocksDB refused to ingest.
 
@@ -120,13 +112,6 @@ class NewStore:
         finally:
             if handle is not db:
                 handle.close()
-
-    def files(self) -> list[IngestedFile]:
-        """Return the ingested files, under the names that RocksDB assigned to them."""
-        return [
-            IngestedFile(file["name"].lstrip("/"), file["start_key"] or b"", file["end_key"] or b"")
-            for file in self._opened().live_files()
-        ]
 
     def finish(self) -> None:
         """Close the new database and make its directory usable as a TiKV store.

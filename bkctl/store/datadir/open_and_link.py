@@ -17,7 +17,6 @@ from bkctl.errors import CorruptionError, OpenFileLimitError, SourceError
 from bkctl.process.files.small import open_regular, read_small
 from bkctl.process.host_errors import read_failure
 from bkctl.process.open_files import count_open_files, raise_soft_limit
-from bkctl.sst.format.file_reader import Pread
 from bkctl.store.format.manifest import MAX_BYTES
 
 if TYPE_CHECKING:
@@ -148,16 +147,14 @@ def lock_holder(db_dir: Path) -> int | None:
     return None if kind == fcntl.F_UNLCK else max(0, int(pid))
 
 
-def read_file_chunks(
-    descriptor: int, size: int, key: FileKey | None = None, pread: Pread = os.pread
-) -> Iterator[bytes]:
+def read_file_chunks(descriptor: int, size: int, key: FileKey | None = None) -> Iterator[bytes]:
     """Yield the first `size` bytes of an open file in chunks.
 
     If `key` is given, an encrypted file is decrypted with it, and a plaintext file is encrypted.
     """
     context = None if key is None else key.cipher.at(key.iv, 0)
     offset = 0
-    while offset < size and (piece := pread(descriptor, min(_PIECE, size - offset), offset)):
+    while offset < size and (piece := os.pread(descriptor, min(_PIECE, size - offset), offset)):
         offset += len(piece)
         yield piece if context is None else context.update(piece)
 

@@ -65,7 +65,7 @@ class LiveDatabase(Database):
 def open_live_database(db_dir: Path, source: Path) -> Database:
     """Open the snapshot of a running store, even if it has closed files to free disk space.
 
-    ``db_dir`` is the snapshot's directory, and ``source`` is the store's path for messages.
+    `db_dir` is the snapshot's directory, and `source` is the store's path for messages.
     """
     if not has_released(db_dir.parent):
         try:

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from bkctl.codec.cipher import IV_SIZE, new_iv, random_cipher
 from bkctl.codec.log import BLOCK_SIZE, Beginning, beginning
@@ -29,7 +30,6 @@ from bkctl.store.datadir.damage import UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.memfd import MemoryFile, remove_memory_leftovers
 from bkctl.store.datadir.open_and_link import is_open, read_file_chunks
-from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.snapshot_files import KEYS, OWN, take_added
 from bkctl.store.encryption.decrypted import FileKey
 from bkctl.store.encryption.snapshot_keys import encode_keys
@@ -56,14 +56,8 @@ class EncryptedSnapshot(StoreSnapshot):
         work_dir: Path | None = None,
         is_cancelled: Callable[[], bool] = lambda: False,
         *,
-        point_in_time: bool = False,
         salvages: bool = False,
-        rebuilds: bool = False,
-        read_limit: int | None = None,
-        priority: Priority = Priority.AUTO,
-        jobs: int = 1,
-        on_prepared: Callable[[StoreSnapshot], None] = lambda snapshot: None,
-        on_captured: Callable[[StoreSnapshot], None] = lambda snapshot: None,
+        **options: Any,
     ) -> None:
         """Take a snapshot of the files of an encrypted store, in a new directory under `work_dir`.
 
@@ -79,19 +73,7 @@ class EncryptedSnapshot(StoreSnapshot):
         self._in_memory: dict[Path, MemoryFile] = {}
         self._own_cipher = random_cipher()
         remove_memory_leftovers(work_dir)
-        super().__init__(
-            layout,
-            work_dir,
-            is_cancelled,
-            point_in_time=point_in_time,
-            salvages=salvages,
-            rebuilds=rebuilds,
-            read_limit=read_limit,
-            priority=priority,
-            jobs=jobs,
-            on_prepared=on_prepared,
-            on_captured=on_captured,
-        )
+        super().__init__(layout, work_dir, is_cancelled, salvages=salvages, **options)
 
     def close(self) -> None:
         super().close()
