@@ -1,4 +1,8 @@
-"""Scan key ranges again in new store snapshots, at the same timestamp."""
+"""Scan key ranges again in new store snapshots, at the same timestamp.
+
+Even with `--allow-minority`, a Region that has lost its quorum since the first plan is refused,
+because the report lists only the Regions that had none in that plan.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +16,18 @@ from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
-from bkctl.regions.check import EPOCH_NOT_MATCH
+from bkctl.regions.check import EPOCH_NOT_MATCH, NOT_LEADER
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import (
     span_of,
 )
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
-from bkctl.source.model.context import Reading, RunContext
+from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.plan.build_plan import plan_reads
 from bkctl.source.plan.open_stores import RenewableStores
 from bkctl.source.plan.replan import plan_and_check
 from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.source.results import RangeFailure, RunResult
-from bkctl.source.scan.lost_quorum import refuse_lost_quorums
 from bkctl.source.scan.other_replicas import other_replicas
 from bkctl.source.scan.range_sizes import balance_ranges, size_estimator, with_file_sections
 from bkctl.source.scan.renewal import released_before, require_gc_held
@@ -37,6 +40,11 @@ from bkctl.source.scan.snapshots import (
 )
 from bkctl.source.scan.some_stores import open_for_retry, renumbered
 from bkctl.source.worker.messages import ScanTask
+
+_LOST = (
+    "the Region lost its quorum during the backup; run the backup again, so that its report lists "
+    "the Region as read from a minority"
+)
 
 
 class Rescan(Struct):
@@ -156,3 +164,23 @@ def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[Backup
         )
         next_key = piece_end
     return parts if parts and span_of(parts[-1])[1] == end else []
+
+
+def minority_keys(read: ReadPlan) -> KeySet:
+    """Return the data keys that a plan reads without a quorum."""
+    minority = set(read.minority)
+    return KeySet.of(each.data_keys for each in read.plan.ranges if each.region.id in minority)
+
+
+def refuse_lost_quorums(read: ReadPlan, reported: KeySet) -> ReadPlan:
+    """Return a retry's plan, in which the ranges that have lost their Raft quorum fail.
+
+    The keys in `reported` are exempt, because they were already reported as lacking a quorum.
+    """
+    minority = set(read.minority)
+    lost = [
+        RangeFailure(each, NOT_LEADER, _LOST)
+        for each in read.ranges
+        if each.region.id in minority and not reported.has(each.data_keys)
+    ]
+    return replace(read, refused=(*read.refused, *lost)) if lost else read

@@ -22,13 +22,12 @@ from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.plan.damaged_store import hide
 from bkctl.source.results import RunResult
-from bkctl.source.scan.lost_quorum import minority_keys
 from bkctl.source.scan.omission import omit_unreadable_keys
 from bkctl.source.scan.other_replicas import other_replicas
 from bkctl.source.scan.range_sizes import balance_ranges, size_estimator, with_file_sections
 from bkctl.source.scan.remedies import remedies_for
 from bkctl.source.scan.renewal import released_before
-from bkctl.source.scan.rescan import Rescan
+from bkctl.source.scan.rescan import Rescan, minority_keys
 from bkctl.source.scan.retry import retry_failures
 from bkctl.source.scan.snapshots import (
     build_task,
