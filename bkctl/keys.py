@@ -25,6 +25,10 @@ class KeyRange(Struct, frozen=True):
     start_key: Hex
     end_key: Hex
 
+    def to_json_dict(self) -> dict[str, object]:
+        """Return both keys as a JSON object, in upper-case hexadecimal."""
+        return {"start_key": self.start_key.hex().upper(), "end_key": self.end_key.hex().upper()}
+
 
 class KeySet(Struct, frozen=True):
     """A set of keys, stored as sorted key ranges that neither overlap nor touch."""

@@ -272,19 +272,20 @@ def _check(loaded: RegionMap, is_raw: bool, as_json: bool) -> None:
 
 def find_problems(loaded: RegionMap, is_raw: bool) -> Iterator[MapProblem]:
     """Yield the problems in a Region map: overlaps, duplicates, invalid keys and gaps."""
-    from bkctl.ui.reports.plans import KeyRangeCell, MapProblem
+    from bkctl.keys import KeyRange
+    from bkctl.ui.reports.plans import MapProblem
 
     kept_ids = {region.id for region in loaded.regions}
     for dropped in loaded.dropped:
         lost = dropped.region
         kind = "duplicate" if lost.id in kept_ids else "overlap"
-        yield MapProblem(kind, lost.id, KeyRangeCell(lost.start_key, lost.end_key), dropped.reason)
+        yield MapProblem(kind, lost.id, KeyRange(lost.start_key, lost.end_key), dropped.reason)
     for region in loaded.regions:
         if reason := _bad_key(region, is_raw):
-            keys = KeyRangeCell(region.start_key, region.end_key)
+            keys = KeyRange(region.start_key, region.end_key)
             yield MapProblem("bad key", region.id, keys, reason)
     for gap in loaded.gaps(b"", b""):
-        keys = KeyRangeCell(gap.start_key, gap.end_key)
+        keys = KeyRange(gap.start_key, gap.end_key)
         yield MapProblem("gap", None, keys, "no region covers these keys")
 
 

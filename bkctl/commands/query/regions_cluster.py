@@ -76,9 +76,12 @@ def show_cluster(cluster_regions: Shown, *, is_raw: bool, as_json: bool) -> None
     if as_json:
         print_json_lists(_lists(cluster_regions))
     else:
-        gaps = [(gap.start_key, gap.end_key) for gap in cluster_regions.gaps]
         print_cluster(
-            Page.of_stdout(), cluster_regions.rows, cluster_regions.skipped, gaps, is_raw=is_raw
+            Page.of_stdout(),
+            cluster_regions.rows,
+            cluster_regions.skipped,
+            cluster_regions.gaps,
+            is_raw=is_raw,
         )
 
 

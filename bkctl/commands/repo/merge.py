@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import asdict
 
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework import declare as options
@@ -223,10 +224,7 @@ def _document(result: MergeResult) -> dict[str, object]:
         "ranges": len(chain.ranges),
         "files": len(chain.files),
         "size": chain.size,
-        "damages": [
-            {"file": finding.file, "offset": finding.offset, "what": finding.what}
-            for finding in chain.findings
-        ],
+        "damages": list(map(asdict, chain.findings)),
     }
 
 
@@ -282,7 +280,5 @@ def _print_report(page: Page, report: Report) -> None:
 
 
 def _print_lines(page: Page, lines: list[str]) -> None:
-    for line in lines[:_MAX_SHOWN]:
+    for line in page.limited(lines, _MAX_SHOWN):
         page.line(f"  {line}")
-    if len(lines) > _MAX_SHOWN:
-        page.line(f"  and {len(lines) - _MAX_SHOWN:,} more (see --json)")

@@ -94,7 +94,7 @@ def details_document(details: BackupDetails) -> dict[str, object]:
         "writer": meta.br_version.strip() if meta else None,
         "api_version": meta.api_version if meta else None,
         "raw_ranges": [
-            {**_keys_document(KeyRange(entry.start_key, entry.end_key)), "cf": entry.cf}
+            {**KeyRange(entry.start_key, entry.end_key).to_json_dict(), "cf": entry.cf}
             for entry in (meta.raw_ranges if meta else ())
         ],
         "families": [
@@ -105,7 +105,7 @@ def details_document(details: BackupDetails) -> dict[str, object]:
                 "store_id": region.store_id,
                 "region_id": region.region_id,
                 "epoch_version": region.epoch_version,
-                **_keys_document(region.keys),
+                **region.keys.to_json_dict(),
                 **_totals_document(region.totals),
             }
             for region in details.regions
@@ -124,10 +124,6 @@ def details_document(details: BackupDetails) -> dict[str, object]:
         "tables": details.tables and details.tables.listed,
         "report": report_document(details.report) if details.report else None,
     }
-
-
-def _keys_document(keys: KeyRange) -> dict[str, object]:
-    return {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
 
 
 def _totals_document(totals: FileTotals) -> dict[str, object]:
@@ -171,7 +167,7 @@ def print_details(page: Page, details: BackupDetails, now: float) -> None:
             for file in details.largest
         ]
         print_rows(page, ("file", "kvs", "size"), rows)
-        _print_rest(page, len(meta.files if meta else ()) - len(rows), "smaller file")
+        page.rest(len(meta.files if meta else ()) - len(rows), "smaller file")
     _print_report(page, details)
 
 
@@ -291,7 +287,7 @@ def _print_regions(page: Page, details: BackupDetails) -> None:
     ]
     header = ("region", "epoch", "keys from", "keys to", "files", "kvs", "plain", "size")
     print_rows(page, header, rows)
-    _print_rest(page, len(details.regions) - len(rows), "region")
+    page.rest(len(details.regions) - len(rows), "region")
 
 
 def _print_report(page: Page, details: BackupDetails) -> None:
@@ -306,28 +302,17 @@ def _print_report(page: Page, details: BackupDetails) -> None:
     )
     if report.merged_from:
         page.line(f"  merged from {' → '.join(report.merged_from)}")
-    for error in report.errors[:_MAX_LISTED]:
+    for error in page.limited(report.errors, _MAX_LISTED, "error"):
         page.line(f"  region {error.region_id}: {error.kind}: {with_names(error.message)}")
-    _print_rest(page, len(report.errors) - _MAX_LISTED, "error")
-    for lost in report.lost[:_MAX_LISTED]:
+    for lost in page.limited(report.lost, _MAX_LISTED, "lost range"):
         page.line(f"  lost {format_key_range(lost.keys)}: {with_names(lost.reason)}")
-    _print_rest(page, len(report.lost) - _MAX_LISTED, "lost range")
-    for each in report.uncertain[:_MAX_LISTED]:
+    for each in page.limited(report.uncertain, _MAX_LISTED, "uncertain range"):
         page.line(f"  uncertain {format_key_range(each.keys)}: {with_names(each.reason)}")
-    _print_rest(page, len(report.uncertain) - _MAX_LISTED, "uncertain range")
     for line in damage_lines(report.lost, report.uncertain):
         page.line(f"  {line}")
-    for repair in report.repairs[:_MAX_LISTED]:
+    for repair in page.limited(report.repairs, _MAX_LISTED, "warning"):
         page.line(f"  warning: {repair}")
-    _print_rest(page, len(report.repairs) - _MAX_LISTED, "warning")
-    for skipped in report.skipped[:_MAX_LISTED]:
+    for skipped in page.limited(report.skipped, _MAX_LISTED, "skipped region"):
         page.line(f"  skipped region {skipped.region_id}: {skipped.reason}")
-    _print_rest(page, len(report.skipped) - _MAX_LISTED, "skipped region")
-    for gap in report.gaps[:_MAX_LISTED]:
+    for gap in page.limited(report.gaps, _MAX_LISTED, "gap"):
         page.line(f"  no region covered {format_key_range(KeyRange(gap.start_key, gap.end_key))}")
-    _print_rest(page, len(report.gaps) - _MAX_LISTED, "gap")
-
-
-def _print_rest(page: Page, count: int, noun: str) -> None:
-    if count > 0:
-        page.line(f"  and {format_count(count, 'more ' + noun)} (see --json)")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import asdict
+
 from bkctl.maintain.copy.copy import Copied, CopyResult, CopyState
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 
@@ -31,10 +33,7 @@ def copy_document(request: CopyRequest, result: CopyResult) -> dict[str, object]
                 "size": backup.size,
                 "kept_files": backup.kept,
                 "why": backup.why or None,
-                "damages": [
-                    {"file": finding.file, "offset": finding.offset, "what": finding.what}
-                    for finding in backup.findings
-                ],
+                "damages": list(map(asdict, backup.findings)),
             }
             for backup in result.backups
         ],
@@ -67,7 +66,5 @@ def _print_one(page: Page, backup: Copied) -> None:
     if backup.kept:
         what += f", {format_count(backup.kept)} of them from an earlier copy"
     page.line(f"{backup.name}: {what}{f': {backup.why}' if backup.why else ''}")
-    for finding in backup.findings[:_MAX_FINDINGS]:
+    for finding in page.limited(backup.findings, _MAX_FINDINGS):
         page.line(f"  {finding}")
-    if len(backup.findings) > _MAX_FINDINGS:
-        page.line(f"  and {len(backup.findings) - _MAX_FINDINGS:,} more (see --json)")

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from bkctl.codec.escaped import in_hex
+from bkctl.codec.escaped import escaped, in_hex
 from bkctl.codec.strings import U8, ByteStrings, Mask
 from bkctl.tidb.tablecodec import INDEX_SIZE, MAX_TABLE_ID, RECORD_SIZE, part_of, table_of
 from bkctl.tidb.values.int_text import number_texts
 from bkctl.tidb.values.json_values import as_json
 from bkctl.ui.reports.key_values import format_value, pair_line, value_in_line
-from bkctl.ui.terminal.keys import describe_key, escape_key
+from bkctl.ui.terminal.keys import describe_key
 from bkctl.ui.terminal.output import ROW_SEPARATOR, UNLIMITED_WIDTH, Page
 from bkctl.ui.terminal.printable import printable
 from bkctl.ui.terminal.text_batches import (
@@ -180,9 +180,9 @@ def _row_ids(handles: ByteStrings, is_number: Mask) -> Iterator[Piece]:
 
 
 def _escaped(keys: ByteStrings) -> ByteStrings:
-    """Return a batch of keys as printable ASCII, escaping other bytes as `escape_key` does."""
+    """Return a batch of keys as printable ASCII, escaping other bytes as `escaped` does."""
     data = keys.side_by_side()
-    escapes = ByteStrings.of([escape_key(bytes([byte])).encode() for byte in range(256)])
+    escapes = ByteStrings.of([escaped(bytes([byte])).encode() for byte in range(256)])
     texts = escapes.padded().take(data, axis=0).ravel()
     ends = np.concatenate(([0], np.cumsum(escapes.lengths.take(data))))[np.cumsum(keys.lengths)]
     lengths = np.diff(ends, prepend=0)

@@ -18,15 +18,8 @@ from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key, with_raw_keys
 from bkctl.regions.region import Region
 from bkctl.regions.region_map import SkippedRegion
-from bkctl.ui.terminal.columns import (
-    MIN_KEY_WIDTH,
-    TextColumn,
-    key_columns,
-    key_width,
-    print_columns,
-)
-from bkctl.ui.terminal.columns import KeyRangeCell as KeyRangeCell
-from bkctl.ui.terminal.human import format_count, format_size
+from bkctl.ui.terminal.columns import MIN_KEY_WIDTH, TextColumn, print_columns, with_key_columns
+from bkctl.ui.terminal.human import format_count, format_names, format_size
 from bkctl.ui.terminal.keys import describe_ends
 from bkctl.ui.terminal.output import Page
 
@@ -49,7 +42,7 @@ class MapProblem(Struct, frozen=True):
 
     kind: str
     region_id: int | None
-    keys: KeyRangeCell
+    keys: KeyRange
     reason: str
 
     def as_json(self) -> dict[str, object]:
@@ -58,8 +51,8 @@ class MapProblem(Struct, frozen=True):
         A gap between Regions has only the key range.
         """
         if self.region_id is None:
-            return self.keys.as_json()
-        return {"region_id": self.region_id, **self.keys.as_json(), "reason": self.reason}
+            return self.keys.to_json_dict()
+        return {"region_id": self.region_id, **self.keys.to_json_dict(), "reason": self.reason}
 
 
 class ClusterRow(Struct, frozen=True):
@@ -78,14 +71,13 @@ class ClusterRow(Struct, frozen=True):
     refusal: tuple[str, str] | None
 
 
-def raw_gaps(gaps: Iterable[KeyRange], is_raw: bool) -> list[KeyRangeCell]:
+def raw_gaps(gaps: Iterable[KeyRange], is_raw: bool) -> list[KeyRange]:
     """Convert the key ranges that no Region covers from encoded keys to raw user keys.
 
     `is_raw` is true for RawKV data. Raises CorruptionError if a key cannot be decoded.
     """
     return [
-        KeyRangeCell(to_raw_key(gap.start_key, is_raw), to_raw_key(gap.end_key, is_raw))
-        for gap in gaps
+        KeyRange(to_raw_key(gap.start_key, is_raw), to_raw_key(gap.end_key, is_raw)) for gap in gaps
     ]
 
 
@@ -124,35 +116,29 @@ def _plan_columns(
               if the table should not show stores
       above   the columns of the previous piece; the new columns are at least as wide
     """
-    least = {column.name: column.width for column in above}
-
-    def column(name: str, lines: list[str], *, is_left: bool = False) -> TextColumn:
-        return TextColumn(name, lines, is_left=is_left, least=least.get(name, 0))
-
     regions = [entry.region for entry in ranges]
     before = [
-        column("region", [str(region.id) for region in regions]),
-        column("epoch", [str(region.epoch.version) for region in regions]),
+        TextColumn("region", [str(region.id) for region in regions]),
+        TextColumn("epoch", [str(region.epoch.version) for region in regions]),
     ]
     after = [
-        column("size", [_size(region.approximate_size) for region in regions]),
-        column("keys", [_count(region.approximate_keys) for region in regions]),
+        TextColumn("size", [_size(region.approximate_size) for region in regions]),
+        TextColumn("keys", [_count(region.approximate_keys) for region in regions]),
     ]
     if chosen is not None:
         selections = [chosen.get(region.id, ("", "")) for region in regions]
-        after.append(column("store", [str(store_id) for store_id, _ in selections]))
+        after.append(TextColumn("store", [str(store_id) for store_id, _ in selections]))
         if page.width >= _WIDE:
-            after.append(column("why", [why for _, why in selections], is_left=True))
-    keys = [KeyRangeCell(start_key, end_key) for _, start_key, end_key in with_raw_keys(ranges)]
-    width = key_width(page, [*before, *after])
-    return [*before, *key_columns(keys, width, least), *after]
+            after.append(TextColumn("why", [why for _, why in selections], is_left=True))
+    keys = [KeyRange(start_key, end_key) for _, start_key, end_key in with_raw_keys(ranges)]
+    return with_key_columns(page, before, keys, after, above)
 
 
 def print_cluster(
     page: Page,
     rows: Sequence[ClusterRow],
     skipped: Sequence[SkippedRegion],
-    gaps: Sequence[tuple[bytes, bytes]],
+    gaps: Sequence[KeyRange],
     *,
     is_raw: bool,
 ) -> None:
@@ -174,9 +160,7 @@ def print_cluster(
         "majority of voters available"
     )
     _print_skipped(page, skipped)
-    _print_gaps(
-        page, [KeyRangeCell(*(_decode_key_for_display(key, is_raw) for key in gap)) for gap in gaps]
-    )
+    _print_gaps(page, [_decoded_range(gap, is_raw) for gap in gaps])
 
 
 def _cluster_note(page: Page, row: ClusterRow) -> str:
@@ -189,31 +173,19 @@ def _cluster_note(page: Page, row: ClusterRow) -> str:
 def _cluster_columns(
     page: Page, rows: Sequence[ClusterRow], above: Sequence[TextColumn], is_raw: bool
 ) -> list[TextColumn]:
-    least = {column.name: column.width for column in above}
-
-    def column(name: str, lines: list[str], *, is_left: bool = False) -> TextColumn:
-        return TextColumn(name, lines, is_left=is_left, least=least.get(name, 0))
-
     epochs = [row.region.epoch for row in rows]
     before = [
-        column("region", [str(row.region.id) for row in rows]),
-        column("epoch", [f"{epoch.conf_ver}:{epoch.version}" for epoch in epochs]),
+        TextColumn("region", [str(row.region.id) for row in rows]),
+        TextColumn("epoch", [f"{epoch.conf_ver}:{epoch.version}" for epoch in epochs]),
     ]
     after = [
-        column("store", [_text(row.store_id) for row in rows]),
-        column("majority", ["no" if row.lacking else "yes" for row in rows], is_left=True),
+        TextColumn("store", [_text(row.store_id) for row in rows]),
+        TextColumn("majority", ["no" if row.lacking else "yes" for row in rows], is_left=True),
     ]
     if page.width >= _WIDE:
-        after.append(column("why", [row.why for row in rows], is_left=True))
-    keys = [
-        KeyRangeCell(
-            _decode_key_for_display(row.region.start_key, is_raw),
-            _decode_key_for_display(row.region.end_key, is_raw),
-        )
-        for row in rows
-    ]
-    width = key_width(page, [*before, *after])
-    return [*before, *key_columns(keys, width, least), *after]
+        after.append(TextColumn("why", [row.why for row in rows], is_left=True))
+    keys = [_decoded_range(row.region, is_raw) for row in rows]
+    return with_key_columns(page, before, keys, after, above)
 
 
 def _text(number: int | None) -> str:
@@ -289,15 +261,14 @@ def print_problems(page: Page, problems: Sequence[MapProblem], is_raw: bool) -> 
         TextColumn("problem", [problem.kind for problem in problems], is_left=True),
         TextColumn("region", [str(problem.region_id or "") for problem in problems]),
     ]
-    keys = [
-        KeyRangeCell(
-            _decode_key_for_display(problem.keys.start_key, is_raw),
-            _decode_key_for_display(problem.keys.end_key, is_raw),
-        )
-        for problem in problems
-    ]
-    columns = [*before, *key_columns(keys, key_width(page, before))]
+    keys = [_decoded_range(problem.keys, is_raw) for problem in problems]
+    columns = with_key_columns(page, before, keys)
     print_columns(page, columns, [problem.reason for problem in problems])
+
+
+def _decoded_range(keys: KeyRange | Region, is_raw: bool) -> KeyRange:
+    ends = keys.start_key, keys.end_key
+    return KeyRange(*(_decode_key_for_display(key, is_raw) for key in ends))
 
 
 def _decode_key_for_display(encoded_key: bytes, is_raw: bool) -> bytes:
@@ -317,21 +288,19 @@ def _print_skipped(page: Page, skipped: Sequence[SkippedRegion]) -> None:
         by_reason.setdefault(entry.reason, []).append(entry.region_id)
     page.line(f"skipped: {format_count(len(skipped), 'region')}")
     groups = sorted(by_reason.items(), key=lambda group: -len(group[1]))
-    for reason, region_ids in groups[:_MAX_LISTED]:
-        page.line(f"  {reason}: {_listed(region_ids)}")
-    _print_rest(page, len(groups) - _MAX_LISTED, "reason")
+    for reason, region_ids in page.limited(groups, _MAX_LISTED, "reason"):
+        page.line(f"  {reason}: {format_names(list(map(str, region_ids)), _MAX_LISTED)}")
 
 
-def _print_gaps(page: Page, gaps: Sequence[KeyRangeCell]) -> None:
+def _print_gaps(page: Page, gaps: Sequence[KeyRange]) -> None:
     """Print the key ranges that no Region covers, if there are any."""
     if not gaps:
         return
     page.line(f"gaps: {format_count(len(gaps), 'range')} of keys that no region covers")
     width = max(MIN_KEY_WIDTH, (page.width - len("   to ")) // 2)
-    for gap in gaps[:_MAX_LISTED]:
+    for gap in page.limited(gaps, _MAX_LISTED, "gap"):
         start, end = describe_ends(gap.start_key, gap.end_key, width)
         page.line(f"  {start} to {end}")
-    _print_rest(page, len(gaps) - _MAX_LISTED, "gap")
 
 
 def _totals(plan: Plan) -> str:
@@ -354,16 +323,3 @@ def _size(mebibytes: int | None) -> str:
 
 def _count(count: int | None) -> str:
     return "" if count is None else format_count(count)
-
-
-def _listed(region_ids: Sequence[int]) -> str:
-    text = ", ".join(str(region_id) for region_id in region_ids[:_MAX_LISTED])
-    more = len(region_ids) - _MAX_LISTED
-    return f"{text} and {format_count(more)} more" if more > 0 else text
-
-
-def _print_rest(page: Page, count: int, noun: str) -> None:
-    if count > 0:
-        page.line(
-            f"  and {format_count(count)} more {noun}{'' if count == 1 else 's'} (see --json)"
-        )

@@ -108,12 +108,10 @@ def _print_verdict(page: Page, found: Verification) -> None:
 
 
 def _print_damage(page: Page, found: Verification) -> None:
-    for damage in found.damages[:_MAX_SHOWN]:
+    for damage in page.limited(found.damages, _MAX_SHOWN):
         page.line(f"  {with_names(str(damage))}")
-    _print_rest(page, len(found.damages) - _MAX_SHOWN)
-    for table in found.damaged_tables[:_MAX_SHOWN]:
+    for table in page.limited(found.damaged_tables, _MAX_SHOWN):
         page.line(f"  affected table: {table}")
-    _print_rest(page, len(found.damaged_tables) - _MAX_SHOWN)
     for line in row_lines(found.damaged_keys.ranges, known_tables()):
         page.line(f"  in a damaged file's key range: {line}")
     for line in damage_lines(found.lost, found.uncertain):
@@ -121,9 +119,8 @@ def _print_damage(page: Page, found: Verification) -> None:
 
 
 def _print_remarks(page: Page, found: Verification) -> None:
-    for error in found.errors[:_MAX_SHOWN]:
+    for error in page.limited(found.errors, _MAX_SHOWN):
         page.line(f"  error: {with_names(str(error))}")
-    _print_rest(page, len(found.errors) - _MAX_SHOWN)
     for notice in found.notices:
         page.line(f"  notice: {notice}")
     for hole in found.holes if found.status != "damaged" else ():
@@ -177,8 +174,3 @@ def _describe_later_changes(since: Since) -> Iterator[str]:
     if since.expired:
         have = "has" if since.expired == 1 else "have"
         yield f"{format_count(since.expired, 'key')} {have} expired since the backup"
-
-
-def _print_rest(page: Page, more: int) -> None:
-    if more > 0:
-        page.line(f"  and {more:,} more (see --json)")

@@ -6,32 +6,16 @@ large store's plan.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import repeat, zip_longest
 
-from msgspec import Struct
-
+from bkctl.keys import KeyRange
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.keys import describe_key, shorten_middle
 from bkctl.ui.terminal.output import Page
 
 MIN_KEY_WIDTH = 12
 _SPACE = "  "
-_NO_WIDTHS: Mapping[str, int] = {}
-
-
-class KeyRangeCell(Struct, frozen=True):
-    """The key range [start, end); an empty start or end key means that side is unbounded."""
-
-    start_key: bytes
-    end_key: bytes
-
-    def as_json(self) -> dict[str, object]:
-        """Return both keys as a JSON object, in upper-case hexadecimal."""
-        return {
-            "start_key": self.start_key.hex().upper(),
-            "end_key": self.end_key.hex().upper(),
-        }
 
 
 class TextColumn:
@@ -41,20 +25,13 @@ class TextColumn:
     lines    the text of each cell
     below    an optional second, dimmed line for each cell
     is_left  whether the text is aligned left instead of right
-    least    the minimum width in characters
     """
 
     def __init__(
-        self,
-        name: str,
-        lines: list[str],
-        *,
-        below: list[str] | None = None,
-        is_left: bool = False,
-        least: int = 0,
+        self, name: str, lines: list[str], *, below: list[str] | None = None, is_left: bool = False
     ) -> None:
         self.name, self._lines, self._below = name, lines, below
-        self.width = max(least, len(name), *map(len, lines), *map(len, below or [""]))
+        self.width = max(len(name), *map(len, lines), *map(len, below or [""]))
         self._justify = str.ljust if is_left else str.rjust
 
     def head(self) -> str:
@@ -98,29 +75,34 @@ def print_columns(
             page.line(f"{_SPACE}{note}")
 
 
-def key_width(page: Page, others: Sequence[TextColumn]) -> int:
-    """Return how wide each of a table's two key columns (start key and end key) may be.
-
-    They share the part of the page's width that the table's other columns, `others`, leave free.
-    The result is never less than MIN_KEY_WIDTH.
-    """
-    taken = sum(column.width + len(_SPACE) for column in others)
-    return max(MIN_KEY_WIDTH, (page.width - taken - len(_SPACE)) // 2)
-
-
-def key_columns(
-    keys: Sequence[KeyRangeCell], width: int, least: Mapping[str, int] = _NO_WIDTHS
+def with_key_columns(
+    page: Page,
+    before: Sequence[TextColumn],
+    keys: Sequence[KeyRange],
+    after: Sequence[TextColumn] = (),
+    above: Sequence[TextColumn] = (),
 ) -> list[TextColumn]:
-    """Build the "start key" and "end key" columns of a text table that lists key ranges.
+    """Return the columns `before` and `after`, with "start key" and "end key" between them.
 
-    Keys are shortened to `width` characters. `least` maps a column's name to its minimum width.
+    The keys share the width that the other columns leave free, but get at least MIN_KEY_WIDTH each.
+    No column is narrower than in `above`, the previous batch of the same table.
     """
+    least = {column.name: column.width for column in above}
+
+    def widened(column: TextColumn) -> TextColumn:
+        column.width = max(column.width, least.get(column.name, 0))
+        return column
+
+    taken = sum(widened(column).width + len(_SPACE) for column in (*before, *after))
+    width = max(MIN_KEY_WIDTH, (page.width - taken - len(_SPACE)) // 2)
     # Most keys occur twice, as the end of one range and the start of the next.
     known: dict[bytes, tuple[str, str]] = {}
     starts, ends = [entry.start_key for entry in keys], [entry.end_key for entry in keys]
     return [
-        _key_column("start key", starts, "(start)", width, known, least),
-        _key_column("end key", ends, "(end)", width, known, least),
+        *before,
+        widened(_key_column("start key", starts, "(start)", width, known)),
+        widened(_key_column("end key", ends, "(end)", width, known)),
+        *after,
     ]
 
 
@@ -130,7 +112,6 @@ def _key_column(
     when_empty: str,
     width: int,
     known: dict[bytes, tuple[str, str]],
-    least: Mapping[str, int],
 ) -> TextColumn:
     """Build a table column of keys that is at most `width` characters wide.
 
@@ -146,4 +127,4 @@ def _key_column(
             )
         lines.append(both[0] if raw_key else when_empty)
         below.append(both[1])
-    return TextColumn(name, lines, below=below, is_left=True, least=least.get(name, 0))
+    return TextColumn(name, lines, below=below, is_left=True)

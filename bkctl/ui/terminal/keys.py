@@ -39,7 +39,7 @@ def describe_key(raw_key: bytes, when_empty: str = "") -> str:
         return when_empty
     if redaction.is_on():
         return redaction.MARK
-    return _tidb_key(raw_key) or escape_key(raw_key)
+    return _tidb_key(raw_key) or escaped(raw_key)
 
 
 def with_names(text: str) -> str:
@@ -55,14 +55,6 @@ def with_names(text: str) -> str:
     if redaction.is_on() or not naming.is_known():
         return text
     return _HEX_TABLE_KEY.sub(named, text)
-
-
-def escape_key(raw_key: bytes) -> str:
-    """Return a key as printable ASCII, in the form that `--key-format escaped` parses.
-
-    Unprintable bytes become \\n, \\r, \\t or \\xNN, and backslashes are doubled.
-    """
-    return escaped(raw_key)
 
 
 def shorten_middle(text: str, width: int) -> str:

@@ -10,10 +10,12 @@ import os
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeVar
 
 from msgspec import Struct
 
 from bkctl.ui.terminal import quiet, redaction
+from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.printable import printable
 
 # Wider than any line, so that output to a file or pipe is never truncated.
@@ -22,6 +24,7 @@ ROW_SEPARATOR = ",\n    "
 _MAX_UNUSED = 16
 _MOST_IN_FLOAT = 1 << 53
 _PIECES = 4096
+_Item = TypeVar("_Item")
 _quoted = json.encoder.encode_basestring_ascii
 
 
@@ -168,6 +171,17 @@ class Page(Struct, frozen=True):
         self._styled[:] = unused[-_MAX_UNUSED:]
         segments.append(_redact_and_escape(text))
         self._write("".join(segments))
+
+    def limited(self, items: Sequence[_Item], most: int, noun: str = "") -> Iterator[_Item]:
+        """Yield the first `most` items for the caller to print, and then print how many remain."""
+        yield from items[:most]
+        self.rest(len(items) - most, noun)
+
+    def rest(self, count: int, noun: str = "") -> None:
+        """Print that `count` more items are only in the JSON output, if `count` is positive."""
+        if count > 0:
+            more = format_count(count, f"more {noun}") if noun else f"{count:,} more"
+            self.line(f"  and {more} (see --json)")
 
     def _write(self, line: str) -> None:
         self.write(line.rstrip() + "\n")

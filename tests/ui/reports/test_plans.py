@@ -1,10 +1,11 @@
 import pytest
 
 from bkctl.codec.memcomparable import encode
+from bkctl.keys import KeyRange
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.ui.reports.plans import KeyRangeCell, MapProblem, print_plan, print_problems
+from bkctl.ui.reports.plans import MapProblem, print_plan, print_problems
 from bkctl.ui.terminal.output import UNLIMITED_WIDTH, Page
 
 HERE, THERE = Peer(1, 1), Peer(2, 4)
@@ -112,10 +113,8 @@ def test_totals_are_lower_bounds_if_estimates_are_missing(
 
 def test_problems_show_their_keys_and_reasons(capsys: pytest.CaptureFixture[str]) -> None:
     problems = [
-        MapProblem(
-            "overlap", 5, KeyRangeCell(encode(b"a"), encode(b"b")), "overlapped by region 6"
-        ),
-        MapProblem("gap", None, KeyRangeCell(b"not encoded", b""), "no region covers these keys"),
+        MapProblem("overlap", 5, KeyRange(encode(b"a"), encode(b"b")), "overlapped by region 6"),
+        MapProblem("gap", None, KeyRange(b"not encoded", b""), "no region covers these keys"),
     ]
     print_problems(Page(UNLIMITED_WIDTH, is_styled=False), problems, is_raw=False)
     lines = capsys.readouterr().out.splitlines()

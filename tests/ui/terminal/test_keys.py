@@ -2,8 +2,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bkctl.codec.escaped import escaped
 from bkctl.commands.parsing.keys import KeyFormat, parse_key
-from bkctl.ui.terminal.keys import describe_key, escape_key, shorten_middle
+from bkctl.ui.terminal.keys import describe_key, shorten_middle
 
 SIGN_BIT = 1 << 63
 
@@ -49,7 +50,7 @@ def test_every_formatted_table_key_parses_back(
     "raw_key", [b"test_something_else", b"t" + number(-5), b"t" + number(100) + b"zzz", b"t100"]
 )
 def test_other_keys_that_begin_with_t_are_text(raw_key: bytes) -> None:
-    assert describe_key(raw_key) == escape_key(raw_key)
+    assert describe_key(raw_key) == escaped(raw_key)
 
 
 def test_unprintable_bytes_are_escaped() -> None:
@@ -62,7 +63,7 @@ def test_an_empty_key_is_shown_as_its_placeholder() -> None:
 
 @given(st.binary(max_size=40))
 def test_escaped_text_is_printable_and_parses_back(raw_key: bytes) -> None:
-    text = escape_key(raw_key)
+    text = escaped(raw_key)
     assert text.isascii()
     assert text.isprintable()
     assert parse_key(text, KeyFormat.ESCAPED) == raw_key
