@@ -17,7 +17,8 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, U8, ByteStrings, put
+from bkctl.codec import string_assembly
+from bkctl.codec.strings import I64, U8, ByteStrings
 
 _BYTES_FLAG, _INT_FLAG, _UINT_FLAG = b"\x01", b"\x03", b"\x04"
 # The bytes that the integer part of a DECIMAL(precision, 2) takes, by precision.
@@ -147,14 +148,7 @@ def concatenated(*parts: ByteStrings | U8 | bytes) -> ByteStrings:
     A part is a batch of strings, a matrix with one string per row, or `bytes` that all share.
     """
     count = next(len(part) for part in parts if not isinstance(part, bytes))
-    batches = [_as_strings(part, count) for part in parts]
-    lengths = np.sum([each.lengths for each in batches], axis=0)
-    starts = np.cumsum(lengths) - lengths
-    data, at = np.empty(int(lengths.sum()), np.uint8), starts
-    for each in batches:
-        put(data, at, each)
-        at = at + each.lengths
-    return ByteStrings(data, starts, lengths)
+    return string_assembly.concatenated(*(_as_strings(part, count) for part in parts))
 
 
 def _as_strings(part: ByteStrings | U8 | bytes, count: int) -> ByteStrings:

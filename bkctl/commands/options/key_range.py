@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
+from bkctl.commands.parsing.sizes_durations import naming_option
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import MAX_KEYSPACE_ID, keyspace_key_range
 
@@ -85,24 +84,15 @@ class KeyOptions(OptionGroup, frozen=True):
         first = self._parse("--start-key", self.start_key, names)
         last = self._parse("--end-key", self.end_key, names)
         if self.end_key is None and self.start_key is not None:
-            with _naming("--start-key"):
+            with naming_option("--start-key"):
                 first, last = names.key_range(self.start_key.strip()) or (first, last)
         return _checked(first, last)
 
     def _parse(self, name: str, text: str | None, names: NamedKeys | None = None) -> bytes:
-        with _naming(name):
+        with naming_option(name):
             if names is not None and text and is_named(text, self.key_format):
                 return names.key(text.strip())
             return parse_key(text or "", self.key_format)
-
-
-@contextlib.contextmanager
-def _naming(option_name: str) -> Iterator[None]:
-    """Put `option_name` in front of the message of any UsageError raised in the `with` block."""
-    try:
-        yield
-    except UsageError as e:
-        raise UsageError(f"{option_name}: {e}") from None
 
 
 def _checked(first: bytes, last: bytes) -> tuple[bytes, bytes]:

@@ -249,16 +249,13 @@ def remote_workers(
 
 
 @contextmanager
-def host_workers(
-    cluster: RemoteCluster, storage: StorageSpec, required_modules: Sequence[str] = ()
-) -> Iterator[HostPool]:
+def host_workers(cluster: RemoteCluster, storage: StorageSpec) -> Iterator[HostPool]:
     """Return a context manager that starts workers on the cluster's hosts to read backups.
 
-    They access `storage`, and open no TiKV store. `required_modules` are the optional libraries
-    that they need.
+    They access `storage`, and open no TiKV store.
     """
     with (
-        remote_workers(cluster, storage, required_modules) as executor,
+        remote_workers(cluster, storage) as executor,
         executor.without_stores(cluster.work_dir) as pool,
     ):
         yield pool

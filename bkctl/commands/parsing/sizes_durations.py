@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from bkctl.codec.duration import parse_duration
 from bkctl.codec.size import parse_size
 from bkctl.errors import UsageError
@@ -12,10 +15,8 @@ _LEAST_RATE = 1024
 
 def size(name: str, text: str) -> int:
     """Parse a size into bytes (at least 1), or raise UsageError that names option `name`."""
-    try:
+    with naming_option(name):
         found = parse_size(text)
-    except UsageError as e:
-        raise UsageError(f"{name}: {e}") from None
     if found < 1:
         raise UsageError(f"{name}: the size must be at least 1 byte")
     return found
@@ -38,7 +39,14 @@ def rate(name: str, text: str | None) -> int | None:
 
 def duration(name: str, text: str) -> int:
     """Parse a duration into seconds, or raise UsageError that names option `name`."""
-    try:
+    with naming_option(name):
         return parse_duration(text)
+
+
+@contextmanager
+def naming_option(name: str) -> Iterator[None]:
+    """Put the option's `name` in front of the message of any UsageError raised in the block."""
+    try:
+        yield
     except UsageError as e:
         raise UsageError(f"{name}: {e}") from None

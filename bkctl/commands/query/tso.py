@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Annotated
 
 import typer
-from msgspec import Struct
 
 from bkctl.codec.tso import compose, format_ts, logical, parse_timestamp, physical_ms
 from bkctl.commands.options.output import Output
@@ -27,23 +26,16 @@ Exit codes: 0 success; 2 a value is not a valid timestamp.
 CONTEXT = {"ignore_unknown_options": True, "help_option_names": ["--help"]}
 
 
-class _Converted(Struct, frozen=True):
-    value: str
-    ts: int
-
-    @property
-    def time(self) -> str:
-        """The physical time of the TSO, in UTC."""
-        return format_ts(compose(physical_ms(self.ts)))
-
-    def as_json(self) -> dict[str, object]:
-        return {
-            "value": self.value,
-            "tso": self.ts,
-            "time": self.time,
-            "physical_ms": physical_ms(self.ts),
-            "logical": logical(self.ts),
-        }
+def _converted(value: str) -> dict[str, object]:
+    """Return a timestamp as a TSO, as its physical time in UTC, and as the TSO's two parts."""
+    ts = parse_timestamp(value)
+    return {
+        "value": value,
+        "tso": ts,
+        "time": format_ts(compose(physical_ms(ts))),
+        "physical_ms": physical_ms(ts),
+        "logical": logical(ts),
+    }
 
 
 def tso(
@@ -56,11 +48,9 @@ def tso(
 ) -> None:
     """Print each value both as a TSO and as a time."""
     inputs = ["now" if value == "-" else value for value in values or ["now"]]
-    converted = [_Converted(value, parse_timestamp(value)) for value in inputs]
+    converted = list(map(_converted, inputs))
     if output.json:
-        print_json([entry.as_json() for entry in converted])
+        print_json(converted)
         return
     for entry in converted:
-        typer.echo(
-            f"{entry.ts}  {entry.time}  {physical_ms(entry.ts)} ms  logical {logical(entry.ts)}"
-        )
+        typer.echo("{tso}  {time}  {physical_ms} ms  logical {logical}".format_map(entry))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -147,9 +148,5 @@ def _copy(request: CopyRequest, progress: options.ProgressMode) -> CopyResult:
     from bkctl.maintain.copy.copy import copy as copy_backups
     from bkctl.ui.progress.transfer import TransferLine
 
-    line = TransferLine(progress.value)
-    try:
-        with stop_on_signal() as stop:
-            return copy_backups(request, line.show, stop.is_asked, options.notify)
-    finally:
-        line.close()
+    with closing(TransferLine(progress.value)) as line, stop_on_signal() as stop:
+        return copy_backups(request, line.show, stop.is_asked, options.notify)

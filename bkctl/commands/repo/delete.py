@@ -10,7 +10,7 @@ import typer
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Repository, WaitLock
-from bkctl.commands.repo.removal_common import DryRun, print_removal_plan, remove
+from bkctl.commands.repo.removal_common import DryRun, remove
 
 if TYPE_CHECKING:
     from bkctl.repository.retention.prune import PrunePlan
@@ -70,14 +70,12 @@ def delete(
         def make_plan() -> PrunePlan:
             return plan_deletion(storage, names, time.time(), with_dependents=with_dependents)
 
-        if dry_run:
-            print_removal_plan(make_plan, removal_document, as_json=output.json)
-        else:
-            remove(
-                storage,
-                "delete",
-                make_plan,
-                removal_document,
-                as_json=output.json,
-                wait_lock=wait_lock,
-            )
+        remove(
+            storage,
+            "delete",
+            make_plan,
+            removal_document,
+            as_json=output.json,
+            dry_run=dry_run,
+            wait_lock=wait_lock,
+        )

@@ -13,8 +13,8 @@ from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.repository import Backups, WaitLock
-from bkctl.commands.parsing.sizes_durations import duration
-from bkctl.commands.repo.removal_common import DryRun, print_removal_plan, remove
+from bkctl.commands.parsing.sizes_durations import duration, naming_option
+from bkctl.commands.repo.removal_common import DryRun, remove
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -118,10 +118,8 @@ class Keep(OptionGroup, frozen=True):
         from bkctl.repository.retention.policy import RetentionPolicy
 
         text = self.keep_within
-        try:
+        with naming_option("--keep-within"):
             within, within_months = (None, None) if text is None else parse_retention(text)
-        except UsageError as e:
-            raise UsageError(f"--keep-within: {e}") from None
         policy = RetentionPolicy(
             last=self.keep_last or 0,
             daily=self.keep_daily or 0,
@@ -201,7 +199,12 @@ def prune(
                 assume_dropped=assume_dropped,
             )
 
-        if dry_run:
-            print_removal_plan(make_plan, document, as_json=output.json)
-        else:
-            remove(storage, "prune", make_plan, document, as_json=output.json, wait_lock=wait_lock)
+        remove(
+            storage,
+            "prune",
+            make_plan,
+            document,
+            as_json=output.json,
+            dry_run=dry_run,
+            wait_lock=wait_lock,
+        )

@@ -29,19 +29,6 @@ Planner = Callable[[], "PrunePlan"]
 Document = Callable[["PrunePlan", "Collection[str] | None"], dict[str, Any]]
 
 
-def print_removal_plan(make_plan: Planner, document: Document, *, as_json: bool) -> None:
-    """Print which backups would be deleted, for a dry run. The repository is not locked."""
-    from bkctl.ui.reports import prunes
-    from bkctl.ui.terminal import output
-
-    plan = make_plan()
-    _warn(plan)
-    if as_json:
-        output.print_json(document(plan, None))
-    else:
-        prunes.print_plan(output.Page.of_stdout(), plan, dry_run=True)
-
-
 def remove(
     storage: Storage,
     command: str,
@@ -49,12 +36,14 @@ def remove(
     document: Document,
     *,
     as_json: bool,
-    wait_lock: int | None = None,
+    dry_run: bool,
+    wait_lock: int | None,
 ) -> None:
     """Delete the backups that the function `make_plan` selects, and print which ones were deleted.
 
     The plan is built and executed while the repository lock is held. `command` is "prune" or
-    "delete", and `document` is a function that builds the JSON output.
+    "delete", and `document` is a function that builds the JSON output. A dry run only prints the
+    plan, and does not lock the repository.
     """
     from bkctl.repository.locking.lock import repository_lock
     from bkctl.repository.retention.prune import execute_plan
@@ -62,6 +51,20 @@ def remove(
     from bkctl.ui.terminal import output
 
     page = output.Page.of_stdout()
+
+    def announced_plan() -> PrunePlan:
+        plan = make_plan()
+        for warning in prunes.warnings(plan):
+            log.warning("damaged_backup", warning)
+        if not as_json:
+            prunes.print_plan(page, plan, dry_run=dry_run)
+        return plan
+
+    if dry_run:
+        plan = announced_plan()
+        if as_json:
+            output.print_json(document(plan, None))
+        return
     removed: list[str] = []
     storage.list_folders()  # fail on a mistyped path before the lock creates it
     with (
@@ -74,10 +77,7 @@ def remove(
             is_cancelled=stop.is_asked,
         ) as lock,
     ):
-        plan = make_plan()
-        _warn(plan)
-        if not as_json:
-            prunes.print_plan(page, plan, dry_run=False)
+        plan = announced_plan()
         try:
             for decision in execute_plan(storage, plan, lambda: _check(lock, stop)):
                 removed.append(decision.name)
@@ -99,10 +99,3 @@ def _check(lock: RepositoryLock, stop: Stop) -> None:
     if stop.is_asked() and not interrupts.is_settled():
         raise CancelledError(stop.signum, "run bkctl prune to finish the removal")
     lock.check()
-
-
-def _warn(plan: PrunePlan) -> None:
-    from bkctl.ui.reports import prunes
-
-    for warning in prunes.warnings(plan):
-        log.warning("damaged_backup", warning)

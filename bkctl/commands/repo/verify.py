@@ -15,6 +15,7 @@ from bkctl.commands.framework.declare import notify
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.region_map import naming_region_map
 from bkctl.commands.options.repository import Backups
+from bkctl.commands.parsing.sizes_durations import naming_option
 from bkctl.commands.repo.verify_options import VerifyOptions
 from bkctl.commands.repo.verify_stores import (
     AGAINST_CLUSTER,
@@ -460,10 +461,8 @@ def _record_outcome(found: list[Verification], document: object, name: str) -> N
 def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
     from bkctl.verify.files.subset import parse_subset
 
-    try:
+    with naming_option("--subset"):
         subset = parse_subset(text, time.time())
-    except UsageError as e:
-        raise UsageError(f"--subset: {e}") from None
     if level is Level.ROWS:
         raise UsageError("--level rows reads all files; remove --subset")
     if level is Level.SIZE or is_against:

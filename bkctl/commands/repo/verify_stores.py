@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -24,9 +24,7 @@ if TYPE_CHECKING:
     from bkctl import security
     from bkctl.remote.topology.backup_hosts import BackupHosts
     from bkctl.remote.topology.executor import RemoteCluster
-    from bkctl.source.model.request import RegionMapLoader
     from bkctl.storage.url import StorageSpec
-    from bkctl.store.open_store import SourceOptions
     from bkctl.verify.against.comparison_plan import Against
 
 AGAINST_CLUSTER = "(the topology)"
@@ -89,9 +87,24 @@ def compared_stores(ctx: typer.Context, options: VerifyOptions) -> ComparedStore
     openings = access.openings(against if remote is None else remote.paths, name="--against")
     secured = tls.make() if pd else None
     openings = access.with_proofs(openings, pd, secured)
-    load = region_map_loader(region_map or "store", pd=pd, tls=secured)
-    safe_point = partial(_safe_point, options.gc_safe_point, pd, secured)
-    stores = _against(openings, region_map, load, access.allow_minority, safe_point)
+    if len(openings) > 1 and region_map not in (None, "store"):
+        raise UsageError(
+            "when several stores are read, Regions must come from the stores' own records; "
+            "specify --region-map store, or remove --region-map"
+        )
+    stores = None
+    if openings:
+        from bkctl.verify.against.comparison_plan import Against
+
+        load = region_map_loader(region_map or "store", pd=pd, tls=secured)
+        stores = Against(
+            openings[0],
+            None if region_map is None else load,
+            tuple(openings[1:]),
+            selects_replicas=region_map == "store",
+            allow_minority=access.allow_minority,
+            safe_point=partial(_safe_point, options.gc_safe_point, pd, secured),
+        )
     return ComparedStores(stores, remote, region_map or "", access.priority)
 
 
@@ -110,33 +123,6 @@ def _remote_cluster(ctx: typer.Context, options: VerifyOptions) -> RemoteCluster
     elif value_origin(ctx, "topology"):
         return None
     return hosts.stores(options.access, options.pd, options.tls, options.jobs, against=against)
-
-
-def _against(
-    openings: list[SourceOptions],
-    region_map: str | None,
-    load: RegionMapLoader,
-    allow_minority: bool,
-    safe_point: Callable[[], int | None],
-) -> Against | None:
-    from bkctl.verify.against.comparison_plan import Against
-
-    if not openings:
-        return None
-    first, *others = openings
-    if others and region_map not in (None, "store"):
-        raise UsageError(
-            "when several stores are read, Regions must come from the stores' own records; "
-            "specify --region-map store, or remove --region-map"
-        )
-    return Against(
-        first,
-        None if region_map is None else load,
-        tuple(others),
-        selects_replicas=region_map == "store",
-        allow_minority=allow_minority,
-        safe_point=safe_point,
-    )
 
 
 def _safe_point(given: int | None, pd: str | None, tls: security.Tls | None) -> int | None:
