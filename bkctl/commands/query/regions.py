@@ -285,8 +285,7 @@ def find_problems(loaded: RegionMap, is_raw: bool) -> Iterator[MapProblem]:
             keys = KeyRange(region.start_key, region.end_key)
             yield MapProblem("bad key", region.id, keys, reason)
     for gap in loaded.gaps(b"", b""):
-        keys = KeyRange(gap.start_key, gap.end_key)
-        yield MapProblem("gap", None, keys, "no region covers these keys")
+        yield MapProblem("gap", None, gap, "no region covers these keys")
 
 
 def _bad_key(region: Region, is_raw: bool) -> str | None:

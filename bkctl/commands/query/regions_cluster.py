@@ -62,8 +62,7 @@ def collect_cluster_regions(stores: Stores) -> Shown:
             )
         )
     known = (KeyRange(*each.keys) for each in chosen.skipped if each.keys is not None)
-    gaps = (KeyRange(gap.start_key, gap.end_key) for gap in region_map.gaps(b"", b""))
-    left = KeySet.of(gaps) - KeySet.of(known)
+    left = KeySet.of(region_map.gaps(b"", b"")) - KeySet.of(known)
     return Shown(tuple(rows), (*chosen.skipped, *region_map.skipped), left.ranges)
 
 

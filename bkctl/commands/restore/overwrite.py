@@ -87,10 +87,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
         "keys_deleted": counts.surplus,
         "keys_equal": counts.equal,
         "commit_ts": result.commit_ts or None,
-        "uncovered": [
-            {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
-            for keys in result.uncovered.ranges
-        ],
+        "uncovered": [keys.to_json_dict() for keys in result.uncovered.ranges],
         "seconds": result.seconds,
         "analyze": result.analyze or None,
     }

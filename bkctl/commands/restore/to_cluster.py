@@ -313,7 +313,5 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
             f"{each.found.size:,} bytes, but the backup has {each.expected.pairs:,} with "
             f"{each.expected.size:,} bytes"
         )
-    for line in lines[:_MAX_SHOWN]:
+    for line in page.limited(lines, _MAX_SHOWN):
         page.line(f"  {line}")
-    if len(lines) > _MAX_SHOWN:
-        page.line(f"  and {len(lines) - _MAX_SHOWN:,} more (see --json)")

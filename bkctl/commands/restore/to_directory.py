@@ -149,15 +149,8 @@ def _document(
         "mode": plan.chain[-1].facts.mode,
         "end_ts": plan.end_ts,
         "holes": [str(hole) for hole in plan.holes],
-        "uncovered": [
-            {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
-            for keys in plan.uncovered.ranges
-        ],
-        "limited_to": plan.limited_to
-        and {
-            "start_key": plan.limited_to.start_key.hex().upper(),
-            "end_key": plan.limited_to.end_key.hex().upper(),
-        },
+        "uncovered": [keys.to_json_dict() for keys in plan.uncovered.ranges],
+        "limited_to": plan.limited_to and plan.limited_to.to_json_dict(),
         "files": len(plan.files),
         "files_in_part": plan.partial,
         "files_left_out": plan.left_out,
@@ -196,7 +189,5 @@ def _print_plan(page: Page, plan: RestorePlan) -> None:
 
 
 def _print_findings(page: Page, findings: tuple[Finding, ...]) -> None:
-    for finding in findings[:_MAX_SHOWN]:
+    for finding in page.limited(findings, _MAX_SHOWN):
         page.line(f"  {finding}")
-    if len(findings) > _MAX_SHOWN:
-        page.line(f"  and {len(findings) - _MAX_SHOWN:,} more (see --json)")
