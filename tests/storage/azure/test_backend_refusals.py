@@ -92,6 +92,7 @@ def test_an_endpoint_that_stalls_is_reported(server: str) -> None:
             storage.stat("x")
 
 
+@pytest.mark.usefixtures("no_host_names")
 def test_an_unknown_host_is_reported() -> None:
     storage, _ = retrying(url_of("azblob", "http://nowhere.invalid", "p"))
     with pytest.raises(StorageError, match=r"nowhere.invalid: host name not found\); check"):

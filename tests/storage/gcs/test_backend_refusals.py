@@ -97,6 +97,7 @@ def test_an_endpoint_that_stalls_is_reported(proxy: FaultProxy) -> None:
         storage.stat("x")
 
 
+@pytest.mark.usefixtures("no_host_names")
 def test_an_unknown_host_is_reported() -> None:
     storage, _ = retrying("gcs://bucket/p?endpoint=http://nowhere.invalid")
     with pytest.raises(StorageError, match=r"nowhere.invalid: host name not found\); check"):
