@@ -72,7 +72,8 @@ class RepairedChain(LoadedChain):
 
     def __init__(self, chain: LoadedChain, repairs: Repairs) -> None:
         self._chain, self._repairs = chain, repairs
-        self.backups = tuple(map(_repaired, chain.backups, repairs.replacements))
+        backups = tuple(map(_repaired, chain.backups, repairs.replacements))
+        super().__init__(chain._storage, backups, chain._summaries.values())
 
     @cached_property
     def links(self) -> list[ChainLink]:

@@ -69,6 +69,8 @@ class Chain:
             with salvaging(reader, self.path) as salvage:
                 losses = salvage.examine(ALL_KEYS)
                 saved = dict(salvage.reader().pairs(b"", b""))
+                repaired = salvage.reader().chain
+                assert repaired.summary(repaired.backups[-1]).name == self.names[-1]
         lost = KeySet.of(each.keys for each in losses)
         assert saved == {name: value for name, value in self.rows.items() if name not in lost}
         return saved, losses
