@@ -188,7 +188,7 @@ def _choose_base(
             f"{candidates[-1].name} has the same end timestamp and may be missing earlier writes"
         )
     remaining = {backup.name for backup in candidates if (backup.facts.end_ts or 0) < end_ts}
-    problem = ""
+    damage = warning = ""
     for found in chains.newest_first(lambda backup: backup.name in remaining):
         root = chains.chain_of(found)[0]
         age = (physical_ms(end_ts) - physical_ms(root.facts.end_ts or 0)) / 1000
@@ -198,13 +198,14 @@ def _choose_base(
         try:
             loaded = _load_intact(storage, catalog, found)
         except CorruptionError as e:
-            reason = problem = str(e)
+            reason = damage = str(e)
             break
         coverage = loaded.coverage
         if not _usable_keys(coverage, subject, found.facts.end_ts or 0):
             has_keys = coverage.complete_keys & KeySet.of([subject.window])
             problem = "may be missing writes" if has_keys else "covers none of these keys"
             reason = f"{found.name} {problem}"
+            warning = f"{reason}. This backup therefore starts a new chain"
             continue
         contents = () if nothing is None else read_contents(loaded, nothing)
         if nothing is not None and not contents:
@@ -212,7 +213,9 @@ def _choose_base(
             break
         return _create_base(found, loaded, contents)
     base = _with_reached(storage, BaseBackup(0, "", f"a full backup, because {reason}"), candidates)
-    return _with_warnings(base, *_damage_warning(problem, base))
+    if warning and not damage:
+        return _with_warnings(base, warning)
+    return _with_warnings(base, *_damage_warning(damage, base))
 
 
 def with_reached(storage: Storage, subject: BackupIdentity, base: BaseBackup) -> BaseBackup:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -77,6 +78,17 @@ def test_backup_with_missing_files_is_not_a_base(store: Path, tmp_path: Path) ->
     report = follow(store, repository, day(5))
     assert (report.start_ts, report.base) == (0, "")
     assert f"{first.name} is corrupt: 1 of its" in report.note
+
+
+def test_warning_names_an_intact_backup_that_cannot_be_a_base(store, tmp_path):
+    follow(store, tmp_path / "r", day(2), name="first")
+    path = tmp_path / "r" / "first" / "report.json"
+    report = json.loads(path.read_text())
+    lost = [each | {"region_id": 1, "reason": "no replica"} for each in report["covered"]]
+    path.write_text(json.dumps(report | {"covered": [], "uncovered": lost}))
+    asked, warnings = request(store, tmp_path / "r", incremental=True, end_ts=day(3)), []
+    assert take_backup(asked, Quiet(), notify=warnings.append).start_ts == 0
+    assert "first covers none of these keys. This backup therefore starts a new chain" in warnings
 
 
 def test_new_chain_starts_when_the_full_backup_is_old(store: Path, tmp_path: Path) -> None:
