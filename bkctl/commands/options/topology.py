@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from bkctl.remote.topology.topology_file import Topology
     from bkctl.storage.url import StorageSpec
 
+AGAINST_CLUSTER = "(the topology)"
+"""The value of `verify --against` if the option is specified without one."""
+
 _INSTEAD = {
     "db": "the topology lists the stores",
     "against": "the topology lists the stores",
@@ -33,6 +36,11 @@ _INSTEAD = {
     "cluster": "the topology lists the stores",
     "part": "--topology backs up all stores in one run",
 }
+
+
+def is_topology_file(against: Sequence[str]) -> bool:
+    """Return whether the values of `verify --against` name a topology file instead of stores."""
+    return len(against) == 1 and against[0].endswith((".yaml", ".yml"))
 
 
 class TopologyOptions(OptionGroup, frozen=True):

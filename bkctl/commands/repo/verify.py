@@ -15,13 +15,10 @@ from bkctl.commands.framework.declare import notify
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.region_map import naming_region_map
 from bkctl.commands.options.repository import Backups
+from bkctl.commands.options.topology import AGAINST_CLUSTER
 from bkctl.commands.parsing.sizes_durations import naming_option
 from bkctl.commands.repo.verify_options import VerifyOptions
-from bkctl.commands.repo.verify_stores import (
-    AGAINST_CLUSTER,
-    ComparedStores,
-    compared_stores,
-)
+from bkctl.commands.repo.verify_stores import ComparedStores, compared_stores
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key

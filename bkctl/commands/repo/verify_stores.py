@@ -14,7 +14,12 @@ from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import notify, required
 from bkctl.commands.options.region_map import region_map_loader
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
-from bkctl.commands.options.topology import pd_of_topology, remote_workers
+from bkctl.commands.options.topology import (
+    AGAINST_CLUSTER,
+    is_topology_file,
+    pd_of_topology,
+    remote_workers,
+)
 from bkctl.commands.repo.verify_options import VerifyOptions
 from bkctl.commands.runtime.backup_hosts import backup_hosts, forget_stores, typed_cluster
 from bkctl.errors import UsageError
@@ -26,8 +31,6 @@ if TYPE_CHECKING:
     from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.storage.url import StorageSpec
     from bkctl.verify.against.comparison_plan import Against
-
-AGAINST_CLUSTER = "(the topology)"
 
 
 class ComparedStores(Struct, frozen=True):
@@ -115,7 +118,7 @@ def _remote_cluster(ctx: typer.Context, options: VerifyOptions) -> RemoteCluster
     therefore applies only if --against is specified without a directory.
     """
     hosts, against = options.hosts, options.against
-    if against and len(against) == 1 and against[0].endswith((".yaml", ".yml")):
+    if against and is_topology_file(against):
         hosts, against = structs.replace(hosts, topology=against[0]), None
     elif against == [AGAINST_CLUSTER]:
         required("--topology", hosts.topology)

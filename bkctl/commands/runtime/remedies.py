@@ -85,11 +85,16 @@ def doctor_advice(params: Mapping[str, object] | None = None) -> str:
     """
     from bkctl.commands.framework.command_line import arguments_for
     from bkctl.commands.options.doctor import DoctorOptions
+    from bkctl.commands.options.topology import AGAINST_CLUSTER, is_topology_file
 
     if params is None:
         ctx = get_current_context(silent=True)
         params = {} if ctx is None else ctx.meta.get(PARAMS, {})
     stores = [each for name in ("db", "more", "against") for each in _values(params.get(name))]
+    if params.get("against") and is_topology_file(stores):
+        params, stores = {**params, "topology": stores[0]}, []
+    elif stores == [AGAINST_CLUSTER]:
+        stores = []
     if not (stores or params.get("topology")):
         return "To see what can be saved, run bkctl doctor with the stores' directories as --db"
     # The doctor chooses a new repository, and finds out whether a quorum is missing.

@@ -22,6 +22,7 @@ from bkctl.commands.backup.part_advice import describe_run, recorded_arguments
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.option_groups import OptionGroup, flattened
 from bkctl.commands.options.doctor import DoctorOptions
+from bkctl.commands.options.topology import AGAINST_CLUSTER
 from bkctl.commands.restore.export_options import ExportOptions
 from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.process.files.access import private_files
@@ -137,6 +138,11 @@ def test_the_advised_doctor_keeps_every_option_for_its_stores() -> None:
     command = doctor_advice(values | {"db": None})
     local = {"db", "wal_dir", "raft_dir", "store_id"}
     assert dropped(DoctorOptions, values, command) == chosen | local
+
+
+def test_the_advised_doctor_gets_the_topology_that_verify_compared_with() -> None:
+    for values in {"against": ["a.yaml"]}, {"against": [AGAINST_CLUSTER], "topology": "a.yaml"}:
+        assert doctor_advice(values).endswith("bkctl doctor --topology a.yaml")
 
 
 def test_a_store_records_no_secret() -> None:
