@@ -18,6 +18,7 @@ from pathlib import Path
 
 from bkctl.process.files.access import FILE_MODE, FOLDER_MODE
 from bkctl.process.files.page_cache import drop_synced
+from bkctl.process.files.sync import fsync_directory
 from bkctl.storage.base import TEMPORARY_PREFIX, map_concurrently
 
 OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
@@ -27,7 +28,6 @@ _OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _NO_LOCKS = frozenset({errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EINVAL, errno.EPERM})
 _MARKER_POLL_SECONDS = 0.05
 _STALE_MARKER_SECONDS = 60.0
-_NO_FSYNC = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP})
 
 
 def open_child(parent: int, name: str) -> int:
@@ -266,13 +266,3 @@ def removed_on_failure(folder: int, temporary: str) -> Iterator[None]:
         with suppress(OSError):
             os.unlink(temporary, dir_fd=folder)
         raise
-
-
-def fsync_directory(fd: int) -> None:
-    """Sync the open directory `fd` to disk, so that changes to its entries survive a crash."""
-    try:
-        os.fsync(fd)
-    except OSError as e:
-        # Some network file systems cannot sync a directory and need no such call.
-        if e.errno not in _NO_FSYNC:
-            raise

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from bkctl.errors import StorageError
 from bkctl.process.files.page_cache import drop_synced
+from bkctl.process.files.sync import fsync_directory
 from bkctl.process.files.trees import remove_tree
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
 from bkctl.storage.base import (
@@ -49,7 +50,6 @@ from bkctl.storage.durable import (
     OPEN_FILE,
     FolderMaker,
     create_empty,
-    fsync_directory,
     locked_content,
     make_directories,
     move_into,

@@ -11,6 +11,8 @@ import os
 import tempfile
 from pathlib import Path
 
+from bkctl.process.files.sync import sync_directory_at
+
 
 def check_replaceable(path: Path) -> None:
     """Raise OSError if `replace_file` would be unable to write the file at `path`."""
@@ -30,11 +32,7 @@ def replace_file(path: Path, data: bytes, mode: int) -> None:
         with contextlib.suppress(OSError):
             os.unlink(temporary)
         raise
-    folder = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    sync_directory_at(target.parent)
 
 
 def _target(path: Path) -> Path:

@@ -27,6 +27,7 @@ from bkctl.codec.json_struct import Count, Hex, decode, encode
 from bkctl.errors import StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.small import open_regular
+from bkctl.process.files.sync import sync_directory_at
 from bkctl.process.shortage import os_error_reason
 from bkctl.repository.catalog.summary import BackupSummary
 
@@ -188,11 +189,7 @@ def write_record(db_dir: Path, held: RestoredContents, hashes: Mapping[int, byte
                 record.write(f"{entry.name}\t{status.st_size}\t{sha256.hex()}\n")
             record.flush()
             os.fsync(record.fileno())
-        folder = os.open(db_dir, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        sync_directory_at(db_dir)
     except OSError as e:
         raise StorageError(
             f"{e.filename or db_dir}: cannot write the restore record: {os_error_reason(e)}. "

@@ -18,6 +18,7 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.fetch.local_files import FETCHED
 from bkctl.process import interrupts
 from bkctl.process.files.exchange import can_exchange, exchange
+from bkctl.process.files.sync import sync_directory_at
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.shortage import os_error_reason
 from bkctl.restore.directory.manifest import (
@@ -159,11 +160,11 @@ def publish(db_dir: Path, target: TargetDirectory) -> None:
         if target.older is not None:
             with target.older.unchanged(), interrupts.settling():
                 exchange(db_dir, path)
-                _sync(path.parent)
+                sync_directory_at(path.parent)
             return
         with interrupts.settling():
             os.rename(db_dir, path)
-            _sync(path.parent)
+            sync_directory_at(path.parent)
     except UsageError as cannot_update_error:
         raise StorageError(f"{cannot_update_error}; nothing was restored") from None
     except OSError as e:
@@ -192,12 +193,4 @@ def _make_parents(path: Path, made: list[Path]) -> None:
         _make_parents(path.parent, made)
         path.mkdir()
         made.append(path)
-        _sync(path.parent)
-
-
-def _sync(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+        sync_directory_at(path.parent)

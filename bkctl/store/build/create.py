@@ -20,6 +20,7 @@ from rocksdict import IngestExternalFileOptions, Options, Rdict
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.files.access import FOLDER_MODE
+from bkctl.process.files.sync import sync_directory_at
 from bkctl.process.shortage import os_error_reason, shortage_in_message, write_error_advice
 
 TIKV_FAMILIES = ("default", "lock", "write", "raft")
@@ -124,11 +125,7 @@ class NewStore:
             for name in _LIBRARY_FILES:
                 (self.path / name).unlink(missing_ok=True)
             self._replace_options()
-            fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
-            try:
-                os.fsync(fd)
-            finally:
-                os.close(fd)
+            sync_directory_at(self.path)
         except OSError as e:
             raise StorageError(
                 f"{e.filename or self.path}: cannot be written while creating the store "
