@@ -264,13 +264,13 @@ def _records(
     written = _strings(with_value)
     lengths = np.where(is_put, np.int64(with_value.shape[1]), np.int64(head.shape[1]))
     written = ByteStrings(written.data, written.starts, lengths)
-    write_keys = _strings(_joined(len(row), keys, as_bytes(~commit_ts, ">u8")))
+    write_keys = _strings(_joined(len(row), keys, _big_endian(~commit_ts)))
     is_late = np.zeros(len(row), np.bool_) if kind.is_cold else commit_ts > INCREMENT_TS
     for layer, chosen in enumerate((~is_late, is_late)):
         yield layer, "write", write_keys.take(chosen), written.take(chosen), commit_ts[chosen]
         if not is_short:
             long = chosen & is_put
-            default_keys = _strings(_joined(len(row), keys, as_bytes(~start_ts, ">u8")))
+            default_keys = _strings(_joined(len(row), keys, _big_endian(~start_ts)))
             yield layer, "default", default_keys.take(long), _strings(values).take(long), None
 
 
@@ -325,7 +325,7 @@ def _raw_keys(rows: U64, per_table: int) -> U8:
     table, row = np.divmod(rows, np.uint64(per_table))
     table_id = table + np.uint64(_SIGN_BIT | _FIRST_TABLE)
     row_id = row + np.uint64(_SIGN_BIT)
-    return _joined(len(rows), b"t", as_bytes(table_id, ">u8"), b"_r", as_bytes(row_id, ">u8"))
+    return _joined(len(rows), b"t", _big_endian(table_id), b"_r", _big_endian(row_id))
 
 
 def _uvarints(numbers: U64) -> U8:
@@ -345,6 +345,11 @@ def _values(count: int, kind: StoreKind, rng: np.random.Generator) -> U8:
     noise = rng.integers(0, 256, (count, kind.value_length - repeated), np.uint8)
     text = (_REPEATED * (repeated // len(_REPEATED) + 1))[:repeated]
     return _joined(count, noise, text)
+
+
+def _big_endian(numbers: U64) -> U8:
+    rows: U8 = numbers.astype(">u8").view(np.uint8).reshape(len(numbers), 8)
+    return rows
 
 
 def _joined(count: int, *parts: U8 | bytes) -> U8:
