@@ -412,7 +412,7 @@ def test_a_storage_failure_aborts_the_restore_and_leaves_nothing_behind(
     sample_store: SampleStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sample_backup(sample_store, tmp_path / "repo")
-    monkeypatch.setattr(os, "access", lambda path, mode: False)
+    monkeypatch.setattr(os, "access", lambda path, mode: not mode & os.W_OK)
     opened = LocalStorage.open
 
     def fail(self: LocalStorage, name: str) -> Any:
