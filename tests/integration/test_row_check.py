@@ -28,7 +28,12 @@ def cluster(release, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def tables(tmp_path_factory):
-    found = real_tables(tmp_path_factory.mktemp("real"))
+    # Only `shop` has a prefix index in a table that meets the conditions below.
+    found = [
+        table
+        for name in ("tidb85", "shop")
+        for table in real_tables(tmp_path_factory.mktemp(name), name)
+    ]
     return [
         table
         for table in found
