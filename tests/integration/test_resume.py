@@ -109,7 +109,9 @@ class Restore:
 
     def _read(self, pattern: str):
         for path in (self.cluster.home / "checkpoints").glob(f"restore-{pattern}"):
-            return json.loads(path.read_bytes().splitlines()[0])
+            # A new run removes the lock of the killed one, possibly just after the listing.
+            with suppress(FileNotFoundError):
+                return json.loads(path.read_bytes().splitlines()[0])
         return None
 
     def _share(self) -> float:
