@@ -7,6 +7,8 @@ import random
 import threading
 from itertools import takewhile
 
+import pytest
+
 from bkctl.history.changes import select_tables
 from bkctl.history.schemas import physical_tables
 from bkctl.history.sources.cluster import cluster_history
@@ -15,6 +17,8 @@ from tests.history.sources.test_cluster_scan import written
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.maintenance import compact
 from tests.integration.tools import bkctl
+
+pytestmark = pytest.mark.cluster
 
 ROWS, ROUNDS = 20_000, 5
 

@@ -15,6 +15,8 @@ from bkctl.tidb.tablecodec import TablePart
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.maintenance import collect_garbage, compact
 
+pytestmark = pytest.mark.cluster
+
 ROWS = 6000
 
 
