@@ -1,17 +1,7 @@
-"""Prepare a running store for a snapshot that needs neither its Raft log nor much of its WAL.
-
-    1. identify   the TiKV process that has the directory open
-    2. prove      that each of its replicas has every acknowledged write
-    3. flush      its memtables, if the WAL is large and the user allows it
-
-The snapshot follows, and `bkctl.raft.raft_apply.proved` accepts its replicas. If step 1 or 2
-fails, the store is read with its Raft log. If step 3 fails, its WAL is read. This does not replace
-the settled TSO, which must be taken first.
-"""
+"""Flush a running store before its snapshot, if its WAL is large and the user allows it."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
@@ -21,13 +11,12 @@ from msgspec.structs import replace
 from bkctl.errors import ClusterError, UsageError
 from bkctl.raft.replica_choice import is_by_proof
 from bkctl.store.datadir.layout import is_in_use, locate
-from bkctl.store.datadir.owner import Owner, Proof, find_owner
+from bkctl.store.datadir.owner import Owner, find_owner
 from bkctl.store.open_store import OnHost, Prover, SourceOptions
 
 if TYPE_CHECKING:
     from bkctl.clients.pd import PdClient, StoreInfo
     from bkctl.raft.open_store import OpenStore
-    from bkctl.regions.region import Region
     from bkctl.security import Tls
 
 # A smaller WAL is cheaper to read than the compaction that a few more level 0 files cause.
@@ -44,8 +33,6 @@ class ClusterProver:
 
     def __init__(self, endpoints: str, tls: Tls | None, *, may_flush: bool) -> None:
         self._endpoints, self._tls, self.may_flush = endpoints, tls, may_flush
-        self._lock = threading.Lock()
-        self._regions: dict[int, list[Region]] | None = None
         self._busy_hosts: set[str] = set()
         self._is_pd_down = False
         self.notes: list[str] = []
@@ -76,33 +63,13 @@ class ClusterProver:
                     )
                 store = stores[owner.store_id]
                 name = f"store {store.id} at {store.address}"
-                proof = self._prove(pd, store, owner, is_cancelled)
                 if self.may_flush and owner.wal_bytes > _LARGE_WAL:
                     self._flush(pd, store, owner, is_cancelled)
                 elif owner.wal_bytes > _LARGE_WAL:
                     self._note("a large WAL was read, which --flush would avoid")
         except ClusterError as e:
-            self._note(f"the Raft log of {name} was read, because {e}")
-            return options
-        return replace(options, proof=proof)
-
-    def _prove(
-        self, pd: PdClient, store: StoreInfo, owner: Owner, is_cancelled: Callable[[], bool]
-    ) -> Proof:
-        from bkctl.clients.replica_reads import ReplicaReads
-
-        with self._lock:
-            # One listing serves each store once. A later snapshot needs the Regions moved to it.
-            if self._regions is None or store.id not in self._regions:
-                found: dict[int, list[Region]] = {}
-                for region in pd.scan_regions(b""):
-                    for peer in region.peers:
-                        found.setdefault(peer.store_id, []).append(region)
-                self._regions = found
-            regions = self._regions.pop(store.id, [])
-        if not (replicas := ReplicaReads(pd, store, is_cancelled).prove(regions)):
-            raise ClusterError("it has no voting replica")
-        return Proof(owner, pd.cluster_id, replicas)
+            self._note(f"{name} was not flushed, because {e}")
+        return options
 
     def _flush(
         self, pd: PdClient, store: StoreInfo, owner: Owner, is_cancelled: Callable[[], bool]
