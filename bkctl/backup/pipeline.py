@@ -62,7 +62,7 @@ from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
-from bkctl.repository.read.table_key_ranges import keys_to_back_up
+from bkctl.repository.read.table_key_ranges import key_selector, keys_to_back_up
 from bkctl.source.checkpoints import claim_info, keep_finished
 from bkctl.source.gc_check import check_gc
 from bkctl.source.model.base import BaseBackup
@@ -124,6 +124,9 @@ def take_backup(
             return take_backup(request, listener, is_cancelled, own, notify)
     if request.cipher is not None:
         refuse_work_dir_in(request.storage.path, request.source.work_dir)
+    request = structs.replace(
+        request, select_keys=key_selector(request.tables, request.read_window)
+    )
     notes = PaceNotes()
     context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
 

@@ -35,6 +35,18 @@ class FlushFailedError(ClusterError):
     """A flush was requested and not confirmed, so it may still be running."""
 
 
+def lasting_obstacle(store: StoreInfo, owner: Owner) -> str:
+    """Return why a store's release or configuration rules out any flush, or "" if it does not."""
+    if oldest_release([store]) not in _RELEASES:
+        return f"bkctl does not know how TiKV {store.version} flushes"
+    if not owner.has_levels:
+        # With universal compaction, the request would rewrite all files, whatever its key range.
+        return "the store does not use level compaction"
+    if not owner.level0_limit:
+        return "the store's limit of level 0 files is unknown without its last_tikv.toml"
+    return ""
+
+
 def flush_store(
     pd: PdClient, store: StoreInfo, owner: Owner, is_cancelled: Callable[[], bool]
 ) -> None:
@@ -43,10 +55,10 @@ def flush_store(
 
     from bkctl.codec.proto.debug_service_pb2_grpc import DebugStub
 
-    if oldest_release([store]) not in _RELEASES:
-        raise ClusterError(f"bkctl does not know how TiKV {store.version} flushes")
-    if owner.flush_obstacle:
-        raise ClusterError(owner.flush_obstacle)
+    if obstacle := lasting_obstacle(store, owner):
+        raise ClusterError(obstacle)
+    if not owner.has_room:
+        raise ClusterError("the store's volume is nearly full")
     stub = DebugStub(pd.channels.to(store.address))
     try:
         metrics = stub.GetMetrics(debug_service_pb2.GetMetricsRequest(), timeout=_METRICS_SECONDS)
@@ -64,7 +76,7 @@ def flush_store(
 
 def _check_load(metrics: str, level0_limit: int) -> None:
     counts = {family: int(count) for family, count in _LEVEL0.findall(metrics)}
-    if not level0_limit or counts.keys() != set(_FAMILIES):
+    if counts.keys() != set(_FAMILIES):
         raise ClusterError("it is unknown how close the store's level 0 is to a write stall")
     # The metrics can be ten seconds old, hence the wide margin.
     if 2 * (max(counts.values()) + 1) > level0_limit:

@@ -14,18 +14,19 @@ from bkctl.errors import UsageError
 from bkctl.security import Tls
 
 _PATH = "/pd/api/v1/gc/safepoint"
+_ADVICE = ", or specify the GC safe point with --gc-safe-point"
 
 
-def fetch_gc_safe_point(urls: str, tls: Tls | None = None) -> int:
+def fetch_gc_safe_point(urls: str, tls: Tls | None = None, *, advice: str = _ADVICE) -> int:
     """Fetch the GC safe point, a TSO, from PD.
 
     `urls` is a comma-separated list of PD addresses, which are tried in order. Raise UsageError
-    with each server's error if all fail.
+    with each server's error, followed by `advice`, if all fail.
     """
     try:
         return ask_pd(urls, _PATH, _point, tls)
     except UsageError as pd_error:
-        raise UsageError(f"{pd_error}, or specify the GC safe point with --gc-safe-point") from None
+        raise UsageError(f"{pd_error}{advice}") from None
 
 
 def fetch_gc_services(urls: str, tls: Tls | None) -> list[str]:

@@ -26,8 +26,9 @@ from functools import cache
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.raft.raft_apply.proved import ProvedKeys
+from bkctl.raft.raft_apply.proved import ProvedKeys, mark_proved
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+from bkctl.store.datadir.proof import Proof
 
 
 class ReplicaCandidate(Struct, frozen=True):
@@ -98,8 +99,8 @@ def choose(
     """Select the replica to back up for each Region, and return the selections by Region ID.
 
     As in a Raft election, the voter with the newest log is selected. Regions that were merged into
-    another are omitted. With `allow_minority`, a non-voting replica is used if no voter is
-    available.
+    another, or that a proof leaves out, are omitted. With `allow_minority`, a non-voting replica is
+    used if no voter is available.
 
     `surveys` has one list per store, in the order of `store_ids`, with the status of each replica
     on that store.
@@ -131,7 +132,8 @@ def choose(
                     region_id, best.replica_status, best, (), "", "", proved=stores
                 )
                 continue
-            if proved_keys().supersede(config):
+            newest = (e.replica_status for e in known if e.replica_status.version == config.version)
+            if not all(each.is_asked for each in newest) or proved_keys().supersede(config):
                 continue
         choice = _choose(region_id, config, replicas, numbers)
         if choice.best is None and allow_minority:
@@ -142,11 +144,27 @@ def choose(
     return found
 
 
-def is_by_proof(statuses: Sequence[ReplicaStatus]) -> bool:
-    """Return whether a store's replicas were checked by asking the running cluster.
+def accept_proved(choices: Mapping[int, Choice], proof: Proof) -> dict[int, Choice]:
+    """Return the `choices` made from Raft logs, with the quorum waived where `proof` holds."""
+    alone = {
+        choice.region_id: best
+        for choice in choices.values()
+        if choice.lacking
+        and (best := choice.best) is not None
+        and best.replica_status.applied_to <= best.replica_status.commit
+    }
+    found = dict(choices)
+    for each in mark_proved((best.replica_status for best in alone.values()), proof):
+        if each.is_proved:
+            stores = (alone[each.region_id].number,)
+            found[each.region_id] = replace(
+                found[each.region_id], lacking="", decided=(), proved=stores
+            )
+    return found
 
-    Such a check uses consistent reads from the replicas, and the store's Raft log is not read.
-    """
+
+def is_by_proof(statuses: Sequence[ReplicaStatus]) -> bool:
+    """Return whether a store's replicas were checked against a proof, instead of its Raft log."""
     return bool(statuses) and statuses[0].is_proved is not None
 
 

@@ -16,14 +16,16 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from bkctl.errors import DamagedStoreError, SourceError, UsageError
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.process.threads import Threads
 from bkctl.raft.lending import share_entries
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.regions import ClusterRegions, cluster_regions
 from bkctl.raft.replayed_store import RaftSource
-from bkctl.raft.replica_choice import Choice, is_by_proof
+from bkctl.raft.replica_choice import Choice, accept_proved, is_by_proof
 from bkctl.raft.replica_selection import ATTEMPTS, CandidateStore, Election
+from bkctl.store.datadir.proof import Proof
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
@@ -42,6 +44,8 @@ class Stores:
 
     `choices` has the selected replica of each Region. It is None if no selection was requested, or
     for a single store without a Raft log. `is_partial` means that the backup has further stores.
+    `proof` is the running cluster's proof for these snapshots, and `pd_safe_point` is its GC safe
+    point just after them; each is None if the cluster was not asked.
     """
 
     def __init__(
@@ -59,6 +63,8 @@ class Stores:
         """
         self.choices = choices
         self.is_partial = False
+        self.proof: Proof | None = None
+        self.pd_safe_point: int | None = None
         self.allow_minority = allow_minority
         self.sources: tuple[OpenStore, ...] = tuple(sources)
 
@@ -104,14 +110,29 @@ class Stores:
         """Whether the stores must be opened again, this time with their Raft logs.
 
         The logs are skipped when a running cluster confirms replicas as current. They are needed if
-        that confirmation does not cover all keys.
+        that confirmation does not cover all keys that are read.
         """
-        if not any(is_by_proof(source.replica_statuses) for source in self.sources):
+        if self.proof is None or not any(is_by_proof(e.replica_statuses) for e in self.sources):
             return False
+        if self.choices is None:
+            return any(each.lacks_proof for each in self.replica_statuses)
+        return not self.has_current_replicas
+
+    @property
+    def has_current_replicas(self) -> bool:
+        """Whether each key that is read has a selected replica with every acknowledged write."""
         if (regions := self.regions) is None:
-            return any(each.has_data and not each.is_proved for each in self.replica_statuses)
-        is_unsure = regions.refused or regions.minority or regions.skipped
-        return bool(is_unsure or regions.region_map.gaps(b"", b""))
+            return False
+        unsure = {*regions.refused, *regions.minority}
+        sure = (each for each in regions.region_map.regions if each.id not in unsure)
+        keys = ALL_KEYS if self.proof is None else self.proof.asked
+        return not keys - KeySet.of(KeyRange(each.start_key, each.end_key) for each in sure)
+
+    def keep_proof(self, proof: Proof) -> None:
+        """Accept the replicas that `proof` covers, although their Raft logs were read."""
+        if self.choices is not None and self.ident.cluster_id == proof.cluster_id:
+            self.choices = accept_proved(self.choices, proof)
+            vars(self).pop("regions", None)
 
     @property
     def path(self) -> Path:
@@ -223,7 +244,10 @@ class LocalStores(Stores):
 
             led = [replayer for replayer in replayers if replayer is not None]
             if self._elect is not None and len(led) == 1:
-                self._elect(led[0], self.own[0])
+                if led[0].lacks_proof:  # The store joins once it is opened with its Raft log.
+                    led[0].finish()
+                else:
+                    self._elect(led[0], self.own[0])
             elif len(led) == len(own):
                 each = partial(_for_each_store, jobs)
                 if own[0].options.borrows:

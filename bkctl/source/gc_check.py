@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import GcPassedError
 from bkctl.source.gc_hold import check_gc_safe_point
@@ -12,7 +13,7 @@ from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.gc_passed import accept_gc_passed
 from bkctl.source.plan.tidb_safe_point import (
-    check_stored_safe_point,
+    check_snapshot_safe_point,
     fallback_safe_point,
     latest_pairs,
     parse_time,
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 __all__ = [
     "accept_gc_passed",
     "check_gc",
-    "check_stored_safe_point",
+    "check_snapshot_safe_point",
     "latest_pairs",
     "parse_time",
     "protect_from_gc",
@@ -57,6 +58,9 @@ def check_gc(
 
     The GC safe point that TiDB saved in `stores` is used if no other is known.
     """
+    if stores.pd_safe_point is not None:
+        point = max(stores.pd_safe_point, request.gc_safe_point or 0)
+        request = replace(request, gc_safe_point=point)
     stored_point = fallback_safe_point(request, scope, stores)
     try:
         risk = protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)

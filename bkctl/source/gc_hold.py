@@ -1,9 +1,8 @@
 """Set a service GC safe point in PD to protect the versions that a read or a later backup needs.
 
-A service safe point limits the cluster's GC safe point until its TTL expires. PD rejects one that
-the cluster has already passed. So once PD accepts it, GC has removed no later versions, and a store
-snapshot taken before that contains them all. Sources: br's `StartServiceSafePointKeeper`, and PD's
-`UpdateServiceGCSafePoint`.
+A service safe point limits TiDB's GC until its TTL expires. PD rejects one that TiDB has already
+passed. Other applications may ignore it, so `bkctl.source.plan.pd_safe_point` checks each snapshot.
+Sources: br's `StartServiceSafePointKeeper`, and PD's `UpdateServiceGCSafePoint`.
 """
 
 from __future__ import annotations

@@ -224,7 +224,7 @@ def _timestamp(request: SourceRequest, stores: Stores, started_at: float) -> int
     is_live = any(source.is_live for source in stores.sources)
     if point is None and not is_held and (is_live or request.gc_safe_point is None):
         point = compose(int(started_at * 1000))
-    return max(end_ts, point or 0, request.gc_safe_point or 0)
+    return max(end_ts, point or 0, request.gc_safe_point or 0, stores.pd_safe_point or 0)
 
 
 class _ComparisonLog(Listener):

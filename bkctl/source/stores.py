@@ -25,6 +25,7 @@ from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.plan.build_plan import CheckedPlan, plan_reads
 from bkctl.source.plan.damaged_store import find_corruption_losses
 from bkctl.source.plan.open_stores import RenewableStores, open_request
+from bkctl.source.plan.proof_scope import UnaskedKeysError, require_asked
 from bkctl.source.plan.replan import plan_and_check
 from bkctl.source.scan.renewal import despite_releases, have_released, require_gc_held
 from bkctl.store.open_store import SourceOptions
@@ -130,6 +131,8 @@ class StoreSource:
 
     def plan(self, job: Reading, found: CheckedPlan) -> ReadPlan:
         """Decide where each key is read, and which keys are missing, lost or uncertain."""
+        if self.request.select_keys is not None:
+            require_asked(self.stores.proof, job.scope)
         if self._is_renewed:
             require_gc_held(job, self.stores, is_claimed=False)
         found, lost = find_corruption_losses(job, found)
@@ -168,10 +171,16 @@ def opened_stores(
         request = after_comparison(request.with_replicas(check))
 
     def attempt(is_renewed: bool) -> tuple[_T, contextlib.ExitStack]:
-        with contextlib.ExitStack() as stack:
-            source = StoreSource(request, context, is_renewed=is_renewed)
-            stack.callback(source.close)
-            return prepare(source), stack.pop_all()
+        def prepared(request: SourceRequest) -> tuple[_T, contextlib.ExitStack]:
+            with contextlib.ExitStack() as stack:
+                source = StoreSource(request, context, is_renewed=is_renewed)
+                stack.callback(source.close)
+                return prepare(source), stack.pop_all()
+
+        try:
+            return prepared(request)
+        except UnaskedKeysError:
+            return prepared(replace(request, select_keys=None))
 
     notify = context.notify
     prepared, held = despite_releases(

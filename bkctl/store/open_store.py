@@ -48,7 +48,7 @@ from bkctl.store.snapshot.space_guard import Needs, ReleaseCause, sparing_volume
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 if TYPE_CHECKING:
-    from bkctl.store.datadir.owner import Proof
+    from bkctl.store.datadir.proof import Proof
 
 # A store's newest writes are only in its WAL, which must be replayed into the snapshot before
 # anything is read. Replay runs in a subprocess, as RocksDB may crash on a corrupt WAL.
@@ -124,17 +124,13 @@ class Prover(Protocol):
     `notes` are messages that say which stores were flushed, and why any store was not confirmed.
     """
 
-    may_flush: bool
     notes: list[str]
+    proof: Proof | None
 
     def prepare(
         self, options: SourceOptions, on_host: OnHost, is_cancelled: Callable[[], bool]
     ) -> SourceOptions:
-        """Have the cluster confirm that the store's replicas are current, before a snapshot.
-
-        Return `options` with the confirmed replicas in `proof`, or without a `proof` if the
-        confirmation fails.
-        """
+        """Return `options` with a `proof` for the next snapshot, if the store can use one."""
 
 
 class SourceOptions(Struct, frozen=True):

@@ -20,7 +20,7 @@ from bkctl.source.replica_comparison import compare_replicas
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.source.workers import LocalExecutor, backup_workers
 from bkctl.storage.url import StorageSpec
-from bkctl.verify.against.chain_plan import ComparedChain
+from bkctl.verify.against.chain_plan import ComparedChain, is_collected_past
 from bkctl.verify.against.comparison_plan import (
     Against,
     Comparable,
@@ -85,7 +85,11 @@ class StoreComparison:
             )
 
         def compare(source: StoreSource) -> list[JobResult]:
+            nonlocal chain
             assignment, stores = check_stores(source, meta), source.stores
+            if chain is not None:
+                is_collected = is_collected_past(meta.end_version, against.safe_point)
+                chain = replace(chain, is_collected=is_collected)
             parts = plan_comparison(stores, against, backup_dir, meta, description, chain)
             if assignment is not None:
                 for message in describe_repairs(assignment):

@@ -398,7 +398,7 @@ class Verifier:
         chains = self.catalog.chains
         try:
             summaries = chains.chain_of(chains.look_up(name))
-            return read_chain(self._storage, summaries, self._cipher, against.safe_point), ""
+            return read_chain(self._storage, summaries, self._cipher), ""
         except (CorruptionError, UsageError) as e:
             return None, str(e)
 

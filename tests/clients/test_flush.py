@@ -12,7 +12,7 @@ from bkctl.store.datadir.owner import Owner
 FAMILIES = ["default", "write", "lock", "raft"]
 
 
-def flush(sent, version="8.5.1", files=3, limit=20, throttle=0, obstacle=""):
+def flush(sent, version="8.5.1", files=3, limit=20, throttle=0, has_levels=True, has_room=True):
     metrics = f"\ntikv_scheduler_throttle_flow {throttle}\n" + "".join(
         f'tikv_engine_num_files_at_level{{cf="{each}",db="kv",level="0"}} {files}\n'
         for each in FAMILIES
@@ -25,7 +25,7 @@ def flush(sent, version="8.5.1", files=3, limit=20, throttle=0, obstacle=""):
 
     pd = SimpleNamespace(channels=SimpleNamespace(to=lambda _: SimpleNamespace(unary_unary=method)))
     store = StoreInfo(1, "", "", "", version, is_up=True, is_tiflash=False)
-    flush_store(pd, store, Owner(1, 100, "kv1", 1 << 30, limit, obstacle), lambda: False)
+    flush_store(pd, store, Owner(1, "kv1", limit, has_levels, has_room), lambda: False)
 
 
 def test_each_family_is_flushed_with_a_range_that_has_no_keys():
@@ -41,7 +41,8 @@ def test_each_family_is_flushed_with_a_range_that_has_no_keys():
         ({"files": "NaN"}, "unknown"),
         ({"limit": 0}, "unknown"),
         ({"throttle": 1000}, "throttling"),
-        ({"obstacle": "its volume is nearly full"}, "nearly full"),
+        ({"has_levels": False}, "level compaction"),
+        ({"has_room": False}, "nearly full"),
     ],
 )
 def test_no_request_is_sent_at_a_risk(state, reason):

@@ -44,7 +44,7 @@ from bkctl.regions.spans import (
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
-from bkctl.source.gc_check import check_stored_safe_point
+from bkctl.source.gc_check import check_snapshot_safe_point
 from bkctl.source.locks import AskCluster, Timeout, end_locks
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
@@ -399,7 +399,7 @@ def _check_gc(job: Job, part: Joined, notify: Callable[[str], None]) -> None:
     """Raise UsageError if GC has passed the end timestamp, and warn if that cannot be ruled out."""
     scope = job.scope
     with noting_gc(part.folder):
-        is_known = check_stored_safe_point(job.request, scope, job.stores)
+        is_known = check_snapshot_safe_point(job, job.stores)
     if job.split_factor:
         try:
             require_gc_held(job, job.stores)

@@ -16,7 +16,7 @@ numbers. `decided` is the conf_ver of the peers that showed the entire log to be
 (`bkctl.raft.replica_selection`), or null.
 
 In format 2, the Raft log was not read, and each Region has `is_proved`. Earlier releases refuse it,
-as they would count the store toward a quorum.
+as they would count the store toward a quorum. `is_asked` is false outside the backup's keys.
 
 The file is untrusted input: its size is limited, and every field is validated.
 """
@@ -246,6 +246,7 @@ def _region(replica_status: ReplicaStatus, decided: Mapping[int, int]) -> dict[s
         else "",
         "decided": decided.get(replica_status.region_id),
         **({} if replica_status.is_proved is None else {"is_proved": replica_status.is_proved}),
+        **({} if replica_status.is_asked else {"is_asked": False}),
     }
 
 

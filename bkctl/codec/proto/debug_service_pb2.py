@@ -22,25 +22,38 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from bkctl.codec.proto import raft_serverpb_pb2 as bkctl_dot_codec_dot_proto_dot_raft__serverpb__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%bkctl/codec/proto/debug_service.proto\x12\x07\x64\x65\x62ugpb\"h\n\x0e\x43ompactRequest\x12\x17\n\x02\x64\x62\x18\x01 \x01(\x0e\x32\x0b.debugpb.DB\x12\n\n\x02\x63\x66\x18\x02 \x01(\t\x12\x10\n\x08\x66rom_key\x18\x03 \x01(\x0c\x12\x0e\n\x06to_key\x18\x04 \x01(\x0c\x12\x0f\n\x07threads\x18\x05 \x01(\r\"\x11\n\x0f\x43ompactResponse\"\x13\n\x11GetMetricsRequest\":\n\x12GetMetricsResponse\x12\x12\n\nprometheus\x18\x01 \x01(\t\x12\x10\n\x08store_id\x18\x05 \x01(\x04*\x19\n\x02\x44\x42\x12\x0b\n\x07INVALID\x10\x00\x12\x06\n\x02KV\x10\x01\x32\x90\x01\n\x05\x44\x65\x62ug\x12>\n\x07\x43ompact\x12\x17.debugpb.CompactRequest\x1a\x18.debugpb.CompactResponse\"\x00\x12G\n\nGetMetrics\x12\x1a.debugpb.GetMetricsRequest\x1a\x1b.debugpb.GetMetricsResponse\"\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%bkctl/codec/proto/debug_service.proto\x12\x07\x64\x65\x62ugpb\x1a%bkctl/codec/proto/raft_serverpb.proto\"h\n\x0e\x43ompactRequest\x12\x17\n\x02\x64\x62\x18\x01 \x01(\x0e\x32\x0b.debugpb.DB\x12\n\n\x02\x63\x66\x18\x02 \x01(\t\x12\x10\n\x08\x66rom_key\x18\x03 \x01(\x0c\x12\x0e\n\x06to_key\x18\x04 \x01(\x0c\x12\x0f\n\x07threads\x18\x05 \x01(\r\"\x11\n\x0f\x43ompactResponse\"\x13\n\x11GetMetricsRequest\":\n\x12GetMetricsResponse\x12\x12\n\nprometheus\x18\x01 \x01(\t\x12\x10\n\x08store_id\x18\x05 \x01(\x04\"&\n\x11RegionInfoRequest\x12\x11\n\tregion_id\x18\x01 \x01(\x04\"\xc3\x01\n\x12RegionInfoResponse\x12\x37\n\x10raft_local_state\x18\x01 \x01(\x0b\x32\x1d.raft_serverpb.RaftLocalState\x12\x37\n\x10raft_apply_state\x18\x02 \x01(\x0b\x32\x1d.raft_serverpb.RaftApplyState\x12;\n\x12region_local_state\x18\x03 \x01(\x0b\x32\x1f.raft_serverpb.RegionLocalState\"\x15\n\x13GetStoreInfoRequest\"(\n\x14GetStoreInfoResponse\x12\x10\n\x08store_id\x18\x01 \x01(\x04\"\x17\n\x15GetClusterInfoRequest\",\n\x16GetClusterInfoResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\x04*\x19\n\x02\x44\x42\x12\x0b\n\x07INVALID\x10\x00\x12\x06\n\x02KV\x10\x01\x32\xfd\x02\n\x05\x44\x65\x62ug\x12G\n\nRegionInfo\x12\x1a.debugpb.RegionInfoRequest\x1a\x1b.debugpb.RegionInfoResponse\"\x00\x12M\n\x0cGetStoreInfo\x12\x1c.debugpb.GetStoreInfoRequest\x1a\x1d.debugpb.GetStoreInfoResponse\"\x00\x12S\n\x0eGetClusterInfo\x12\x1e.debugpb.GetClusterInfoRequest\x1a\x1f.debugpb.GetClusterInfoResponse\"\x00\x12>\n\x07\x43ompact\x12\x17.debugpb.CompactRequest\x1a\x18.debugpb.CompactResponse\"\x00\x12G\n\nGetMetrics\x12\x1a.debugpb.GetMetricsRequest\x1a\x1b.debugpb.GetMetricsResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bkctl.codec.proto.debug_service_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DB']._serialized_start=256
-  _globals['_DB']._serialized_end=281
-  _globals['_COMPACTREQUEST']._serialized_start=50
-  _globals['_COMPACTREQUEST']._serialized_end=154
-  _globals['_COMPACTRESPONSE']._serialized_start=156
-  _globals['_COMPACTRESPONSE']._serialized_end=173
-  _globals['_GETMETRICSREQUEST']._serialized_start=175
-  _globals['_GETMETRICSREQUEST']._serialized_end=194
-  _globals['_GETMETRICSRESPONSE']._serialized_start=196
-  _globals['_GETMETRICSRESPONSE']._serialized_end=254
-  _globals['_DEBUG']._serialized_start=284
-  _globals['_DEBUG']._serialized_end=428
+  _globals['_DB']._serialized_start=669
+  _globals['_DB']._serialized_end=694
+  _globals['_COMPACTREQUEST']._serialized_start=89
+  _globals['_COMPACTREQUEST']._serialized_end=193
+  _globals['_COMPACTRESPONSE']._serialized_start=195
+  _globals['_COMPACTRESPONSE']._serialized_end=212
+  _globals['_GETMETRICSREQUEST']._serialized_start=214
+  _globals['_GETMETRICSREQUEST']._serialized_end=233
+  _globals['_GETMETRICSRESPONSE']._serialized_start=235
+  _globals['_GETMETRICSRESPONSE']._serialized_end=293
+  _globals['_REGIONINFOREQUEST']._serialized_start=295
+  _globals['_REGIONINFOREQUEST']._serialized_end=333
+  _globals['_REGIONINFORESPONSE']._serialized_start=336
+  _globals['_REGIONINFORESPONSE']._serialized_end=531
+  _globals['_GETSTOREINFOREQUEST']._serialized_start=533
+  _globals['_GETSTOREINFOREQUEST']._serialized_end=554
+  _globals['_GETSTOREINFORESPONSE']._serialized_start=556
+  _globals['_GETSTOREINFORESPONSE']._serialized_end=596
+  _globals['_GETCLUSTERINFOREQUEST']._serialized_start=598
+  _globals['_GETCLUSTERINFOREQUEST']._serialized_end=621
+  _globals['_GETCLUSTERINFORESPONSE']._serialized_start=623
+  _globals['_GETCLUSTERINFORESPONSE']._serialized_end=667
+  _globals['_DEBUG']._serialized_start=697
+  _globals['_DEBUG']._serialized_end=1078
 # @@protoc_insertion_point(module_scope)

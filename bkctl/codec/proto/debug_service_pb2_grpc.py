@@ -34,6 +34,21 @@ class DebugStub(object):
         Args:
             channel: A grpc.Channel.
         """
+        self.RegionInfo = channel.unary_unary(
+                '/debugpb.Debug/RegionInfo',
+                request_serializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.RegionInfoRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.RegionInfoResponse.FromString,
+                _registered_method=True)
+        self.GetStoreInfo = channel.unary_unary(
+                '/debugpb.Debug/GetStoreInfo',
+                request_serializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetStoreInfoRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetStoreInfoResponse.FromString,
+                _registered_method=True)
+        self.GetClusterInfo = channel.unary_unary(
+                '/debugpb.Debug/GetClusterInfo',
+                request_serializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetClusterInfoRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetClusterInfoResponse.FromString,
+                _registered_method=True)
         self.Compact = channel.unary_unary(
                 '/debugpb.Debug/Compact',
                 request_serializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.CompactRequest.SerializeToString,
@@ -48,6 +63,24 @@ class DebugStub(object):
 
 class DebugServicer(object):
     """Missing associated documentation comment in .proto file."""
+
+    def RegionInfo(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetStoreInfo(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetClusterInfo(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def Compact(self, request, context):
         """Missing associated documentation comment in .proto file."""
@@ -64,6 +97,21 @@ class DebugServicer(object):
 
 def add_DebugServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'RegionInfo': grpc.unary_unary_rpc_method_handler(
+                    servicer.RegionInfo,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.RegionInfoRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.RegionInfoResponse.SerializeToString,
+            ),
+            'GetStoreInfo': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetStoreInfo,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetStoreInfoRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetStoreInfoResponse.SerializeToString,
+            ),
+            'GetClusterInfo': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetClusterInfo,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetClusterInfoRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetClusterInfoResponse.SerializeToString,
+            ),
             'Compact': grpc.unary_unary_rpc_method_handler(
                     servicer.Compact,
                     request_deserializer=bkctl_dot_codec_dot_proto_dot_debug__service__pb2.CompactRequest.FromString,
@@ -84,6 +132,87 @@ def add_DebugServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Debug(object):
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def RegionInfo(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/debugpb.Debug/RegionInfo',
+            bkctl_dot_codec_dot_proto_dot_debug__service__pb2.RegionInfoRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_debug__service__pb2.RegionInfoResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetStoreInfo(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/debugpb.Debug/GetStoreInfo',
+            bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetStoreInfoRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetStoreInfoResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetClusterInfo(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/debugpb.Debug/GetClusterInfo',
+            bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetClusterInfoRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_debug__service__pb2.GetClusterInfoResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def Compact(request,

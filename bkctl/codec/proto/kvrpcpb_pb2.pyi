@@ -69,14 +69,13 @@ LockNotExistDoNothing: Action
 Crc64_Xor: ChecksumAlgorithm
 
 class Context(_message.Message):
-    __slots__ = ("region_id", "region_epoch", "peer", "term", "priority", "not_fill_cache", "replica_read", "resolved_locks", "api_version", "committed_locks", "request_source", "keyspace_id")
+    __slots__ = ("region_id", "region_epoch", "peer", "term", "priority", "not_fill_cache", "resolved_locks", "api_version", "committed_locks", "request_source", "keyspace_id")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_EPOCH_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     NOT_FILL_CACHE_FIELD_NUMBER: _ClassVar[int]
-    REPLICA_READ_FIELD_NUMBER: _ClassVar[int]
     RESOLVED_LOCKS_FIELD_NUMBER: _ClassVar[int]
     API_VERSION_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_LOCKS_FIELD_NUMBER: _ClassVar[int]
@@ -88,13 +87,12 @@ class Context(_message.Message):
     term: int
     priority: CommandPri
     not_fill_cache: bool
-    replica_read: bool
     resolved_locks: _containers.RepeatedScalarFieldContainer[int]
     api_version: APIVersion
     committed_locks: _containers.RepeatedScalarFieldContainer[int]
     request_source: str
     keyspace_id: int
-    def __init__(self, region_id: _Optional[int] = ..., region_epoch: _Optional[_Union[_metapb_pb2.RegionEpoch, _Mapping]] = ..., peer: _Optional[_Union[_metapb_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., priority: _Optional[_Union[CommandPri, str]] = ..., not_fill_cache: bool = ..., replica_read: bool = ..., resolved_locks: _Optional[_Iterable[int]] = ..., api_version: _Optional[_Union[APIVersion, str]] = ..., committed_locks: _Optional[_Iterable[int]] = ..., request_source: _Optional[str] = ..., keyspace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, region_id: _Optional[int] = ..., region_epoch: _Optional[_Union[_metapb_pb2.RegionEpoch, _Mapping]] = ..., peer: _Optional[_Union[_metapb_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., priority: _Optional[_Union[CommandPri, str]] = ..., not_fill_cache: bool = ..., resolved_locks: _Optional[_Iterable[int]] = ..., api_version: _Optional[_Union[APIVersion, str]] = ..., committed_locks: _Optional[_Iterable[int]] = ..., request_source: _Optional[str] = ..., keyspace_id: _Optional[int] = ...) -> None: ...
 
 class LockInfo(_message.Message):
     __slots__ = ("primary_lock", "lock_version", "key", "lock_ttl", "txn_size", "lock_type", "lock_for_update_ts", "use_async_commit", "min_commit_ts", "secondaries")
@@ -455,26 +453,6 @@ class RawChecksumResponse(_message.Message):
     total_kvs: int
     total_bytes: int
     def __init__(self, region_error: _Optional[_Union[_errorpb_pb2.Error, _Mapping]] = ..., error: _Optional[str] = ..., checksum: _Optional[int] = ..., total_kvs: _Optional[int] = ..., total_bytes: _Optional[int] = ...) -> None: ...
-
-class BatchGetRequest(_message.Message):
-    __slots__ = ("context", "keys", "version")
-    CONTEXT_FIELD_NUMBER: _ClassVar[int]
-    KEYS_FIELD_NUMBER: _ClassVar[int]
-    VERSION_FIELD_NUMBER: _ClassVar[int]
-    context: Context
-    keys: _containers.RepeatedScalarFieldContainer[bytes]
-    version: int
-    def __init__(self, context: _Optional[_Union[Context, _Mapping]] = ..., keys: _Optional[_Iterable[bytes]] = ..., version: _Optional[int] = ...) -> None: ...
-
-class BatchGetResponse(_message.Message):
-    __slots__ = ("region_error", "pairs", "error")
-    REGION_ERROR_FIELD_NUMBER: _ClassVar[int]
-    PAIRS_FIELD_NUMBER: _ClassVar[int]
-    ERROR_FIELD_NUMBER: _ClassVar[int]
-    region_error: _errorpb_pb2.Error
-    pairs: _containers.RepeatedCompositeFieldContainer[KvPair]
-    error: KeyError
-    def __init__(self, region_error: _Optional[_Union[_errorpb_pb2.Error, _Mapping]] = ..., pairs: _Optional[_Iterable[_Union[KvPair, _Mapping]]] = ..., error: _Optional[_Union[KeyError, _Mapping]] = ...) -> None: ...
 
 class Mutation(_message.Message):
     __slots__ = ("op", "key", "value")

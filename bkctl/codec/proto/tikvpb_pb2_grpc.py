@@ -4,7 +4,6 @@ import grpc
 import warnings
 
 from bkctl.codec.proto import kvrpcpb_pb2 as bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2
-from bkctl.codec.proto import tikvpb_pb2 as bkctl_dot_codec_dot_proto_dot_tikvpb__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
@@ -110,11 +109,6 @@ class TikvStub(object):
                 request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionRequest.SerializeToString,
                 response_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionResponse.FromString,
                 _registered_method=True)
-        self.BatchCommands = channel.stream_stream(
-                '/tikvpb.Tikv/BatchCommands',
-                request_serializer=bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsRequest.SerializeToString,
-                response_deserializer=bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsResponse.FromString,
-                _registered_method=True)
 
 
 class TikvServicer(object):
@@ -210,12 +204,6 @@ class TikvServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def BatchCommands(self, request_iterator, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_TikvServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -293,11 +281,6 @@ def add_TikvServicer_to_server(servicer, server):
                     servicer.SplitRegion,
                     request_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionRequest.FromString,
                     response_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionResponse.SerializeToString,
-            ),
-            'BatchCommands': grpc.stream_stream_rpc_method_handler(
-                    servicer.BatchCommands,
-                    request_deserializer=bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsRequest.FromString,
-                    response_serializer=bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -705,33 +688,6 @@ class Tikv(object):
             '/tikvpb.Tikv/SplitRegion',
             bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionRequest.SerializeToString,
             bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def BatchCommands(request_iterator,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.stream_stream(
-            request_iterator,
-            target,
-            '/tikvpb.Tikv/BatchCommands',
-            bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsRequest.SerializeToString,
-            bkctl_dot_codec_dot_proto_dot_tikvpb__pb2.BatchCommandsResponse.FromString,
             options,
             channel_credentials,
             insecure,

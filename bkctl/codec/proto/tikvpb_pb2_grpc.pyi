@@ -4,7 +4,6 @@ isort:skip_file
 A store's service for reads and for transactions."""
 
 from bkctl.codec.proto import kvrpcpb_pb2 as _kvrpcpb_pb2
-from bkctl.codec.proto import tikvpb_pb2 as _tikvpb_pb2
 from collections import abc as _abc
 import abc as _abc_1
 import grpc as _grpc
@@ -30,7 +29,6 @@ class TikvStub:
     RawScan: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.RawScanRequest, _kvrpcpb_pb2.RawScanResponse]
     RawChecksum: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.RawChecksumRequest, _kvrpcpb_pb2.RawChecksumResponse]
     SplitRegion: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.SplitRegionRequest, _kvrpcpb_pb2.SplitRegionResponse]
-    BatchCommands: _grpc.StreamStreamMultiCallable[_tikvpb_pb2.BatchCommandsRequest, _tikvpb_pb2.BatchCommandsResponse]
 
 class TikvServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -137,12 +135,5 @@ class TikvServicer(metaclass=_abc_1.ABCMeta):
         request: _kvrpcpb_pb2.SplitRegionRequest,
         context: _grpc.ServicerContext,
     ) -> _kvrpcpb_pb2.SplitRegionResponse: ...
-
-    @_abc_1.abstractmethod
-    def BatchCommands(
-        self,
-        request_iterator: _abc.Iterator[_tikvpb_pb2.BatchCommandsRequest],
-        context: _grpc.ServicerContext,
-    ) -> _abc.Iterator[_tikvpb_pb2.BatchCommandsResponse]: ...
 
 def add_TikvServicer_to_server(servicer: TikvServicer, server: _grpc.Server) -> None: ...

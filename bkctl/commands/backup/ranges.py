@@ -44,12 +44,11 @@ if TYPE_CHECKING:
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
     from bkctl.remote.topology.executor import RemoteCluster
-    from bkctl.source.model.request import SourceRequest, WindowReader
+    from bkctl.source.model.request import SourceRequest
     from bkctl.source.planning import CheckedPlan
     from bkctl.source.stores import StoreSource
     from bkctl.source.workers import Executor
     from bkctl.tidb.schema.meta_reader import SchemaReader
-    from bkctl.tidb.table_filter import TableFilter
 
     Choose = Callable[[SchemaReader], KeySet]
 
@@ -142,7 +141,9 @@ def ranges(
         check_region_map(choice)
     secured = tls.make() if pd else None
     opening = access.with_proofs(opening, pd, secured)
-    choose = _key_selector(table_filter(tables), keys.window_reader(is_raw=raw.raw))
+    from bkctl.repository.read.table_key_ranges import key_selector
+
+    choose = key_selector(table_filter(tables), keys.window_reader(is_raw=raw.raw))
     if choose is not None and (raw.raw or not opening):
         raise UsageError(
             "cannot select keys by table name without the table schemas from a TiDB store; "
@@ -155,6 +156,7 @@ def ranges(
     with naming_region_map(choice):
         if opening:
             request = access.request(opening, scope, store_id, choice, pd, secured)
+            request = structs.replace(request, select_keys=choose)
             shows_names = not (output.json or csv)
             plan = partial(_plan_stores, choose=choose, shows_names=shows_names, read_all=read_all)
             plan_output = _read_stores(request, remote, plan)
@@ -229,27 +231,6 @@ def _plan_stores(
     if scope.start_ts and not scope.is_raw and not read_all:
         plan = plan_changes(plan, stores, scope.start_ts, scope.end_ts)
     return _PlanOutput(plan, list(found.refused), plain, stores.replica_statuses, stores.chosen())
-
-
-def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) -> Choose | None:
-    """Return a function that computes which key ranges to back up from a store's table schemas.
-
-    `wanted` is the parsed --filter. `read_window` resolves table names in --start-key and
-    --end-key. If both are None, no table has to be looked up, and the result is None.
-    """
-    if wanted is None and read_window is None:
-        return None
-
-    def choose(schemas: SchemaReader) -> KeySet:
-        from bkctl.keys import ALL_KEYS, KeyRange, KeySet
-        from bkctl.repository.read.table_key_ranges import keys_to_back_up
-
-        keys = ALL_KEYS if wanted is None else keys_to_back_up(schemas, wanted)
-        if read_window is not None:
-            keys &= KeySet.of([KeyRange(*read_window(schemas))])
-        return keys
-
-    return choose
 
 
 def _read_tables(source: StoreSource, found: CheckedPlan, choose: Choose | None) -> KeySet | None:

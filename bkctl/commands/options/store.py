@@ -199,10 +199,11 @@ class SourceAccess(OptionGroup, frozen=True):
         flush memtables to shorten the WAL. Without `pd`, the settings are unchanged.
         """
         if pd is None:
+            self._warn_of_flush(stores)
             return list(stores)
         from bkctl.source.prover import ClusterProver
 
-        prover = ClusterProver(pd, tls, may_flush=self.flush and not is_dry_run())
+        prover = ClusterProver(pd, tls, notify, may_flush=self.flush and not is_dry_run())
         return [replace(each, prover=prover) for each in stores]
 
     def proving(self, request: SourceRequest) -> SourceRequest:
@@ -211,11 +212,18 @@ class SourceAccess(OptionGroup, frozen=True):
         The request's cluster, if any, is instead asked to confirm that each replica is up to date.
         """
         if (cluster := request.cluster) is None:
+            self._warn_of_flush((request.source, *request.others))
             return request
         first, *others = self.with_proofs(
             (request.source, *request.others), cluster.pd, cluster.tls
         )
         return replace(request, source=first, others=tuple(others))
+
+    def _warn_of_flush(self, stores: Sequence[SourceOptions]) -> None:
+        from bkctl.store.datadir.layout import is_in_use
+
+        if self.flush and not is_dry_run() and any(is_in_use(each.path) for each in stores):
+            notify("--flush has no effect without the cluster's PD; specify it with --pd")
 
     def openings(
         self,

@@ -22,6 +22,7 @@ from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.raft.stores import Stores
 from bkctl.regions.spans import Span
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
+from bkctl.repository.read.table_key_ranges import key_selector
 from bkctl.source.gc_check import accept_gc_passed, stored_safe_point
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
@@ -190,7 +191,7 @@ def store_contents(
     """
     stores = (each.path for each in (request.source, *request.others))
     check_apart_from_stores(export.to, stores)
-
+    request = replace(request, select_keys=key_selector(export.tables))
     with (
         holding_gc(request),
         opened_stores(request, context, partial(StoreContents, export)) as contents,
@@ -260,8 +261,8 @@ def check_has_versions(stores: Stores, scope: Scope) -> None:
     """
     if scope.has_plain_keys:
         return
-    point = stored_safe_point(stores)
-    if point is not None and point > scope.end_ts:
+    point = max(stored_safe_point(stores) or 0, stores.pd_safe_point or 0)
+    if point > scope.end_ts:
         raise GcPassedError(
             f"{stores.path}: cannot export as of {format_ts(scope.end_ts)}: the GC safe point is "
             f"{format_ts(point)}, so older row versions may have been garbage-collected. Specify "

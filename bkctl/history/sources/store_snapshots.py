@@ -36,7 +36,11 @@ class StoreSnapshots:
         self._refusals = {} if found.regions.chosen is None else found.regions.chosen.refused
         # No file is left out, because a key's value before the time range can be in any of them.
         job = self.job = replace(
-            source.reading(scope), reads_all=True, keeps_files=True, is_resumable=False
+            source.reading(scope),
+            reads_all=True,
+            keeps_files=True,
+            is_resumable=False,
+            checks_start=False,
         )
         read = self.plan = source.plan(job, found)
         self._ranges = sorted(read.ranges, key=attrgetter("start_key"))

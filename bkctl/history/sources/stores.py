@@ -258,12 +258,12 @@ class StoreHistory:
 
     def _after_retries(self, result: RunResult) -> None:
         """Renew the store snapshots or mark them stale, so later scans avoid the same retries."""
-        snapshots, hold = self._snapshots, self._request.gc_hold
+        snapshots = self._snapshots
         self._is_stale = result.has_losses or (snapshots.is_live and not result.repairs)
         is_salvaged = isinstance(snapshots.job.stores, SalvagedStores)
         if result.repairs and not is_salvaged and can_repair(self._request):
             self._request, self._is_stale = replace(self._request, repairs=True), True
-        if snapshots.is_live and not (hold and hold.is_set):
+        if snapshots.is_live:
             # A retry checks GC only against `end_ts`. A later snapshot vouches for its start too.
             self._snapshots = self._open()
 
@@ -333,7 +333,7 @@ class StoreHistory:
         """Raise GcPassedError if the snapshots may lack versions of the time range."""
         hold, points = (
             self._request.gc_hold,
-            (self._request.gc_safe_point, stored_safe_point(stores)),
+            (self._request.gc_safe_point, stores.pd_safe_point, stored_safe_point(stores)),
         )
         safe_point = max((each for each in points if each is not None), default=None)
         self.gc = GcState(safe_point, hold)

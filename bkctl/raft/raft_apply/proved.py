@@ -1,8 +1,8 @@
 """Recognize the replicas in a store snapshot that a running cluster has proved to be current.
 
-A replica that served a consistent read had every write that was acknowledged before. It still has
-them in a later snapshot, if it is the same peer and has its data. So has any replica of the same
-keys at a higher epoch version, on any store, because that split or merge is later in the Raft log.
+A replica has every acknowledged write if it has applied its Region's target index. So has any
+replica of the same keys at a higher epoch version, because that split or merge is later in the Raft
+log. TiKV writes the applied index with or after the data, except while it applies a Raft snapshot.
 """
 
 from __future__ import annotations
@@ -13,14 +13,15 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from bkctl.keys import KeyRange
 from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
-from bkctl.store.datadir.owner import Proof, ProvedReplica
+from bkctl.store.datadir.proof import Proof, RegionTarget
 
 
 class ProvedKeys:
     """The key ranges and epoch versions of replicas that a running cluster confirmed as current."""
 
-    def __init__(self, replicas: Iterable[ProvedReplica | ReplicaStatus]) -> None:
+    def __init__(self, replicas: Iterable[RegionTarget | ReplicaStatus]) -> None:
         self._sorted = sorted(replicas, key=attrgetter("start_key"))
         # Ranges of different versions overlap, so each position has the furthest end up to it.
         self._ends: list[tuple[bool, bytes]] = []
@@ -49,7 +50,7 @@ class ProvedKeys:
         """
         return any(each.version > status.version for each in self._overlapping(status))
 
-    def _overlapping(self, status: ReplicaStatus) -> Iterator[ProvedReplica | ReplicaStatus]:
+    def _overlapping(self, status: ReplicaStatus) -> Iterator[RegionTarget | ReplicaStatus]:
         first = bisect_right(self._ends, (False, status.start_key))
         for number in range(first, len(self._sorted)):
             each = self._sorted[number]
@@ -62,14 +63,15 @@ class ProvedKeys:
 def mark_proved(statuses: Iterable[ReplicaStatus], proof: Proof) -> Iterator[ReplicaStatus]:
     """Yield the replica `statuses`, with `is_proved` set if a replica is known to be current.
 
-    `proof` lists the replicas that served a consistent read in the running cluster. The store
-    snapshot must have been taken after those reads.
+    The statuses must be of the proof's cluster, and may include only committed entries.
     """
-    same = {(each.region_id, each.version, each.peer_id) for each in proof.replicas}
-    keys, store_id = ProvedKeys(proof.replicas), proof.owner.store_id
+    indexes = {(each.region_id, each.version): each.index for each in proof.targets}
+    keys = ProvedKeys(proof.targets)
     for each in statuses:
-        is_same = (each.region_id, each.version, each.peer_on(store_id)) in same
-        if each.has_data and (is_same or keys.precede(each)):
+        index = indexes.get((each.region_id, each.version))
+        has_target = index is not None and each.applied_to >= index
+        if each.has_data and (has_target or keys.precede(each)):
             yield replace(each, is_proved=True, completeness=Completeness.COMPLETE)
         else:
-            yield replace(each, is_proved=False)
+            is_asked = proof.asked.meets(KeyRange(each.start_key, each.end_key))
+            yield replace(each, is_proved=False, is_asked=is_asked)

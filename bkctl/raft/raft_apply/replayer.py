@@ -35,7 +35,6 @@ from bkctl.raft.raft_apply.requests import (
 from bkctl.raft.raft_log.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
 from bkctl.store.datadir.damage import DamageLog, UncertainKeys, region_data_keys
 from bkctl.store.datadir.layout import StoreLayout
-from bkctl.store.datadir.open_and_link import lock_holder
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import Replayer, SourceOptions
@@ -48,7 +47,7 @@ if TYPE_CHECKING:
     from bkctl.raft.raft_apply.apply_process import ApplyHandler
     from bkctl.raft.raft_apply.replica_status import ReplicaStatus
     from bkctl.raft.raft_log.excerpt import Excerpt, LogEnd
-    from bkctl.store.datadir.owner import Proof
+    from bkctl.store.datadir.proof import Proof
     from bkctl.store.encryption.dictionary import AtRestPlace
 
 
@@ -122,8 +121,6 @@ class RaftReplayer(Replayer):
 
     def pinned(self, view: StoreSnapshot) -> None:
         self._damage, self._scratch = view.damage, view.folder
-        if self._proof is not None and lock_holder(self._source) != self._proof.owner.pid:
-            self._proof = replace(self._proof, replicas=())
         if view.damage.has_lost_regions:
             # Without the applied indexes, it is unknown which entries the KV store already has.
             self.place, self._pin, self._may_be_lost = None, None, False
@@ -215,6 +212,11 @@ class RaftReplayer(Replayer):
         ident, *batches = self._read(reports_replicas=True)
         return ident, tuple(chain.from_iterable(batches))
 
+    @property
+    def lacks_proof(self) -> bool:
+        """Whether the Raft log was skipped, and the proof misses a replica that may be read."""
+        return self._proof is not None and any(each.lacks_proof for each in self.read()[1])
+
     def _read_proved(self, proof: Proof) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         from bkctl.raft.raft_apply.proved import mark_proved
 
@@ -222,8 +224,8 @@ class RaftReplayer(Replayer):
             ident, *batches = self._ask(
                 ReadRecords(self._read_request(reports_replicas=True), self._at_rest)
             )
-            if (ident.cluster_id, ident.store_id) != (proof.cluster_id, proof.owner.store_id):
-                proof = replace(proof, replicas=())
+            if ident.cluster_id != proof.cluster_id:
+                proof = replace(proof, targets=())
             self.replica_statuses = tuple(mark_proved(chain.from_iterable(batches), proof))
             self._proved_ident = ident
         return self._proved_ident, self.replica_statuses

@@ -62,6 +62,7 @@ class ReplicaStatus(Struct, frozen=True):
     - `needs_compacted` is whether a rescue has used entries that TiKV has discarded.
     - `is_proved` is None if the store's Raft log was read. Otherwise, it is whether the running
       cluster has proved that the replica has every acknowledged write.
+    - `is_asked` is false if the proof leaves the replica out, because its keys are not read.
     """
 
     region_id: Count
@@ -89,6 +90,12 @@ class ReplicaStatus(Struct, frozen=True):
     unapplied_id: Count = 0
     needs_compacted: bool = False
     is_proved: bool | None = None
+    is_asked: bool = True
+
+    @property
+    def lacks_proof(self) -> bool:
+        """Whether the replica has keys to read, but neither a proof nor its Raft log."""
+        return self.is_proved is False and self.is_asked and self.has_data
 
     @property
     def above(self) -> int:

@@ -254,7 +254,8 @@ class DaskExecutor:
             return stores
         assert isinstance(stores, RemoteStores)
         damaged = next((each for each in unread.values() if each.is_damage), None)
-        if damaged is not None and not _has_all_quorums(stores):
+        stores.proof = None if options[0].prover is None else options[0].prover.proof
+        if damaged is not None and not (stores.has_current_replicas or stores.needs_raft_logs):
             stores.close()
             raise damaged.cause
         for number in sorted(unread.keys() - known):
@@ -421,13 +422,6 @@ class DaskExecutor:
         self._sent.number(agent)
         for path, content in (self._shared_files | self._added_files).items():
             self._send_file(agent, path, content)
-
-
-def _has_all_quorums(stores: Stores) -> bool:
-    regions = stores.regions
-    return regions is not None and not (
-        regions.refused or regions.minority or regions.region_map.gaps(b"", b"")
-    )
 
 
 @contextlib.contextmanager

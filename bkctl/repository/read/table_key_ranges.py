@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import TYPE_CHECKING
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import UsageError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.schema_entries import schema_entries
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
@@ -106,6 +106,25 @@ def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
         each for each in schemas.all_tables(Needed.for_filter(settings)) if each.matches(settings)
     )
     return keys | keys_of_ids(each.id for each in found) | META_KEYS
+
+
+def key_selector(
+    wanted: TableFilter | None,
+    read_window: Callable[[SchemaReader], tuple[bytes, bytes]] | None = None,
+) -> Callable[[SchemaReader], KeySet] | None:
+    """Return a function that finds the keys to back up in the schemas, or None if it needs none.
+
+    `wanted` is the parsed --filter. `read_window` resolves table names in --start-key and
+    --end-key.
+    """
+    if wanted is None and read_window is None:
+        return None
+
+    def select(schemas: SchemaReader) -> KeySet:
+        keys = ALL_KEYS if wanted is None else keys_to_back_up(schemas, wanted)
+        return keys if read_window is None else keys.within(KeyRange(*read_window(schemas)))
+
+    return select
 
 
 def is_excluded(table: TableInfo, excluded: KeySet) -> bool:

@@ -61,6 +61,7 @@ class Reading(Struct, frozen=True, kw_only=True):
     - `base`: the earlier backup since which the changes are read, if any.
     - `reads_all`: whether the ranges that cannot have changed are read too.
     - `knows_gc`: whether the GC safe point is known not to have passed the end timestamp.
+    - `checks_start`: whether a retry fails if GC has passed the start, and there is no `base`.
     - `may_omit`: whether keys that turn out to be unreadable during the scan are omitted.
     - `keeps_files`: whether the snapshots are read at other keys after the planned ranges.
     - `is_resumable`: whether the command can continue a failed scan with `--resume`.
@@ -81,6 +82,7 @@ class Reading(Struct, frozen=True, kw_only=True):
     base: BaseBackup = NO_BASE
     reads_all: bool = False
     knows_gc: bool = False
+    checks_start: bool = True
     may_omit: bool = False
     keeps_files: bool = False
     is_resumable: bool = True

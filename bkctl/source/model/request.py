@@ -21,6 +21,7 @@ from bkctl.store.open_store import SourceOptions
 if TYPE_CHECKING:
     from typing_extensions import Self
 
+    from bkctl.keys import KeySet
     from bkctl.raft.stores import Stores
     from bkctl.source.gc_hold import GcHold
     from bkctl.tidb.schema.meta_reader import SchemaReader
@@ -49,6 +50,7 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     - `compares_replicas`: compare the replicas first, and follow the majority where they differ.
     - `outvoted`: the findings of earlier comparisons, whose keys are compared in any case.
     - `replicas`: the result of that comparison, once it is known.
+    - `select_keys`: returns the keys of the selected tables, to which a proof can be limited.
     - `ends_now`: the end timestamp is merely this machine's time, and may be moved to a later one.
 
     GC:
@@ -85,6 +87,7 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     compares_replicas: bool = False
     outvoted: tuple[OpenFinding, ...] = ()
     replicas: ReplicaCheck | None = None
+    select_keys: Callable[[SchemaReader], KeySet] | None = None
     ends_now: bool = False
     gc_safe_point: int | None = None
     gc_hold: GcHold | None = None

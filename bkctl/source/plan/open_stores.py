@@ -10,10 +10,13 @@ from msgspec.structs import replace
 
 from bkctl.errors import AccessError, CorruptionError, SourceError
 from bkctl.process.phases import phase
+from bkctl.source.plan.pd_safe_point import record_safe_point
+from bkctl.source.plan.proof_scope import begin_proof, prover_of
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
+    from bkctl.keys import KeySet
     from bkctl.raft.stores import Stores
     from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest
@@ -57,17 +60,22 @@ def open_request(
     executor: Executor,
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
+    only: KeySet | None = None,
 ) -> Stores:
     """Snapshot and return the request's stores; `notify` receives warnings about assumed settings.
+
+    A retry passes the encoded keys that it reads as `only`.
 
     Raise SourceError if a store cannot be backed up, ClusterError if the service GC safe point was
     lost, and any error of the executor.
     """
+    begin_proof(request, only)
     stores = _open_or_repair(request, executor, is_cancelled)
     try:
         _check(stores, request, notify)
-        if request.gc_hold is not None:
-            request.gc_hold.confirm()
+        record_safe_point(request, stores)
+        if (prover := prover_of(request)) is not None:
+            prover.refuse_copies(stores.sources, is_cancelled)
     except BaseException:
         stores.close()
         raise
@@ -98,14 +106,15 @@ def _open_or_repair(
         }
         with ExitStack() as stack:
             stores = stack.enter_context(executor.open_stores(own, is_cancelled, **how))
-            # The stores of a per-store backup select their replicas later, among themselves.
-            is_part = request.selects_replicas and stores.choices is None
-            if is_part or not stores.needs_raft_logs:
+            prover = request.source.prover
+            proof = stores.proof = None if prover is None else prover.proof
+            if prover is None or proof is None or not stores.needs_raft_logs:
                 stack.pop_all()
                 return stores
-        if (prover := request.source.prover) is not None:
-            prover.notes.append("all Raft logs were read, because some keys had no proved replica")
-        return executor.open_stores([replace(e, prover=None) for e in own], is_cancelled, **how)
+        prover.notes.append("all Raft logs were read, because some keys had no proved replica")
+        stores = executor.open_stores([replace(e, prover=None) for e in own], is_cancelled, **how)
+        stores.keep_proof(proof)
+        return stores
 
     if not can_repair(request):
         return opened(repairs=request.repairs)

@@ -42,6 +42,7 @@ from bkctl.tidb.tablecodec import TablePart, table_prefix
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
     from bkctl.raft.stores import Stores
+    from bkctl.source.model.context import Reading
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
 
@@ -98,20 +99,25 @@ def fallback_safe_point(request: SourceRequest, scope: Scope, stores: Stores) ->
     return stored_safe_point(stores)
 
 
-def check_stored_safe_point(request: SourceRequest, scope: Scope, stores: Stores) -> bool:
-    """Raise UsageError if the GC safe point recorded in the stores is past the end timestamp.
+def check_snapshot_safe_point(job: Reading, stores: Stores) -> bool:
+    """Raise UsageError if GC may have removed versions that `job` needs from `stores`.
 
     Return False if nothing shows how far GC had come when the store snapshots were taken.
     """
+    request, scope = job.request, job.scope
     if has_accepted_gc(request):
         return True
-    if request.cluster is not None and not (request.gc_hold and request.gc_hold.is_set):
-        # PD was asked when the command started, and nothing has held back GC since then.
+    if request.cluster is not None:
+        # A safe point from the start of the command says nothing about later snapshots.
         request = replace(request, gc_safe_point=None, gc_hold=None)
-    if (point := fallback_safe_point(request, scope, stores)) is not None:
-        check_gc_safe_point(point, 0, scope.end_ts)
-        return True
-    return request.gc_safe_point is not None or request.gc_hold is not None
+    point = stores.pd_safe_point or fallback_safe_point(request, scope, stores)
+    if point is not None:
+        needs_start = job.checks_start and not job.base.name
+        check_gc_safe_point(point, scope.start_ts if needs_start else 0, scope.end_ts)
+    is_held = job.request.gc_hold is not None and job.request.gc_hold.is_set
+    return is_held or any(
+        e is not None for e in (point, stores.pd_safe_point, request.gc_safe_point)
+    )
 
 
 def _find_table(schemas: SchemaReader) -> TableInfo | None:

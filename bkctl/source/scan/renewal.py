@@ -150,7 +150,9 @@ def require_gc_held(job: Reading, stores: Stores, *, is_claimed: bool = True) ->
     is_held = request.gc_hold is not None and request.gc_hold.is_set
     if scope.has_plain_keys or is_held or has_accepted_gc(request):
         return
-    point = None if scope.is_raw else stored_safe_point(stores)
+    point = stores.pd_safe_point
+    if not (point or scope.is_raw):
+        point = stored_safe_point(stores) or point
     if point is None:
         resumes = is_claimed and job.is_resumable and not job.is_part
         again = "continue with --resume" if resumes else "run the command again"

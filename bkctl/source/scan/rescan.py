@@ -26,7 +26,7 @@ from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.plan.build_plan import plan_reads
 from bkctl.source.plan.open_stores import RenewableStores
 from bkctl.source.plan.replan import plan_and_check
-from bkctl.source.plan.tidb_safe_point import check_stored_safe_point
+from bkctl.source.plan.tidb_safe_point import check_snapshot_safe_point
 from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan.other_replicas import other_replicas
 from bkctl.source.scan.range_sizes import balance_ranges, size_estimator, with_file_sections
@@ -78,12 +78,12 @@ class Rescan(Struct):
             open_for_retry, job.request, job.stores, stores, ranges, executor, cancelled
         )
         with RenewableStores(reopen) as opened:
+            found = plan_and_check(opened, job.request, job.scope, job.store_id, cancelled)
             try:
-                check_stored_safe_point(job.request, job.scope, opened.stores)
+                check_snapshot_safe_point(job, opened.stores)
             except UsageError as e:
                 # The GC safe point passed the backup timestamp during the wait for locks.
                 return RunResult(failures=[RangeFailure(each, "other", str(e)) for each in ranges])
-            found = plan_and_check(opened, job.request, job.scope, job.store_id, cancelled)
             if job.split_factor:
                 require_gc_held(job, opened.stores)
             # Only the first snapshots were checked for changes that timestamps do not show.

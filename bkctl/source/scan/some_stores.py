@@ -9,11 +9,14 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, SourceError, WorkerDiedError
+from bkctl.keys import KeySet
 from bkctl.raft.caught_up import accept_caught_up
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import combined_store_options
 from bkctl.source.plan.build_plan import may_have_schemas_in
 from bkctl.source.plan.open_stores import open_request
+from bkctl.source.plan.pd_safe_point import record_safe_point
+from bkctl.source.plan.proof_scope import begin_proof
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
 
 if TYPE_CHECKING:
@@ -63,15 +66,17 @@ def open_for_retry(
     empty, or those stores turn out not to suffice, all stores are reopened. Raise the same errors
     as `open_request`.
     """
+    keys = KeySet.of(each.encoded_keys for each in ranges)
     is_plain = not (isinstance(first, SalvagedStores) or request.repairs)
     if 0 < len(numbers) < len(first.sources) and is_plain:
+        begin_proof(request, keys)
         try:
             some = _open_some(request, first, numbers, ranges, executor, is_cancelled)
         except (CorruptionError, SourceError, WorkerDiedError):
             some = None  # Opening all stores gets around the problem, or reports it.
         if some is not None:
             return some
-    return open_request(request, executor, is_cancelled)
+    return open_request(request, executor, is_cancelled, only=keys)
 
 
 def _open_some(
@@ -95,9 +100,9 @@ def _open_some(
         chosen = stores.regions
         if chosen is None or not all(_is_readable(chosen, brange) for brange in ranges):
             return None
-        if request.gc_hold is not None and request.gc_hold.is_set:
-            request.gc_hold.confirm()
-        elif stored_safe_point(stores) is None and may_have_schemas_in(first):
+        record_safe_point(request, stores)
+        is_known = stores.pd_safe_point is not None or stored_safe_point(stores) is not None
+        if not is_known and may_have_schemas_in(first):
             return None  # Only the other stores can show whether GC has passed the timestamp.
         stack.pop_all()
     return stores

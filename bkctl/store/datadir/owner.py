@@ -31,33 +31,15 @@ class Owner(Struct, frozen=True):
     """The TiKV process that has a data directory open.
 
     - `level0_limit`: the number of level 0 files at which it slows writes down, or 0 if unknown.
-    - `flush_obstacle`: why it must not be asked to flush, or "".
+    - `has_levels`: whether all column families use level compaction.
+    - `has_room`: whether its volume has room for a flush.
     """
 
     store_id: int
-    pid: int
     host: str
-    wal_bytes: int
     level0_limit: int
-    flush_obstacle: str
-
-
-class ProvedReplica(Struct, frozen=True, gc=False, array_like=True):
-    """A replica that has served a consistent read at this epoch version. The keys are encoded."""
-
-    start_key: bytes
-    end_key: bytes
-    region_id: int
-    version: int
-    peer_id: int
-
-
-class Proof(Struct, frozen=True):
-    """The replicas of a running store that were confirmed as current just before a snapshot."""
-
-    owner: Owner
-    cluster_id: int
-    replicas: tuple[ProvedReplica, ...]
+    has_levels: bool
+    has_room: bool
 
 
 def find_owner(layout: StoreLayout, addresses: Mapping[int, str]) -> Owner | None:
@@ -70,7 +52,7 @@ def find_owner(layout: StoreLayout, addresses: Mapping[int, str]) -> Owner | Non
     try:
         listeners = list(_listeners(pid))
         found = [each for each, address in addresses.items() if _reaches(address, listeners)]
-        return _describe(layout, found[0], pid) if len(found) == 1 else None
+        return _describe(layout, found[0]) if len(found) == 1 else None
     except OSError:  # The process has exited, or this user may not inspect it.
         return None
 
@@ -106,18 +88,22 @@ def _reaches(address: str, listeners: list[tuple[_Address, int]]) -> bool:
     return any(ip.is_unspecified or ip in resolved for ip in bound)
 
 
-def _describe(layout: StoreLayout, store_id: int, pid: int) -> Owner:
+def wal_size(layout: StoreLayout) -> int:
+    """Return the total bytes of a running store's WAL files."""
     wal_bytes = 0
     for path in (layout.configured_wal_dir or layout.wal_dir).glob("[0-9]*.log"):
         with suppress(FileNotFoundError):
             wal_bytes += path.stat().st_size
+    return wal_bytes
+
+
+def _describe(layout: StoreLayout, store_id: int) -> Owner:
     config = read_tikv_config(layout.db_dir, [])
     limits = list(map(int, re.findall(r"level0_slowdown_writes_trigger=(\d+)", layout.options)))
     level0_limit = min((config.level0_limit, *limits)) if config and limits else 0
-    volume, obstacle = Volume.of(layout.db_dir, config), ""
-    if set(re.findall(r"\bcompaction_style=(\w+)", layout.options)) != {"kCompactionStyleLevel"}:
-        # With universal compaction, the request would rewrite all files, whatever its key range.
-        obstacle = "the store does not use level compaction"
-    elif volume.limits_writing(volume.free() - 2 * wal_bytes):
-        obstacle = "the store's volume is nearly full"
-    return Owner(store_id, pid, os.uname().nodename, wal_bytes, level0_limit, obstacle)
+    styles = set(re.findall(r"\bcompaction_style=(\w+)", layout.options))
+    volume = Volume.of(layout.db_dir, config)
+    has_room = not volume.limits_writing(volume.free() - 2 * wal_size(layout))
+    return Owner(
+        store_id, os.uname().nodename, level0_limit, styles == {"kCompactionStyleLevel"}, has_room
+    )

@@ -40,6 +40,7 @@ class TikvConfig(Struct, frozen=True):
     - `pd_endpoints`: PD's addresses.
     - `tls_files`: the CA, certificate and key files for connecting to PD, or none without TLS.
     - `level0_limit`: the number of level 0 files at which flow control throttles writes.
+    - `address`: the address that TiKV registers in PD (`server.advertise-addr`).
     """
 
     path: Path
@@ -55,6 +56,7 @@ class TikvConfig(Struct, frozen=True):
     pd_endpoints: tuple[str, ...] = ()
     tls_files: tuple[str, ...] = ()
     level0_limit: int = _DEFAULT_LEVEL0_LIMIT
+    address: str = ""
 
 
 def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConfig | None:
@@ -120,6 +122,7 @@ def _parse(path: Path) -> TikvConfig:
         _texts(_table(document, "pd"), "endpoints"),
         tls_files if all(tls_files) else (),
         level0_limit if isinstance(level0_limit, int) else _DEFAULT_LEVEL0_LIMIT,
+        _text(_table(document, "server"), "advertise-addr"),
     )
 
 

@@ -35,13 +35,13 @@ _LEAST_GC_LIFE_MS = 10 * 60 * 1000
 class ComparedChain(Struct, frozen=True):
     """A backup chain that is loaded for comparison with a store, and the key ranges it covers.
 
-    The backups are ordered oldest first. `is_collected` says whether the store's GC safe point is
-    later than the end of the chain. It is None if that is unknown.
+    The backups are ordered oldest first. `is_collected` says whether the GC safe point was later
+    than the end of the chain after the store snapshots. It is None if that is unknown.
     """
 
     backups: tuple[LoadedBackup, ...]
     coverage: ChainCoverage
-    is_collected: bool | None
+    is_collected: bool | None = None
 
     @property
     def decided_locks(self) -> Iterator[DecidedLock]:
@@ -51,23 +51,19 @@ class ComparedChain(Struct, frozen=True):
 
 
 def read_chain(
-    storage: Storage,
-    chain: Iterable[BackupSummary],
-    cipher: Cipher | None,
-    safe_point: Callable[[], int | None],
+    storage: Storage, chain: Iterable[BackupSummary], cipher: Cipher | None
 ) -> ComparedChain:
     """Load the metadata of a backup chain, in order to compare the chain with a store.
 
-    `safe_point` returns the GC safe point if it is known. Raise UsageError if `cipher` is not the
-    chain's key. Raise CorruptionError or StorageError if a backup cannot be read.
+    Raise UsageError if `cipher` is not the chain's key, and CorruptionError or StorageError if a
+    backup cannot be read.
     """
     loaded = load_chain(storage, list(chain))
     loaded.check_key(cipher)
-    is_collected = _is_collected_past(loaded.backups[-1].meta.end_version, safe_point)
-    return ComparedChain(loaded.backups, loaded.coverage, is_collected)
+    return ComparedChain(loaded.backups, loaded.coverage)
 
 
-def _is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | None:
+def is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | None:
     """Return whether TiKV's GC safe point has passed `end_ts`, the end of the backup.
 
     `ask` fetches the safe point; if it returns None (unknown), so does this function. For a backup

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.store.datadir.layout import StoreLayout
-from bkctl.store.datadir.owner import find_owner
+from bkctl.store.datadir.owner import find_owner, wal_size
 from bkctl.store.datadir.volume import Volume
 
 OPTIONS = "compaction_style=kCompactionStyleLevel\n"
@@ -41,7 +41,7 @@ def serve(tmp_path):
 def test_a_copy_that_another_server_uses_is_not_the_store(serve):
     (store, address), (copy, other) = serve("store"), serve("copy")
     owner = find_owner(store, {1: other, 4: address})
-    assert (owner.store_id, owner.wal_bytes) == (4, 1000)
+    assert (owner.store_id, wal_size(store)) == (4, 1000)
     assert find_owner(copy, {4: address}) is None
     assert find_owner(store, {4: address.replace("127.0.0.1", "127.0.0.2")}) is None
 
@@ -49,8 +49,9 @@ def test_a_copy_that_another_server_uses_is_not_the_store(serve):
 def test_a_flush_needs_free_space_and_level_compaction(serve, monkeypatch):
     store, address = serve("store")
     monkeypatch.setattr(Volume, "free", lambda self: self.capacity)
-    assert find_owner(store, {4: address}).flush_obstacle == ""
+    owner = find_owner(store, {4: address})
+    assert (owner.has_levels, owner.has_room) == (True, True)
     universal = replace(store, options=OPTIONS + "compaction_style=kCompactionStyleUniversal\n")
-    assert "level compaction" in find_owner(universal, {4: address}).flush_obstacle
+    assert not find_owner(universal, {4: address}).has_levels
     monkeypatch.setattr(Volume, "free", lambda self: self.reserve)
-    assert "nearly full" in find_owner(store, {4: address}).flush_obstacle
+    assert not find_owner(store, {4: address}).has_room

@@ -20,12 +20,14 @@ import grpc
 
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.codec.proto.backup_service_pb2_grpc import add_BackupServicer_to_server
+from bkctl.codec.proto.debug_service_pb2_grpc import add_DebugServicer_to_server
 from bkctl.codec.proto.etcd_lease_pb2_grpc import add_LeaseServicer_to_server
 from bkctl.codec.proto.import_service_pb2_grpc import add_ImportSSTServicer_to_server
 from bkctl.codec.proto.pdpb_pb2_grpc import add_PDServicer_to_server
 from bkctl.codec.proto.tikvpb_pb2_grpc import add_TikvServicer_to_server
 from tests.support.fake_cluster.backing_up import BackupService
 from tests.support.fake_cluster.data import Change, FileReader, StoreData
+from tests.support.fake_cluster.debugging import DebugService
 from tests.support.fake_cluster.faults import Faults
 from tests.support.fake_cluster.importing import ImportService
 from tests.support.fake_cluster.leases import LeaseService
@@ -59,7 +61,8 @@ class Cluster:
     them. Stores are numbered from 1, and kept in `folder/store-N`. If a KV RocksDB exists there,
     even a real TiKV's, its data is kept and its Regions are replaced. `api_version` is 0 (V1), 1
     (V1 with TTL) or 2. `tiflash` adds a TiFlash store with a replica of every Region. PD and the
-    stores behave like the release `version`.
+    stores behave like the release `version`. With `has_raft`, they record their applied indexes,
+    and have the debug service.
 
     Leaving the block fails if a request would have made TiKV panic or lose data, unless the test
     has removed that entry from `findings`.
@@ -79,6 +82,7 @@ class Cluster:
         tls: Certificates | None = None,
         tiflash: bool = False,
         version: str = "8.5.0",
+        has_raft: bool = False,
     ) -> None:
         self._folder = folder
         self._tls = tls
@@ -94,7 +98,9 @@ class Cluster:
         for store in made:
             _identify(store, api_version)
         files = FileReader(folder / "files-read")
-        self.state = State(regions, made, files, self.faults, is_raw, api_version, version)
+        self.state = State(
+            regions, made, files, self.faults, is_raw, api_version, version, has_raft
+        )
         self.placement = Placement(scheme="https" if tls else "http")
         self._pds = pds
         self._servers: dict[int, grpc.Server] = {}
@@ -184,6 +190,8 @@ class Cluster:
         server = _server()
         add_TikvServicer_to_server(TikvService(self.state, store), server)
         add_BackupServicer_to_server(BackupService(self.state, store), server)
+        if self.state.has_raft:
+            add_DebugServicer_to_server(DebugService(self.state, store), server)
         importing = ImportService(self.state, store, self._folder / f"import-{store_id}")
         add_ImportSSTServicer_to_server(importing, server)
         if store.is_tiflash:

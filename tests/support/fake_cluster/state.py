@@ -65,6 +65,7 @@ class State:
         is_raw: bool,
         api: int,
         version: str,
+        has_raft: bool = False,
     ) -> None:
         self.lock = threading.RLock()
         self.regions = regions
@@ -78,6 +79,9 @@ class State:
         self.split_keys: list[bytes] = []
         self.clock_ms = 0
         self.applied = 5
+        self.has_raft = has_raft
+        self.cut_off: set[int] = set()
+        self.asked_regions: list[int] = []
         self._last_ts = 0
         for region in regions:
             self.record(region)
@@ -138,10 +142,13 @@ class State:
         return raw_key if self.is_raw and self.api_version < 2 else encode_key(raw_key)
 
     def write(self, region: Region, changes: list[Change]) -> None:
-        """Apply a command to all of a region's replicas."""
+        """Apply a command to a Region's replicas, except on the stores that are `cut_off`."""
         self.applied += 1
+        if self.has_raft:
+            changes = [*changes, apply_record(region.id, self.applied)]
         for peer in region.peers:
-            self.stores[peer.store_id].data.write(changes)
+            if peer.store_id not in self.cut_off:
+                self.stores[peer.store_id].data.write(changes)
 
     def change(self, region: Region, drawn: frozenset[Fault]) -> None:
         """Split, merge or move a Region as the faults in `drawn` require, if possible."""
@@ -171,7 +178,7 @@ class State:
         merged = self.regions.merge(region)
         if merged:
             for peer in region.peers:
-                gone = Change("raft", _state_key(region.id), None)
+                gone = Change("raft", state_key(region.id), None)
                 self.stores[peer.store_id].data.write([gone])
             self.record(merged)
 
@@ -200,14 +207,14 @@ class State:
         leader = new if region.leader == old else region.leader
         changed = replace(region, peers=peers, leader=leader, conf_ver=region.conf_ver + 2)
         self.regions.put(region, changed)
-        self.stores[old.store_id].data.write([Change("raft", _state_key(region.id), None)])
+        self.stores[old.store_id].data.write([Change("raft", state_key(region.id), None)])
         self.record(changed)
         return changed
 
     def record(self, region: Region) -> None:
         """Write a Region's RegionLocalState to each of its stores, as TiKV does."""
         state = raft_serverpb_pb2.RegionLocalState(region=region.message())
-        record = Change("raft", _state_key(region.id), state.SerializeToString())
+        record = Change("raft", state_key(region.id), state.SerializeToString())
         self.write(region, [record])
 
     def may_split_at(self, data_key: bytes) -> None:
@@ -223,5 +230,16 @@ def epoch_of(meta: metapb_pb2.RegionEpoch) -> tuple[int, int]:
     return meta.conf_ver, meta.version
 
 
-def _state_key(region_id: int) -> bytes:
+def state_key(region_id: int) -> bytes:
     return b"\x01\x03" + region_id.to_bytes(8, "big") + b"\x01"
+
+
+def apply_key(region_id: int) -> bytes:
+    return b"\x01\x02" + region_id.to_bytes(8, "big") + b"\x03"
+
+
+def apply_record(region_id: int, index: int) -> Change:
+    """Return the RaftApplyState of a replica that has applied and truncated its log to `index`."""
+    state = raft_serverpb_pb2.RaftApplyState(applied_index=index, commit_index=index, commit_term=5)
+    state.truncated_state.index, state.truncated_state.term = index, 5
+    return Change("raft", apply_key(region_id), state.SerializeToString())

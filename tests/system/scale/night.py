@@ -18,7 +18,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from bkctl.store.datadir.owner import Owner, Proof, ProvedReplica
+from bkctl.keys import ALL_KEYS
+from bkctl.store.datadir.proof import Proof, RegionTarget
 
 ROUNDS = 3
 
@@ -26,18 +27,17 @@ ROUNDS = 3
 def generate(folder, rows):
     from bkctl.bench.production.generate import make_production_store
     from bkctl.bench.production.shape import StoreShape
-    from bkctl.bench.production.tables import STORE_ID, make_regions
+    from bkctl.bench.production.tables import make_regions
     from bkctl.bench.run import END_TS
 
     shape = StoreShape.of(rows)
     make_production_store(shape, END_TS, folder / "busy")
     make_production_store(replace(shape, wal=StoreShape.of(0).wal), END_TS, folder / "flushed")
     regions = (each.meta for each in make_regions(shape, random.Random(0)))
-    replicas = tuple(
-        ProvedReplica(r.start_key, r.end_key, r.id, r.region_epoch.version, r.peers[0].id)
-        for r in regions
+    targets = tuple(
+        RegionTarget(r.start_key, r.end_key, r.id, r.region_epoch.version, 0) for r in regions
     )
-    proof = Proof(Owner(STORE_ID, 0, "", 0, 0, ""), 1, replicas)
+    proof = Proof(1, ALL_KEYS, targets)
     (folder / "proof").write_bytes(msgspec.msgpack.encode(proof))
 
 
@@ -51,7 +51,6 @@ def run_with_proof(path):
     from bkctl.raft.raft_apply import replayer
 
     proof = msgspec.msgpack.decode(path.read_bytes(), type=Proof)
-    replayer.lock_holder = lambda _: proof.owner.pid
     replayed_store.RaftReplayer = lambda options, **others: replayer.RaftReplayer(
         replace(options, proof=proof), **others
     )

@@ -1,0 +1,215 @@
+"""Commands read running stores by the cluster's proof, and never take a stale replica."""
+
+import json
+import shutil
+from contextlib import closing
+
+import pytest
+
+from bkctl.codec.proto import raft_serverpb_pb2
+from tests.raft.raft_log.writer import Batch, FileWriter
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.data import Change, StoreData
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.read_back import pairs_in
+from tests.support.fake_cluster.records import Lock, encode_key, versioned
+from tests.support.fake_cluster.serving import TikvService
+from tests.support.fake_cluster.state import apply_record
+from tests.support.subprocess_runs import beside
+
+pytestmark = pytest.mark.thorough
+
+WITHOUT_PAUSES = """
+from bkctl.__main__ import main
+from bkctl.clients import region_targets
+region_targets._PAUSES = (0, 0)
+"""
+PAIRS = {b"a": b"1", b"h": b"1", b"q": b"1", b"x": b"1"}
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Cluster(tmp_path, bounds=[b"g", b"p", b"w"], has_raft=True) as cluster:
+        for key, value in PAIRS.items():
+            put(cluster, key, value)
+        yield cluster
+
+
+def put(cluster, key, value):
+    cluster.commit(key, cluster.now(), commit_ts := cluster.now(), value)
+    return commit_ts
+
+
+def write_raft_logs(cluster):
+    """Give each store a Raft log that ends at its applied indexes."""
+    for store in cluster.state.stores.values():
+        batch = Batch()
+        for key, value in store.data.scan("raft", b"\1\2", b"\1\3"):
+            index = raft_serverpb_pb2.RaftApplyState.FromString(value).applied_index
+            state = raft_serverpb_pb2.RaftLocalState(last_index=index)
+            state.hard_state.term, state.hard_state.commit = 5, index
+            batch.put(int.from_bytes(key[2:10], "big"), b"R", state.SerializeToString())
+        (folder := store.data.path / "raft-engine").mkdir(exist_ok=True)
+        FileWriter(folder, 1).add(batch).write()
+
+
+def run(cluster, *words, stores=(1, 2, 3), patch=""):
+    write_raft_logs(cluster)
+    dbs = [word for each in stores for word in ("--db", cluster.store_path(each))]
+    how = "--pd", cluster.pd_address, "--priority", "normal", "--jobs", 1, "--json"
+    return beside(*words, *dbs, *how, script=f"{WITHOUT_PAUSES}{patch}\nmain()")
+
+
+def back_up(cluster, *options, **how):
+    return run(cluster, "backup", "--storage", cluster.store_path(1).parent / "r", *options, **how)
+
+
+def notes_of(done):
+    assert done.returncode == 0, done.stderr
+    return "\n".join(json.loads(done.stdout)["notes"])
+
+
+def test_one_proved_store_is_enough(cluster, tmp_path):
+    assert "no Raft log was read on store 2," in notes_of(back_up(cluster, stores=[2]))
+    assert pairs_in(tmp_path / "r") == PAIRS
+
+
+def test_each_region_is_read_from_a_store_that_has_its_target(cluster, tmp_path):
+    for store_id, key in enumerate((b"a", b"h", b"q"), 1):
+        cluster.state.cut_off = {store_id}
+        put(cluster, key, b"2")
+    assert "no Raft log was read on stores 1, 2, 3," in notes_of(back_up(cluster))
+    assert pairs_in(tmp_path / "r") == dict.fromkeys(PAIRS, b"2") | {b"x": b"1"}
+
+
+def test_only_the_lagging_region_of_a_single_store_fails(cluster, tmp_path):
+    cluster.state.cut_off = {1}
+    put(cluster, b"q", b"2")
+    done = back_up(cluster, stores=[1])
+    assert done.returncode == 3, done.stderr
+    assert [e["region_id"] for e in json.loads(done.stdout)["errors"]] == [cluster.regions[2].id]
+    assert not list(tmp_path.rglob("backupmeta"))
+
+
+def test_the_raft_logs_are_read_if_only_a_stale_store_answers(cluster, tmp_path):
+    cluster.state.cut_off = {1}
+    put(cluster, b"q", b"2")
+    for store_id in (2, 3):
+        cluster.faults.next("RegionInfo", Fault.CUT, store_id=store_id, times=99)
+    notes = notes_of(back_up(cluster))
+    assert "store 2 did not report" in notes
+    assert "no Raft log was read" not in notes
+    assert pairs_in(tmp_path / "r") == PAIRS | {b"q": b"2"}
+
+
+def test_only_the_regions_of_the_keys_and_the_schemas_are_asked_about(cluster, tmp_path):
+    cluster.state.cut_off = {1}
+    put(cluster, b"a", b"2")
+    done = back_up(cluster, "--start-key", b"q".hex(), "--end-key", b"r".hex(), stores=[1])
+    assert "no Raft log was read" in notes_of(done)
+    assert set(cluster.state.asked_regions) == {each.id for each in cluster.regions[1:3]}
+    assert pairs_in(tmp_path / "r") == {b"q": b"1"}
+
+
+def test_all_regions_are_asked_about_if_the_table_lookup_has_missed_keys(cluster, tmp_path):
+    patch = "from bkctl.backup import pipeline\nfrom bkctl.keys import NO_KEYS\n"
+    patch += "pipeline.key_selector = lambda *_: lambda schemas: NO_KEYS"
+    assert "no Raft log was read" in notes_of(back_up(cluster, patch=patch))
+    assert cluster.state.asked_regions[:3] == [cluster.regions[1].id] * 3
+    assert pairs_in(tmp_path / "r") == PAIRS
+
+
+def test_a_lagging_part_joins_with_its_raft_log(cluster, tmp_path):
+    cluster.state.cut_off = {1}
+    cluster.commit(b"r", 10, 11, b"old")
+    keys = "--start-key", b"q".hex(), "--end-key", b"s".hex()
+    how = "--part", "--name", "n", "--end-ts", cluster.now() - (600_000 << 18), *keys
+    for store_id in (1, 2):
+        back_up(cluster, *how, stores=[store_id])
+    sealed = beside("seal", "n", "--storage", tmp_path / "r", "--json")
+    assert "no Raft log was read on store 2," in notes_of(sealed)
+    assert pairs_in(tmp_path / "r") == {b"r": b"old"}
+
+
+def test_rawkv_is_proved_by_its_unencoded_keys(tmp_path):
+    with Cluster(tmp_path, bounds=[b"k\0"], is_raw=True, has_raft=True) as cluster:
+        cluster.state.cut_off = {1}
+        cluster.put_raw(b"k", b"1")
+        done = back_up(cluster, "--raw", "--start-key", b"k".hex())
+        assert "no Raft log was read" in notes_of(done)
+        assert json.loads(done.stdout)["total_kvs"] == 1
+
+
+@pytest.mark.parametrize(
+    ("index", "address", "evidence"),
+    [(1000, "", "has other writes"), (6, "", "lacks writes"), (0, "clone:1", "'clone:1'")],
+)
+def test_a_running_clone_is_refused(cluster, tmp_path, index, address, evidence):
+    write_raft_logs(cluster)
+    unlocked = shutil.ignore_patterns("LOCK")  # Closing that file would release the store's lock.
+    path = shutil.copytree(cluster.store_path(1), tmp_path / "clone", ignore=unlocked)
+    (path / "last_tikv.toml").write_text(f'server.advertise-addr = "{address}"')
+    with closing(StoreData(path)) as clone:
+        if index:
+            clone.write([apply_record(cluster.regions[0].id, index)])
+        done = back_up(cluster, "--db", path, stores=[2, 3])
+    assert done.returncode == 2, done.stderr
+    assert "is a copy of store 1" in done.stderr
+    assert evidence in done.stderr
+
+
+def test_a_flush_that_can_never_work_is_a_warning(cluster):
+    patch = "from bkctl.store.datadir import owner\nowner.lock_holder = lambda path: 0"
+    done = back_up(cluster, "--flush", stores=[1], patch=patch)
+    assert "no Raft log was read" in notes_of(done)
+    assert done.stderr.count("--flush has no effect") == 1
+
+
+@pytest.fixture
+def before_retry(monkeypatch):
+    """Return a function that locks a key, and runs a step before the resulting retry."""
+    steps, check = [], TikvService.KvCheckTxnStatus
+
+    def checking(self, request, context):
+        while steps:
+            steps.pop()()
+        return check(self, request, context)
+
+    def arrange(cluster, step):
+        cluster.lock(b"r", Lock("P", b"r", cluster.now() - (5000 << 18), ttl=1, short_value=b"v"))
+        steps.append(step)
+
+    monkeypatch.setattr(TikvService, "KvCheckTxnStatus", checking)
+    return arrange
+
+
+def test_a_new_snapshot_gets_a_new_proof(before_retry, cluster, tmp_path):
+    def isolate_first_store():
+        cluster.state.stores[1].data.write([Change("lock", b"z" + encode_key(b"r"), None)])
+        cluster.state.cut_off = {1}
+        cluster.state.asked_regions.clear()
+
+    before_retry(cluster, isolate_first_store)
+    assert notes_of(back_up(cluster))
+    assert set(cluster.state.asked_regions) == {cluster.regions[2].id}
+    assert pairs_in(tmp_path / "r") == PAIRS
+
+
+@pytest.mark.parametrize("how", ["held", "not held", "start passed", "export"])
+def test_gc_between_two_snapshots_fails_the_command(before_retry, cluster, tmp_path, how):
+    start_ts, commit_ts = cluster.now(), put(cluster, b"s", b"before")
+
+    def collect():
+        put(cluster, b"s", b"after")
+        cluster.placement.safe_point = commit_ts if how == "start passed" else cluster.now()
+        cluster.state.write(cluster.regions[2], [Change("write", versioned(b"s", commit_ts), None)])
+
+    before_retry(cluster, collect)
+    if how == "export":
+        done = run(cluster, "export", "--to", tmp_path / "out", "--format", "csv")
+    else:
+        options = {"not held": ("--gc-ttl", "0s"), "start passed": ("--start-ts", start_ts)}
+        done = back_up(cluster, *options.get(how, ()))
+    assert done.returncode != 0
+    assert f"the GC safe point {cluster.placement.safe_point}" in done.stderr + done.stdout
+    assert not list(tmp_path.rglob("backupmeta"))
