@@ -24,6 +24,7 @@ from msgspec import Struct
 
 from bkctl.clients.pd import describe_rpc_error
 from bkctl.clients.refusals import RegionRefusedError
+from bkctl.clients.release import BACKUP_PANIC
 from bkctl.clients.tikv import DEADLINE_SECONDS, FINAL_CODES, StoreClient
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.proto import backup_service_pb2, kvrpcpb_pb2
@@ -86,6 +87,8 @@ class ChangeFinder:
         self._clear_locks, self._on_progress = clear_locks, on_progress
         # A backup from timestamp 0 is a full one, which leaves out deletes.
         self.problem = "" if start_ts else "the time range has no start"
+        if version := BACKUP_PANIC.version_among(stores.pd.stores()):
+            self.problem = f"that request can crash TiKV {version} (tikv#16394)"
         self.checked = 0
 
     def find(self, ranges: Sequence[KeyRange]) -> Iterator[ChangedRange]:

@@ -8,6 +8,9 @@ No replica may be left out, even if its store is down. The Raft log has only the
 replica that finds no such file panics, again at every start. A store that stops after the upload
 keeps the file, and a replica that is added after the upload changes the epoch.
 
+A store also deletes the files of Regions that it does not know, and Upload does not check for that.
+So a file is uploaded only once every store has its replica, which can take a while after a split.
+
 Source: TiKV's src/import/sst_service.rs, and handle_ingest_sst in components/raftstore.
 """
 
@@ -27,12 +30,13 @@ from msgspec import Struct
 
 from bkctl.clients.pd import StoreInfo, describe_rpc_error
 from bkctl.clients.refusals import RegionRefusedError
+from bkctl.clients.replica_positions import parse_position
 from bkctl.clients.tikv import Services, StoreClient
-from bkctl.codec.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
+from bkctl.codec.proto import debug_service_pb2, import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
 from bkctl.process import heartbeat
 from bkctl.process.deadline import Deadline, RetryCause
-from bkctl.regions.region import Region
+from bkctl.regions.region import Peer, Region
 from bkctl.sst.write.add_properties import FileTail
 
 MODE_SECONDS = 600
@@ -111,6 +115,8 @@ class Importer:
         Raise RegionRefusedError if the Region changed: the caller must then look it up again, and
         may have to split the file. Raise ClusterError if a retry cannot help.
         """
+        for peer in region.peers:
+            self._require_replica(region, peer)
         metas = [self._build_sst_meta(region, part) for part in parts]
         for meta, part in zip(metas, parts, strict=True):
             for number, peer in enumerate(region.peers):
@@ -128,6 +134,31 @@ class Importer:
                 if (now.id, now.epoch) != (region.id, region.epoch):
                     raise RegionRefusedError(str(e), RetryCause.MOVED, is_changed=True) from None
                 region = now
+
+    def _require_replica(self, region: Region, peer: Peer) -> None:
+        """Raise RegionRefusedError unless the store of `peer` has initialized that replica."""
+        import grpc
+
+        if self._stores.store(peer.store_id).is_tiflash:
+            return
+        ask = self._stores.services_of(peer.store_id).debug.RegionInfo
+        problem = "the store does not have the Region yet"
+        try:
+            answer = ask(debug_service_pb2.RegionInfoRequest(region_id=region.id), _UPLOAD_SECONDS)
+            position = parse_position(answer, peer.store_id)
+            if position is not None and position.peer_id == peer.id and position.is_normal:
+                return
+        except grpc.RpcError as e:
+            code = e.code().name if isinstance(e, grpc.Call) else ""
+            if code == "UNIMPLEMENTED":  # A server without the debug service cannot be asked.
+                return
+            problem = problem if code == "NOT_FOUND" else describe_rpc_error(e)
+        self._stores.forget(peer.store_id)
+        raise RegionRefusedError(
+            f"region {region.id}: cannot upload an SST file to store {peer.store_id} ({problem})",
+            RetryCause.UNREACHABLE,
+            is_changed=True,
+        )
 
     def _ingest_call(self, store: Services) -> Any:
         """Return a function that calls MultiIngest, and times out by the ingestion deadline.

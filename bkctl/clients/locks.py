@@ -130,6 +130,10 @@ class LockResolver:
         Return the lock if its transaction is still running, and None if it was resolved. Raise
         ClusterError if the cluster does not respond in time.
         """
+        if lock.lock_type == Op.SharedLock:  # It names no transaction that could be resolved.
+            return OpenLock(
+                lock.key, b"", lock.lock_version, "other transactions share a lock on it"
+            )
         now = self._stores.pd.tso()
         if _has_expired(lock.lock_version, lock.lock_ttl, now) and self._has_stale_primary(lock):
             self._release_pessimistic(lock)

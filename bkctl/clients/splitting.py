@@ -9,6 +9,7 @@ from itertools import islice
 
 from bkctl.clients.pd import PdClient, Scattering
 from bkctl.clients.refusals import RegionRefusedError
+from bkctl.clients.release import SCATTER_PANIC
 from bkctl.clients.tikv import DEADLINE_SECONDS, StoreClient
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
@@ -92,6 +93,8 @@ def _scatter_regions(
     """
     left = region_ids
     try:
+        if version := SCATTER_PANIC.version_among(pd.stores()):
+            raise ClusterError(f"that request can crash PD {version} (pd#6126)")
         for _ in range(_SCATTER_ROUNDS):
             if not left or not (left := _scatter_once(pd, left, f"bkctl-{region_ids[0]}", stores)):
                 return

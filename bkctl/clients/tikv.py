@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     import grpc
 
     from bkctl.codec.proto.backup_service_pb2_grpc import BackupStub
+    from bkctl.codec.proto.debug_service_pb2_grpc import DebugStub
     from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTStub
     from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
@@ -48,6 +49,7 @@ class Services(Struct, frozen=True):
     tikv: TikvStub
     importer: ImportSSTStub
     backup: BackupStub
+    debug: DebugStub
 
 
 Method = Callable[[Services], "grpc.UnaryUnaryMultiCallable[_Request, _Response]"]
@@ -130,6 +132,8 @@ class StoreClient:
         is_reverse = getattr(request, "reverse", False)
         lower, upper = ("end_key", "start_key") if is_reverse else ("start_key", "end_key")
         end_key: bytes = getattr(request, upper)
+        if end_key and end_key < getattr(request, lower):  # TiKV 8.1 panics in such a ScanLock.
+            raise ClusterError("cannot scan a key range that ends before its start")
 
         def clip(region: Region) -> _Request:
             # TiKV rejects a range that extends into the next Region.
@@ -212,6 +216,7 @@ class StoreClient:
     def services_of(self, store_id: int) -> Services:
         """Return the gRPC stubs of a store, or raise ClusterError if PD does not know the store."""
         from bkctl.codec.proto.backup_service_pb2_grpc import BackupStub
+        from bkctl.codec.proto.debug_service_pb2_grpc import DebugStub
         from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTStub
         from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
@@ -220,7 +225,9 @@ class StoreClient:
         services = self._services.get(addresses)
         if services is None:
             reads, imports = map(self.pd.channels.to, addresses)
-            services = Services(TikvStub(reads), ImportSSTStub(imports), BackupStub(reads))
+            services = Services(
+                TikvStub(reads), ImportSSTStub(imports), BackupStub(reads), DebugStub(reads)
+            )
             self._services[addresses] = services
         return services
 
