@@ -31,6 +31,7 @@ from bkctl.backup.incremental.timestamp_eligibility import (
 )
 from bkctl.backup.job import Claimed, Job
 from bkctl.backup.publish.br_schemas import find_schemas, with_schemas
+from bkctl.backup.publish.keyspaces import read_keyspaces, with_keyspaces
 from bkctl.backup.publish.report import (
     capture_lineages,
     describe_store_problems,
@@ -505,6 +506,7 @@ def _publish(
         )
         report = structs.replace(report, notes=(*report.notes, *notes))
     report = structs.replace(report, lineages=claimed.lineages)
+    report = with_keyspaces(report, read_keyspaces(job, notify), job.base, meta.api_version)
     report = claimed.backup_dir.publish(meta, report, lock.check)
     if request.gc_hold is not None:
         request.gc_hold.move_on()

@@ -14,6 +14,7 @@ from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import FetchSettings, PlannedFile, plan_parts
 from bkctl.process.folders import PrivateFolder
+from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import ChainHole
 from bkctl.repository.catalog.file_stats import file_column_family
@@ -103,6 +104,11 @@ class RestorePlan(Struct, frozen=True):
     def listed_damage(self) -> ChainDamage:
         """The backup chain's damage within the requested keys and TiDB's schema keys."""
         return self.losses.within(self.requested | SCHEMA_KEYS)
+
+    @property
+    def keyspaces(self) -> tuple[Keyspace, ...]:
+        """The recorded API V2 keyspaces within the requested keys."""
+        return self.loaded.keyspaces_within(self.requested)
 
     @property
     def is_inexact(self) -> bool:

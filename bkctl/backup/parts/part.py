@@ -29,6 +29,7 @@ from bkctl.backup.parts.state import AsOf, PartState
 from bkctl.backup.parts.table_keys import record_table_keys
 from bkctl.backup.pipeline import run_plan, summarize_run
 from bkctl.backup.publish.br_schemas import is_for_tables
+from bkctl.backup.publish.keyspaces import read_keyspaces
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
 from bkctl.errors import CancelledError, LowSpaceError, ShortageError, UsageError
@@ -308,6 +309,8 @@ class _ShareRun:
                         read, claimed, result = _run(source, job, part, keys, whole)
                 self._note_locks(result, job, context.executor, others)
                 report = summarize_run(job, read, claimed, result)
+                if not result.cancelled:
+                    report = structs.replace(report, keyspaces=read_keyspaces(job, self._notify))
             parts_folder.write_report(store_id, report)
         left = tuple(_describe_remaining_work(part.quorum, part.state))
         if request.tables is not None and (keys is None or keys is META_KEYS):

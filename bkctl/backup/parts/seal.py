@@ -30,11 +30,13 @@ from bkctl.backup.parts.register import was_taken_in_time
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
 from bkctl.backup.publish.br_schemas import is_for_tables, with_schemas
+from bkctl.backup.publish.keyspaces import with_keyspaces
 from bkctl.backup.publish.report import with_statistics
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.raft.replica_choice import is_by_proof
+from bkctl.regions.keyspace import Keyspace, merge_keyspaces
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
 from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
@@ -392,7 +394,11 @@ class _Sealing:
         if quorum is None or plan is None or cover is None or gathered is None:
             return report
         planned = {brange.region.id for brange in plan.ranges}
-        part_reports = (self._folder.read_report(state.store_id) for state in quorum.states)
+        held_back_bytes, keyspaces = 0, tuple[Keyspace, ...]()
+        for state in quorum.states:
+            if (part_report := self._folder.read_report(state.store_id)) is not None:
+                held_back_bytes += part_report.held_back_bytes
+                keyspaces = merge_keyspaces((keyspaces, part_report.keyspaces))
         covered = self._covered(gathered, cover)
         report = structs.replace(
             report,
@@ -417,7 +423,7 @@ class _Sealing:
                 for gap in plan.gaps
             ),
             parts=gathered.notes,
-            held_back_bytes=sum(each.held_back_bytes for each in part_reports if each is not None),
+            held_back_bytes=held_back_bytes,
             notes=(
                 *describe_proved(
                     each.store_id for each in quorum.states if is_by_proof(each.replica_statuses)
@@ -426,6 +432,7 @@ class _Sealing:
                 *describe_absent_stores(quorum.choices, [each.store_id for each in quorum.states]),
             ),
         )
+        report = with_keyspaces(report, keyspaces, base, quorum.states[0].ident.api_version)
         return with_statistics(report, gathered.result)
 
     def _covered(self, gathered: Gathered, cover: Cover) -> tuple[CoveredKeys, ...]:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
+from msgspec.structs import replace
+
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.parsing.sizes_durations import naming_option
 from bkctl.errors import UsageError
+from bkctl.keys import ALL_KEYS
 from bkctl.regions.keyspace import MAX_KEYSPACE_ID, keyspace_key_range
+from bkctl.ui.terminal.human import format_names
 
 if TYPE_CHECKING:
+    from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
     from bkctl.security import Tls
     from bkctl.source.model.request import WindowReader
     from bkctl.tidb.schema.meta_reader import SchemaReader
@@ -117,14 +122,15 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
             metavar="ID|NAME",
             help=(
                 "Use only the keys in this API V2 keyspace. Write --start-key and --end-key "
-                "without the keyspace prefix. A keyspace name requires --pd."
+                "without the keyspace prefix. A name is looked up in the backup that is read, or "
+                "else requires --pd."
             ),
         ),
     ] = None
 
     @property
     def has_name(self) -> bool:
-        """Whether the keyspace is specified by name, which requires a lookup in PD."""
+        """Whether the keyspace is specified by name, which requires a lookup."""
         return self.keyspace is not None and not _is_number(self.keyspace)
 
     def check_in_backup(self) -> None:
@@ -133,12 +139,22 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
         Raise UsageError if one is invalid. Keys that contain table names are validated later, once
         the table schemas are loaded.
         """
-        if self.keyspace is not None:
-            resolve_keyspace_id(self.keyspace, of_backup=True)
+        if self.keyspace is not None and not self.has_name:
+            resolve_keyspace_id(self.keyspace)
         if self.named:
             check_no_keyspace(self.keyspace)
         else:
             self.window()
+
+    def resolved_in(self, backup: BackupChoice) -> KeysOfKeyspace:
+        """Return the options with a keyspace name replaced by the ID that `backup` records."""
+        if self.keyspace is None or not self.has_name:
+            return self
+        from bkctl.storage.url import open_storage
+
+        with open_storage(backup.storage) as storage:
+            number = recorded_keyspace_id(self.keyspace, backup.open(storage))
+        return replace(self, keyspace=str(number))
 
     def window_among(self, names: NamedKeys) -> tuple[bytes, bytes]:
         """Return the (start, end) keys that the options select, for transactional data.
@@ -194,20 +210,16 @@ def check_no_keyspace(keyspace: str | None) -> None:
         )
 
 
-def resolve_keyspace_id(
-    keyspace: str, pd: str | None = None, tls: Tls | None = None, *, of_backup: bool = False
-) -> int:
+def resolve_keyspace_id(keyspace: str, pd: str | None = None, tls: Tls | None = None) -> int:
     """Convert the value of --keyspace, an ID or a name, into a keyspace ID.
 
-    A name is looked up in PD. Set `of_backup` if the keyspace belongs to a backup, whose cluster
-    may no longer exist. Raise UsageError if the value is invalid.
+    A name is looked up in PD. Raise UsageError if the value is invalid.
     """
     if not _is_number(keyspace):
         if pd is None:
-            pd_url_or = "" if of_backup else "--pd URL, or "
             raise UsageError(
                 f"--keyspace {keyspace!a} is a name, which only PD can resolve; specify "
-                f"{pd_url_or}the keyspace ID (see pd-ctl keyspace show name NAME)"
+                "--pd URL, or the keyspace ID (see pd-ctl keyspace show name NAME)"
             )
         from bkctl.clients.keyspace_names import fetch_keyspace_id
 
@@ -218,6 +230,28 @@ def resolve_keyspace_id(
             f"{MAX_KEYSPACE_ID}"
         )
     return int(keyspace)
+
+
+def recorded_keyspace_id(keyspace: str, reader: ChainReader) -> int:
+    """Convert the value of --keyspace into an ID in a backup chain, or raise UsageError.
+
+    No PD is asked, because the name can have another ID there.
+    """
+    if _is_number(keyspace):
+        return resolve_keyspace_id(keyspace)
+    chain, where = reader.chain, f"--keyspace {keyspace!a}: backup {reader.backups[-1]}"
+    if not chain.keyspaces:
+        raise UsageError(
+            f"{where} records no keyspace names; specify the ID that the keyspace had in the "
+            "backed-up cluster"
+        )
+    ids = {each.name: each.id for each in chain.keyspaces_within(ALL_KEYS)}
+    if keyspace not in ids:
+        raise UsageError(
+            f"{where} has no keyspace of that name (it has {format_names(list(ids))}); specify "
+            "another name, an ID or another backup"
+        )
+    return ids[keyspace]
 
 
 def _is_number(keyspace: str) -> bool:

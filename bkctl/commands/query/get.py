@@ -10,7 +10,7 @@ import typer
 
 from bkctl.commands.framework.declare import option, parse_point
 from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.key_range import check_no_keyspace, resolve_keyspace_id
+from bkctl.commands.options.key_range import check_no_keyspace, recorded_keyspace_id
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Backups
@@ -104,7 +104,7 @@ FormatOfKey = Annotated[
 ]
 Keyspace = Annotated[
     str | None,
-    option("--keyspace", metavar="ID", help="Look up KEY in the API V2 keyspace with this ID."),
+    option("--keyspace", metavar="ID|NAME", help="Look up KEY in this API V2 keyspace."),
 ]
 ValueOnly = Annotated[
     bool, option("--value-only", help="Write only the raw bytes of the value to stdout.")
@@ -146,7 +146,7 @@ def get(
         if keyspace is not None:
             is_raw = reader.newest[1].is_raw_kv
             raw_key = keyspace_key_range(
-                resolve_keyspace_id(keyspace, of_backup=True), raw_key, b"", is_raw=is_raw
+                recorded_keyspace_id(keyspace, reader), raw_key, b"", is_raw=is_raw
             )[0]
         answer = reader.get(raw_key)
         _warn_if_uncertain(reader, raw_key)

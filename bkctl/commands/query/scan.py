@@ -94,17 +94,22 @@ def scan(
 ) -> None:
     """Run `bkctl scan`: print the key-value pairs of a key range in a backup, up to --limit."""
     from bkctl.process.heap import keep_memory
+    from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.repository.read.chain_salvage import salvaging
     from bkctl.repository.read.lost_keys import advising_skip_damaged
 
     check_choice(backup, backups.at, log_backup)
     keys.check_in_backup()  # report invalid options before reading the repository
+    cipher = encryption.cipher()
+    keys = keys.resolved_in(
+        BackupChoice(backups.spec(cipher), backup, backups.at, backups.store_id, cipher)
+    )
     keep_memory()
     opened = open_reader(
         backup,
         backups,
         log_backup,
-        encryption.cipher(),
+        cipher,
         keys.window_among,
         skips_damaged=skip_damaged,
     )

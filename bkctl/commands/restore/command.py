@@ -104,6 +104,7 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
         pd = _target_pd(ctx, pd, options.directory.to)
     request = options.request(ctx, pd)
     options.keys.check_in_backup()  # report invalid options before reading the repository
+    options = replace(options, keys=options.keys.resolved_in(request.backup))
     empty_indexes = frozenset[tuple[int, int]]()
     if options.log_backup.log_url is not None:
         tls = options.tls.make() if pd else None

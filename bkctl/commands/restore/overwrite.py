@@ -10,6 +10,7 @@ from bkctl.commands.framework.declare import ProgressMode, option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
+from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_names
 from bkctl.ui.terminal.output import Page, print_json
@@ -90,6 +91,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
         "uncovered": [keys.to_json_dict() for keys in result.uncovered.ranges],
         "seconds": result.seconds,
         "analyze": result.analyze or None,
+        **keyspace_fields(result.keyspaces),
     }
 
 
@@ -115,5 +117,6 @@ def _print(page: Page, result: AsNewResult, *, dry_run: bool) -> None:
     page.line(f"  keys    {', '.join(changes)}; {format_count(counts.equal)} equal")
     if result.commit_ts:
         page.line(f"  since   {result.commit_ts} ({format_ts(result.commit_ts)})")
+    print_keyspaces(page, result.keyspaces)
     if result.analyze:
         page.line(f"TiDB's statistics do not count these changes. Run: {result.analyze}")

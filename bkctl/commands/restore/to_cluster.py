@@ -21,6 +21,7 @@ from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
@@ -262,6 +263,7 @@ def _document(
         "damages": [asdict(each) for each in result.findings],
         "seconds": result.seconds,
         **read_place_fields(result.route),
+        **keyspace_fields(plan.keyspaces),
         **damage_report.ranges_document(plan),
         **damage_report.repair_document(result.repair),
     }
@@ -303,6 +305,7 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
     if result.pairs_read is not None:
         equal = "different from the backup" if result.differences else "matching the backup"
         page.line(f"  read    {result.pairs_read:,} key-value pairs, {equal}")
+    print_keyspaces(page, plan.keyspaces)
     damage_report.print_ranges(page, plan)
     damage_report.print_tables(page, result.repair)
     lines = [str(finding) for finding in result.findings]

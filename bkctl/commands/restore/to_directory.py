@@ -26,6 +26,7 @@ from bkctl.commands.restore.to_cluster import record_restore_result
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.process import interrupts
+from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
@@ -143,6 +144,7 @@ def _document(
 ) -> dict[str, object]:
     return {
         **ranges_document(plan),
+        **keyspace_fields(plan.keyspaces),
         "to": str(target),
         "status": status,
         "backups": [backup.name for backup in plan.chain],
@@ -185,6 +187,7 @@ def _print_plan(page: Page, plan: RestorePlan) -> None:
     if plan.left_out:
         parts.append(f"{format_count(plan.left_out)} skipped")
     page.line(f"  files   {', '.join(parts)}")
+    print_keyspaces(page, plan.keyspaces)
     print_ranges(page, plan)
 
 

@@ -18,6 +18,7 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import plan_parts
 from bkctl.maintain.merge.plan import LayeredFile, plan_ranges
+from bkctl.regions.keyspace import Keyspace
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region_map import SkippedRegion
 from bkctl.remote.topology.backup_hosts import chain_samples
@@ -66,6 +67,7 @@ class MergeChain(Struct, frozen=True):
     - `excluded`: the keys that the newest backup's `--filter` did not select.
     - `samples`: the objects that show whether another host can read the chain.
     - `warnings`: the warnings about the choice of `latest`.
+    - `keyspaces`: the API V2 keyspaces that the backups record.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -87,6 +89,7 @@ class MergeChain(Struct, frozen=True):
     excluded: KeySet = NO_KEYS
     samples: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    keyspaces: tuple[Keyspace, ...] = ()
 
     @property
     def is_raw(self) -> bool:
@@ -186,6 +189,7 @@ def read_chain(
         coverage.excluded,
         tuple(chain_samples(loaded.backups)),
         catalog.choice_warnings(backups[-1], name, store_id=store_id),
+        loaded.keyspaces,
     )
 
 

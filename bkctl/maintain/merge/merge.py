@@ -337,6 +337,7 @@ def _report(
         notes=chain.holes,
         lineages=chain.lineages,
         stopped=chain.stopped,
+        keyspaces=chain.keyspaces,
         filter=facts.filter_rules,
         contents=tuple(sorted(result.contents, key=lambda each: each.keys.start_key)),
     )

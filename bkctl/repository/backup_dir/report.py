@@ -20,6 +20,7 @@
      "parts": [{"store_id", "host", "pinned_at", "ranges", "files"}...],
      "pace": see `report_throughput`,
      "held_back_bytes",
+     "keyspaces": [{"id", "name", "state"}...],
      "backupmeta_sha256"}
 
 Keys are raw user keys in upper-case hexadecimal, timestamps are TSOs, sizes are bytes, and
@@ -53,6 +54,7 @@ optional:
     pace               the throughput of the final run, excluding runs that it resumed
     held_back_bytes    the peak size of the files that TiKV had deleted, but that the
                        store snapshots kept open; the total of all stores, omitted if 0
+    keyspaces          all keyspaces of an API V2 cluster; omitted if they are unknown
     backupmeta_sha256  64 hex digits, set on publishing; the only checksum of backupmeta
 """
 
@@ -68,6 +70,7 @@ from bkctl.codec.stream import ByteStream
 from bkctl.keys import KeyRange as KeyRange
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.regions.keyspace import Keyspace
 from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.report_fields import (
     Crc,
@@ -216,6 +219,7 @@ class Report(Struct, frozen=True):
     older: tuple[UncoveredKeys, ...] = ()
     stopped: bool = False
     filter: tuple[str, ...] = ()
+    keyspaces: tuple[Keyspace, ...] = ()
 
     @property
     def is_damaged(self) -> bool:
@@ -292,6 +296,7 @@ class Report(Struct, frozen=True):
             contents=[written(each) | {"digest": each.digest.hex()} for each in self.contents],
             pace=None if self.pace is None else self.pace.to_json_dict(),
             held_back_bytes=self.held_back_bytes,
+            keyspaces=list(map(structs.asdict, self.keyspaces)),
             backupmeta_sha256=self.backupmeta_sha256.hex(),
         )
 

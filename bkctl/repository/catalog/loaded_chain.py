@@ -10,6 +10,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
+from bkctl.keys import KeySet
+from bkctl.regions.keyspace import Keyspace, merge_keyspaces
 from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.report import Report
@@ -66,6 +68,18 @@ class LoadedChain:
     def coverage(self) -> ChainCoverage:
         """Which keys the backup chain can restore, and from which backup each is read."""
         return chain_coverage(self.links)
+
+    @cached_property
+    def keyspaces(self) -> tuple[Keyspace, ...]:
+        """The API V2 keyspaces that the backups record, in ID order."""
+        return merge_keyspaces(each.report.keyspaces for each in self.backups if each.report)
+
+    def keyspaces_within(self, keys: KeySet) -> tuple[Keyspace, ...]:
+        """Return the recorded keyspaces that overlap both `keys` and the backed-up key ranges."""
+        if not self.keyspaces:
+            return ()
+        keys, is_raw = keys & self.coverage.complete_keys, self.backups[-1].meta.is_raw_kv
+        return tuple(each for each in self.keyspaces if keys.within(each.key_range(is_raw=is_raw)))
 
     def check_key(self, cipher: Cipher | None) -> None:
         """Raise UsageError if the encryption key is missing or wrong for a backup of the chain."""

@@ -1,8 +1,8 @@
 """Restores a backup chain into a running cluster through TiKV's import service.
 
 1. plan      select the backups, their files, and the key range needed from each file
-2. check     check the cluster's TSO and API version, that no table IDs collide, and that the key
-             ranges are empty
+2. check     check the cluster's TSO and API version, that no table IDs or keyspaces collide, and
+             that the key ranges are empty
 3. settings  resource groups and placement rules are created in PD, so that Regions are placed
              correctly from the start
 4. split     split Regions at the backup's file boundaries, and scatter them across the stores
@@ -46,6 +46,7 @@ from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.load import in_groups, load_here, load_on_hosts
 from bkctl.restore.cluster.pd_settings import (
     SettingsReport,
@@ -214,9 +215,10 @@ class _ClusterRestore:
     def prepare(self, warn: Warn) -> None:
         """Check the cluster, and decide whether the hosts load the data, or this machine does.
 
-        `warn` receives a message for each log backup task and changefeed that misses the data.
+        `warn` receives a message for each log backup task and changefeed that misses the data,
+        and about missing keyspaces.
         """
-        self._check()
+        self._check(warn)
         subscribers = find_subscribers(self._request.pd, self._request.tls)
         found = () if self._layout.is_raw else subscribers.of_keys(KeySet.of(self._windows))
         self._bypassed = [describe_bypass(each, "the restored rows") for each in found]
@@ -226,11 +228,14 @@ class _ClusterRestore:
             self._request, self._plan, self._stores, self._layout, self._fence, self._warn
         )
 
-    def _check(self) -> None:
+    def _check(self, warn: Warn) -> None:
         """Raise UsageError unless the planned data can safely be restored into the cluster."""
         warn_of_stopped_stores(self._request.pd, self._request.tls, self._warn)
         check_clock(self._pd, self._plan.end_ts)
         check_layout(self._pd, self._layout)
+        if self._layout.api_version == API_V2:
+            keys = self._plan.requested & self._plan.loaded.coverage.complete_keys
+            check_keyspaces(self._request, self._chain, keys | KeySet.of(self._windows), warn)
         self._table_ids.check(self._pd, self._layout)
         if self._settings is not None:
             self._settings.check()

@@ -33,9 +33,11 @@ from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
 from bkctl.process.deadline import RetryCause
 from bkctl.process.folders import PrivateFolder
+from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
+from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
 from bkctl.restore.cluster.request import ClusterRequest
@@ -116,6 +118,7 @@ class AsNewResult(Struct, frozen=True):
     - `commit_ts`: the timestamp from which all changes are visible; 0 if nothing was written
       or the data is RawKV.
     - `analyze`: the statement that updates TiDB's statistics, or "" if no table has changed.
+    - `keyspaces`: the recorded API V2 keyspaces within the restored keys.
     """
 
     cluster_id: int
@@ -127,6 +130,7 @@ class AsNewResult(Struct, frozen=True):
     commit_ts: int = 0
     seconds: float = 0.0
     analyze: str = ""
+    keyspaces: tuple[Keyspace, ...] = ()
 
 
 def put_back(
@@ -175,6 +179,7 @@ def put_back(
             commit_ts,
             round(time.monotonic() - started_at, 3),
             run.analyze if commit_ts else "",
+            run.keyspaces,
         )
 
 
@@ -228,6 +233,8 @@ class _OverwriteRun:
             )
         else:
             self._scope = OverwriteScope(asked & chain.coverage.complete_keys)
+        check_keyspaces(request, chain, self._scope.keys, warn, self._reader(self.ts))
+        self.keyspaces = chain.chain.keyspaces_within(self._scope.keys)
         self.uncovered = asked - chain.coverage.complete_keys if what.tables is None else NO_KEYS
         self.tables = tuple(f"{each.database.name}.{each.name}" for each in self._scope.tables)
         self._names = [(each.database.name, each.name) for each in self._scope.tables]

@@ -10,6 +10,7 @@ from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backupmeta.br_compat import describe_br_reader
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.locking.owner import format_time
+from bkctl.ui.reports.keyspaces import print_keyspaces
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_duration, format_names, format_size
@@ -145,6 +146,7 @@ def print_details(page: Page, details: BackupDetails, now: float) -> None:
     page.line(f"{page.bold(backup.name)}: {backup.shown_state}")
     for name, text in backup_properties(details, now):
         page.line(f"  {name:<9}{text}")
+    print_keyspaces(page, details.report.keyspaces if details.report else ())
     if meta is not None and details.families:
         page.line("")
         header = ("cf", "files", "kvs", "plain", "size")

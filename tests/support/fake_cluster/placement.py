@@ -59,6 +59,7 @@ class Placement:
     placement_rules_enabled: bool = True
     rule_groups: dict[str, Any] = field(default_factory=lambda: {"pd": {"group_id": "pd"}})
     resource_groups: dict[str, Any] = field(default_factory=dict)
+    keyspaces: dict[int, str] = field(default_factory=lambda: {0: "DEFAULT"})
     failing_paths: set[str] = field(default_factory=set)
 
     def labels_of_store(self, store: Store) -> dict[str, str]:

@@ -15,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from tests.support.fake_cluster.pd_config import Rejected, put_resource_group, put_rule_groups
-from tests.support.fake_cluster.placement import Placement
+from tests.support.fake_cluster.placement import CLUSTER_ID, Placement
 from tests.support.fake_cluster.regions import Region
 from tests.support.fake_cluster.state import State, Store
 
@@ -149,8 +149,12 @@ def answer_http(state: State, placement: Placement, method: str, url: str, body:
         name: values[0] for name, values in parse_qs(address.query, encoding="latin-1").items()
     }
     with state.lock:
-        if path.startswith("/resource-manager/") and state.is_before(6, 6):
+        if path.startswith(("/resource-manager/", "/pd/api/v2/")) and state.is_before(6, 6):
             raise LookupError(path)
+        if path == "/pd/api/v2/keyspaces":
+            return _keyspaces(placement, int(query["page_token"]), int(query["limit"]))
+        if path == "cluster":
+            return {"id": CLUSTER_ID}
         if method == "GET":
             return _get(state, placement, path, query)
         if path in placement.failing_paths:
@@ -162,6 +166,13 @@ def answer_http(state: State, placement: Placement, method: str, url: str, body:
         if path == "config/placement-rule":
             return put_rule_groups(state, placement, json.loads(body), "partial" in query)
         return _post(placement, method, path, query, json.loads(body or b"null"))
+
+
+def _keyspaces(placement: Placement, start: int, limit: int) -> object:
+    ids = sorted(each for each in placement.keyspaces if each >= start)
+    found = [{"id": each, "name": placement.keyspaces[each], "state": "ENABLED"} for each in ids]
+    token = str(ids[limit]) if len(ids) > limit else ""
+    return {"keyspaces": found[:limit] or None, "next_page_token": token}
 
 
 def _etcd_range(etcd, query):
