@@ -8,6 +8,7 @@ import os
 import re
 import resource
 import signal
+import ssl
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -20,9 +21,13 @@ import pymysql
 from tests.integration.programs import Release
 from tests.integration.sql import Session
 from tests.storage.servers import free_port
+from tests.support.fake_cluster.certificates import make_certificates
 
 _PATIENCE = 600
 _POLL_INTERVAL = 0.2
+_PANIC = re.compile(rb"(?m)^(?:panic: |fatal error: |.*\[(?:FATAL|PANIC)\]|.* panicked at ).*")
+RUNNING: list[Cluster] = []
+"""The clusters whose `with` block is open. Every test ends with a check of their servers."""
 
 
 @dataclass(frozen=True)
@@ -30,6 +35,11 @@ class Settings:
     """The settings of a test cluster. Its memtables and Regions are always small."""
 
     stores: int = 1
+    replicas: int = 0
+    """The number of replicas of each Region, if not every store has one."""
+    pds: int = 1
+    tls: bool = False
+    """Whether all servers require a client certificate with one common name."""
     titan: bool = False
     encrypted: bool = False
     raft_engine: bool = True
@@ -43,13 +53,17 @@ class Cluster:
     """A context manager that keeps data and logs under `home`, and kills its servers at the end."""
 
     def __init__(self, home: Path, release: Release, settings: Settings) -> None:
-        for name in ("pd-server", "tikv-server", "tidb-server"):
+        for name in ("pd-server", "tikv-server"):
             release.program(name)
         self.home, self.release, self.settings = home, release, settings
+        self._replicas = settings.replicas or settings.stores
         self.store_names = [f"tikv{number}" for number in range(1, settings.stores + 1)]
         self.stores = [home / name for name in self.store_names]
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        names = ["pd", "tidb", *self.store_names]
+        self._checked: dict[str, int] = {}
+        self.pd_names = ["pd", *(f"pd{number}" for number in range(2, settings.pds + 1))]
+        self.tls = make_certificates(home / "tls") if settings.tls else None
+        names = [*self.pd_names, "tidb", *self.store_names]
         ports: set[int] = set()
         while len(ports) < 2 * len(names):
             ports.add(free_port())
@@ -63,17 +77,46 @@ class Cluster:
         # TiKV does not start with a low limit of open files.
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        RUNNING.append(self)
         return self
 
     def __exit__(self, *error: object) -> None:
+        RUNNING.remove(self)
         self.kill()
+
+    def assert_healthy(self) -> None:
+        """Fail if a server has exited by itself, or has logged a panic since the last check."""
+        for name, process in list(self._processes.items()):
+            path = self.home / f"{name}.log"
+            has_exited = process.poll() is not None
+            with path.open("rb") as log:
+                log.seek(self._checked.get(name, 0))
+                text = log.read()
+            self._checked[name] = self._checked.get(name, 0) + text.rfind(b"\n") + 1
+            if panic := _PANIC.search(text):
+                raise AssertionError(f"{name} panicked: {panic[0][:1500]!r}; see {path}")
+            if has_exited and self._processes.get(name) is process:
+                raise AssertionError(f"{name} exited with {process.returncode}; see {path}")
 
     def address(self, name: str) -> str:
         return f"127.0.0.1:{self._ports[name]}"
 
     @property
     def pd(self) -> str:
-        return self.address("pd")
+        return ",".join(map(self.address, self.pd_names))
+
+    @property
+    def pd_options(self) -> list[object]:
+        tls = self.tls
+        return [
+            "--pd",
+            self.pd,
+            *(("--ca", tls.ca, "--cert", tls.cert, "--key", tls.key) if tls else ()),
+        ]
+
+    def store_id(self, name: str) -> int:
+        stores = (each["store"] for each in self.ask_pd("stores")["stores"])
+        return next(each["id"] for each in stores if each["address"] == self.address(name))
 
     @property
     def tidb(self) -> str:
@@ -93,7 +136,9 @@ class Cluster:
             if name not in self._processes:
                 self._spawn(name, "tikv-server", self._tikv_config(name))
         for name in self.store_names:
-            self.wait_for(name, lambda name=name: _get(self._second_ports[name], "/status") == b"")
+            self.wait_for(
+                name, lambda name=name: self._get(self._second_ports[name], "/status") == b""
+            )
         if replicated:
             self.wait_for("all replicas of all Regions", self._is_replicated)
         if tidb and "tidb" not in self._processes:
@@ -103,9 +148,10 @@ class Cluster:
 
     def start_pd(self) -> None:
         """Start PD if it is not running, and wait until it has a leader."""
-        if "pd" not in self._processes:
-            self._spawn("pd", "pd-server", self._pd_config())
-            self.wait_for("PD's leader", lambda: self.ask_pd("leader"))
+        for name in self.pd_names:
+            if name not in self._processes:
+                self._spawn(name, "pd-server", self._pd_config(name))
+        self.wait_for("PD's leader", lambda: self.ask_pd("leader"))
 
     def replace_store(self, old: str, new: str) -> None:
         """Have `start` start an empty store at a new address instead of a stopped one."""
@@ -117,7 +163,12 @@ class Cluster:
 
     def kill(self, names: Iterable[str] | None = None, how: int = signal.SIGKILL) -> None:
         """Signal the servers (all by default) at the same moment, and wait until they exit."""
-        ended = [self._processes.pop(name) for name in list(names or self._processes)]
+        try:
+            self.assert_healthy()
+        finally:
+            self._end([self._processes.pop(name) for name in list(names or self._processes)], how)
+
+    def _end(self, ended: list[subprocess.Popen[bytes]], how: int) -> None:
         for process in ended:
             process.send_signal(how)
         try:
@@ -131,53 +182,55 @@ class Cluster:
         self._processes[name].send_signal(how)
 
     @contextmanager
-    def partition(self, name: str) -> Iterator[None]:
-        """Cut a store off from the other stores. PD and clients still reach it."""
-        own = self._ports[name]
+    def partition(self, name: str, *, resets: bool = True, clients: bool = False) -> Iterator[None]:
+        """Cut a store off from the other stores, and with `clients` from everything but PD.
+
+        Its connections are reset, or else their packets are dropped.
+        """
+        own, action = self._ports[name], "reject with tcp reset" if resets else "drop"
         others = ", ".join(str(self._ports[each]) for each in self.store_names if each != name)
-        rules = f"""table ip bkctl{own} {{ chain out {{ type filter hook output priority 0;
-            oif lo meta skgid {own} tcp dport {{ {others} }} reject with tcp reset
-            oif lo meta skgid {{ {others} }} tcp dport {own} reject with tcp reset
+        senders = "" if clients else f"meta skgid {{ {others} }}"
+        table, order = f"bkctl{own}_{int(resets)}", int(not resets)
+        rules = f"""table ip {table} {{ chain out {{ type filter hook output priority {order};
+            oif lo meta skgid {own} tcp dport {{ {others} }} {action}
+            oif lo {senders} tcp dport {own} {action}
         }}; }}"""
         subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)
         try:
             yield
         finally:
-            subprocess.run(["nft", "delete", "table", "ip", f"bkctl{own}"], check=True)
+            subprocess.run(["nft", "delete", "table", "ip", table], check=True)
 
     def tell_pd(self, path: str, request: dict[str, object]) -> bool:
         """Post to PD's HTTP API, and return whether PD accepted the request."""
-        return _get(self._ports["pd"], f"/pd/api/v1/{path}", json.dumps(request)) is not None
+        return self._get(self._ports["pd"], f"/pd/api/v1/{path}", json.dumps(request)) is not None
 
     def upgrade(self, release: Release) -> None:
         """Stop the cluster, and start it again with the programs of another release."""
-        for names in (["tidb"], self.store_names, ["pd"]):
+        for names in (["tidb"], self.store_names, self.pd_names):
             self.kill(names, signal.SIGTERM)
         self.release = release
         self.start()
 
     def ask_pd(self, path: str):
         """Return an answer of PD's HTTP API, or None if there is none."""
-        return json.loads(_get(self._ports["pd"], f"/pd/api/v1/{path}") or "null")
+        return json.loads(self._get(self._ports["pd"], f"/pd/api/v1/{path}") or "null")
 
     def ask_tidb(self, path: str):
         """Return an answer of TiDB's status API, or None if there is none."""
-        return json.loads(_get(self._second_ports["tidb"], path) or "null")
+        return json.loads(self._get(self._second_ports["tidb"], path) or "null")
 
     def tikv_metric(self, metric: str) -> float:
         """Return the sum of a metric over all stores and labels."""
-        pages = (_get(self._second_ports[name], "/metrics") for name in self.store_names)
+        pages = (self._get(self._second_ports[name], "/metrics") for name in self.store_names)
         pattern = rf"(?m)^{metric}\b.* (\S+)$"
         return sum(float(each) for page in pages for each in re.findall(pattern, page.decode()))
 
     def wait_for(self, what: str, is_ready: Callable[[], object]) -> None:
-        """Poll a condition. Fail with the end of a server's log if that server exits."""
+        """Poll a condition, and fail if a server exits meanwhile."""
         deadline = time.monotonic() + _PATIENCE
         while not is_ready():
-            for name, process in self._processes.items():
-                if process.poll() is not None:
-                    log = (self.home / f"{name}.log").read_text(errors="replace")
-                    raise AssertionError(f"{name} exited with {process.returncode}:\n{log[-3000:]}")
+            self.assert_healthy()
             assert time.monotonic() < deadline, f"timed out on {what}; see the logs in {self.home}"
             time.sleep(_POLL_INTERVAL)
 
@@ -186,7 +239,7 @@ class Cluster:
         return bool(regions) and all(
             region.get("leader", {}).get("id")
             and not region.get("pending_peers")
-            and sum(not peer.get("role") for peer in region["peers"]) >= self.settings.stores
+            and sum(not peer.get("role") for peer in region["peers"]) >= self._replicas
             for region in regions
         )
 
@@ -203,6 +256,7 @@ class Cluster:
         temporary = self.home / f"{name}-tmp"
         temporary.mkdir(exist_ok=True)
         with (self.home / f"{name}.log").open("ab") as log:
+            self._checked[name] = log.tell()
             self._processes[name] = subprocess.Popen(
                 [self.release.program(program), "--config", path],
                 cwd=self.home,
@@ -213,17 +267,28 @@ class Cluster:
                 stderr=log,
             )
 
-    def _pd_config(self) -> str:
-        peer_url = f"http://127.0.0.1:{self._second_ports['pd']}"
+    def _tls_config(self, *keys: str) -> str:
+        """Return TLS settings, under a program's keys for the CA, certificate, key and names."""
+        if self.tls is None:
+            return ""
+        values = str(self.tls.ca), str(self.tls.cert), str(self.tls.key), ["stand-in"]
+        return "\n".join(
+            f"security.{k} = {json.dumps(v)}" for k, v in zip(keys, values, strict=True)
+        )
+
+    def _pd_config(self, name: str) -> str:
+        scheme = "https" if self.tls else "http"
+        urls = {each: f"{scheme}://127.0.0.1:{self._second_ports[each]}" for each in self.pd_names}
         return f"""
-            name = "pd"
-            data-dir = "pd"
-            client-urls = "http://{self.pd}"
-            peer-urls = "{peer_url}"
-            initial-cluster = "pd={peer_url}"
+            name = "{name}"
+            data-dir = "{name}"
+            client-urls = "{scheme}://{self.address(name)}"
+            peer-urls = "{urls[name]}"
+            initial-cluster = "{",".join(map("=".join, urls.items()))}"
+            {self._tls_config("cacert-path", "cert-path", "key-path", "cert-allowed-cn")}
             lease = 10
             [replication]
-            max-replicas = {self.settings.stores}
+            max-replicas = {self._replicas}
             [schedule]
             # With the default of 10 ms, an idle PD keeps checking the same few Regions.
             patrol-region-interval = "200ms"
@@ -235,7 +300,8 @@ class Cluster:
         settings = self.settings
         config = f"""
             log.level = "warn"
-            pd.endpoints = ["{self.pd}"]
+            pd.endpoints = {json.dumps(self.pd.split(","))}
+            {self._tls_config("ca-path", "cert-path", "key-path", "cert-allowed-cn")}
             server.addr = "{self.address(name)}"
             server.status-addr = "127.0.0.1:{self._second_ports[name]}"
             server.grpc-concurrency = 1
@@ -274,6 +340,7 @@ class Cluster:
         return "\n".join({line.partition(" =")[0]: line for line in lines}.values())
 
     def _tidb_config(self) -> str:
+        tls_keys = "cluster-ssl-ca", "cluster-ssl-cert", "cluster-ssl-key", "cluster-verify-cn"
         return f"""
             store = "tikv"
             path = "{self.pd}"
@@ -283,6 +350,7 @@ class Cluster:
             socket = "tidb.sock"
             temp-dir = {json.dumps(str(self.home / "tidb-tmp"))}
             enable-telemetry = false
+            {self._tls_config(*tls_keys)}
             [log]
             level = "warn"
             [status]
@@ -290,14 +358,18 @@ class Cluster:
             status-port = {self._second_ports["tidb"]}
         """
 
-
-def _get(port: int, path: str, posted: str | None = None) -> bytes | None:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
-    try:
-        connection.request("POST" if posted else "GET", path, posted)
-        response = connection.getresponse()
-        return response.read() if response.status == 200 else None
-    except OSError:
-        return None
-    finally:
-        connection.close()
+    def _get(self, port: int, path: str, posted: str | None = None) -> bytes | None:
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+        if self.tls:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.load_verify_locations(self.tls.ca)
+            context.load_cert_chain(self.tls.cert, self.tls.key)
+            connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=60, context=context)
+        try:
+            connection.request("POST" if posted else "GET", path, posted)
+            response = connection.getresponse()
+            return response.read() if response.status == 200 else None
+        except OSError:
+            return None
+        finally:
+            connection.close()

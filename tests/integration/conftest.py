@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from tests.integration.cluster import RUNNING
 from tests.integration.programs import Release
 
 
@@ -23,3 +24,11 @@ def _own_environment(tmp_path_factory):
         for name in ("XDG_CONFIG_HOME", "XDG_STATE_HOME"):
             patch.setenv(name, str(home))
         yield
+
+
+@pytest.fixture(autouse=True)
+def _servers_survive():
+    """Fail the test if a server has exited or logged a panic."""
+    yield
+    for cluster in RUNNING:
+        cluster.assert_healthy()

@@ -20,9 +20,15 @@ _CSV_FIELD = re.compile(rb'(?:"((?:[^"\\]|\\.|"")*)"|([^,\r\n]*))(,|\r?\n)', re.
 _CSV_ESCAPES = {b"\\0": b"\0", b"\\n": b"\n", b"\\r": b"\r", b"\\Z": b"\x1a"}
 
 
-def run_bkctl(*words: object, exit_code: int | None = 0) -> subprocess.CompletedProcess[str]:
-    """Run bkctl in a process of its own, and assert its exit code unless that is None."""
-    command = [sys.executable, "-m", "bkctl", *map(str, words)]
+def run_bkctl(
+    *words: object, exit_code: int | None = 0, patch: str = ""
+) -> subprocess.CompletedProcess[str]:
+    """Run bkctl in a process of its own, and assert its exit code unless that is None.
+
+    `patch` is Python code that the process runs first.
+    """
+    script = f"{patch}\nimport runpy\nrunpy.run_module('bkctl', run_name='__main__')"
+    command = [sys.executable, *(("-c", script) if patch else ("-m", "bkctl")), *map(str, words)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=_PATIENCE)
     # Pytest shows this if the test fails.
     print("$ bkctl", *words, f"\n{done.stderr}")

@@ -15,7 +15,10 @@ from tests.support.fake_cluster.cluster import Certificates
 
 
 def make_certificates(folder: Path, *, is_expired: bool = False) -> Certificates:
-    """Create a CA, and a certificate for 127.0.0.1 that both servers and clients can use."""
+    """Create a CA, and a certificate for 127.0.0.1 that both servers and clients can use.
+
+    Its common name is `stand-in`. The file stranger.pem certifies the same key under another name.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     ca_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
     issuer, subject = _name("stand-in CA"), _name("stand-in")
@@ -28,6 +31,8 @@ def make_certificates(folder: Path, *, is_expired: bool = False) -> Certificates
     pem = serialization.Encoding.PEM
     made.ca.write_bytes(ca.sign(ca_key, hashes.SHA256()).public_bytes(pem))
     made.cert.write_bytes(cert.sign(ca_key, hashes.SHA256()).public_bytes(pem))
+    stranger = _certificate(_name("stranger"), issuer, key.public_key())
+    (folder / "stranger.pem").write_bytes(stranger.sign(ca_key, hashes.SHA256()).public_bytes(pem))
     made.key.write_bytes(
         key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     )
