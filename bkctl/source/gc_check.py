@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import GcPassedError
-from bkctl.source.gc_hold import check_gc_safe_point
+from bkctl.source.gc_hold import HELD_SECONDS, check_gc_safe_point
 from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.gc_passed import accept_gc_passed
@@ -103,6 +103,11 @@ def protect_from_gc(
         cluster_id, start_ts, scope.end_ts, may_compare=may_compare
     ):
         is_passed = True
+    if is_passed and request.gc_hold is not None and request.gc_hold.seconds > HELD_SECONDS:
+        return (
+            "garbage collection has passed the base backup's end timestamp (its service safe point "
+            "has expired, or the application ignores it)"
+        )
     if is_passed:
         return f"garbage collection has passed the base backup's end timestamp ({_GC_TTL_HINT})"
     if point is None and request.gc_hold is None:

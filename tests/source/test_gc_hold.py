@@ -106,3 +106,19 @@ def test_backup_continues_if_pd_serves_only_http(
     assert done.code == 0, done.stderr
     assert "so GC may remove versions that are still needed: " in done.stderr
     assert "so this machine's clock is used: " in done.stderr
+
+
+@pytest.mark.thorough
+def test_advice_fits_an_application_that_runs_its_own_gc(tmp_path: Path) -> None:
+    with Cluster(tmp_path, stores=1) as cluster:
+        cluster.commit(b"myjfs\xfdk", start := cluster.now(), cluster.now(), b"v")
+        pd = ("--pd", cluster.pd_address)
+        for name in "ab":
+            done = backup_of(cluster, name, *pd, "--incremental", "--gc-ttl", "25h")
+            cluster.placement.safe_point = cluster.now()
+        assert "the application ignores it" in done.stderr
+        assert "--gc-ttl" not in done.stderr
+        for stores in ((), ("--db", cluster.store_path(1))):
+            refused = bkctl("changes", *stores, *pd, "--start-ts", start)
+            assert (refused.code, "the GC safe point is" in refused.stderr) == (2, True)
+            assert "SET GLOBAL" not in refused.stderr

@@ -162,7 +162,9 @@ def _before_source(missing: TransactionNotFoundError, start_ts: int, *, is_gc: b
 
 def _warn_near_safe_point(history: History) -> None:
     """Tell the user how to stop GC if it may soon remove the versions that the command needs."""
-    point = history.gc.safe_point if isinstance(history, Collected) else None
+    point = (
+        history.gc.safe_point if isinstance(history, Collected) and history.gc.has_tidb else None
+    )
     if point and history.start_ts - point < _NEAR_SAFE_POINT:
         notify(f"{STOP_GC}. Its safe point {format_ts(point)} is close to the selected changes")
 

@@ -36,7 +36,7 @@ class UndoHold:
         """Extend the service GC safe point of `history`, if it has one, beyond its closing."""
         if not isinstance(history, Collected):
             return
-        self._is_needed = True
+        self._is_needed = history.gc.has_tidb
         if (own := history.gc.hold) and own.is_set:
             hold = self._stack.enter_context(own.handed_over(self._service, _MINUTES * 60))
             self._hold = hold if hold.is_set else None

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from itertools import chain, islice
 from pathlib import Path
 
@@ -72,7 +73,7 @@ class ClusterHistory:
 
         def tables() -> Iterator[TableInfo]:
             yield from reader.all_tables(needed, keep_unreadable=True)
-            check_safe_point(self._pd.gc_safe_point(), self.start_ts)
+            check_safe_point(self._pd.gc_safe_point(), self.start_ts, has_tidb=self.has_tidb)
 
         return reader.databases, tables()
 
@@ -85,7 +86,7 @@ class ClusterHistory:
         else:
             return
         yield from key_histories(records, self.start_ts, self.end_ts, self._work_dir)
-        check_safe_point(self._pd.gc_safe_point(), self.start_ts)
+        check_safe_point(self._pd.gc_safe_point(), self.start_ts, has_tidb=self.has_tidb)
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:
         self._scan.expect(ranges)
@@ -113,6 +114,11 @@ class ClusterHistory:
         small = self._mysql_tidb
         is_small = small is not None and small.prefix <= start and end <= small.end
         return not end or is_small or end == start + b"\0"
+
+    @cached_property
+    def has_tidb(self) -> bool:
+        """Whether the cluster has TiDB's schemas."""
+        return bool(self._schemas_at(MAX_TS).databases)
 
     def tidb_safe_point(self) -> int | None:
         """Return the GC safe point in mysql.tidb, which TiDB advances before the one in PD."""
@@ -208,8 +214,10 @@ def cluster_history(
             raise ClusterError(f"--pd {endpoints}: cannot read changes without a timestamp from PD")
         end_ts, notes = limit_end(start_ts, end_ts, settled.ts)
         with GcHold(OnlineCluster(endpoints, tls), 0, notify) as hold:
-            hold_history(hold, pd.cluster_id, start_ts)
             history = ClusterHistory(pd, start_ts, end_ts, notes, notify, work_dir)
-            history.gc = GcState(max(history.tidb_safe_point() or 0, pd.gc_safe_point()), hold)
-            check_safe_point(history.gc.safe_point, start_ts)
+            has_tidb = history.has_tidb
+            hold_history(hold, pd.cluster_id, start_ts, has_tidb=has_tidb)
+            safe_point = max(history.tidb_safe_point() or 0, pd.gc_safe_point())
+            history.gc = GcState(safe_point, hold, has_tidb)
+            check_safe_point(safe_point, start_ts, has_tidb=has_tidb)
             yield history

@@ -35,7 +35,7 @@ from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
 from bkctl.restore.directory.manifest import RECORD_NAME
-from bkctl.source.gc_check import stored_safe_point
+from bkctl.source.gc_check import latest_pairs, stored_safe_point
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import DEFAULT_LOCK_WAIT_SECONDS, Timeout
 from bkctl.source.model.context import RunContext
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from bkctl.repository.backupmeta.meta import BackupFile
     from bkctl.source.model.output import ScanOutput
 
+_DATABASES = b"mDBs", b"mDBt"
 _LOCK_SECONDS_WITHOUT_PD = 32.0
 
 _KEPT_BYTES, _KEPT_PORTIONS = 256 << 20, 64
@@ -331,15 +332,14 @@ class StoreHistory:
 
     def _check_gc(self, stores: Stores) -> None:
         """Raise GcPassedError if the snapshots may lack versions of the time range."""
-        hold, points = (
-            self._request.gc_hold,
-            (self._request.gc_safe_point, stores.pd_safe_point, stored_safe_point(stores)),
-        )
+        hold, stored = self._request.gc_hold, stored_safe_point(stores)
+        points = self._request.gc_safe_point, stores.pd_safe_point, stored
+        has_tidb = stored is not None or any(latest_pairs(stores.sources, *_DATABASES))
         safe_point = max((each for each in points if each is not None), default=None)
-        self.gc = GcState(safe_point, hold)
-        check_safe_point(safe_point, self.intact_ts)
+        self.gc = GcState(safe_point, hold, has_tidb)
+        check_safe_point(safe_point, self.intact_ts, has_tidb=has_tidb)
         if hold is not None:
-            hold_history(hold, stores.ident.cluster_id, self.intact_ts)
+            hold_history(hold, stores.ident.cluster_id, self.intact_ts, has_tidb=has_tidb)
         if safe_point is None and not (hold and hold.is_set):
             self._note(
                 "the stores record no GC safe point, so it is unknown whether GC has removed "

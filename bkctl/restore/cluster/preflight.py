@@ -12,15 +12,16 @@ Source: `currentBootstrapVersion` and the ranges reserved for patches in TiDB's 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from msgspec import Struct
 
 from bkctl.clients.api_version import api_version_of
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import Pages, Pairs, pages_at, pairs_of, raw_pages
-from bkctl.clients.release import Release, oldest_release
+from bkctl.clients.release import INGEST_RACE, Release, oldest_release
 from bkctl.clients.tikv import StoreClient
+from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
@@ -154,7 +155,8 @@ def check_layout(pd: PdClient, layout: Layout) -> None:
 
     TiKV replicates the command to ingest a file before it opens the file, so an unknown SST format
     crashes every replica. It also ingests some files of another API version, and then crashes
-    whenever it reads them.
+    whenever it reads them. Transactional clients cannot decode the Region boundaries that a
+    restore of unencoded RawKV keys creates.
     """
     release = oldest_release(pd.stores())
     if release is not None and release < _FIRST_RELEASE:
@@ -164,6 +166,11 @@ def check_layout(pd: PdClient, layout: Layout) -> None:
             f"{_FIRST_RELEASE} or later"
         )
     found, expected = api_version_of(pd), layout.api_version
+    if found == expected == API_V1 and layout.is_raw and _has_tidb(pd):
+        raise UsageError(
+            "cannot restore RawKV data into a cluster that TiDB uses: TiDB could not read the "
+            "Regions that are split at its keys. Check --pd, and use a cluster without TiDB"
+        )
     if found == expected or (found is None and not layout.is_raw):
         return
     cluster_api = (
@@ -177,6 +184,21 @@ def check_layout(pd: PdClient, layout: Layout) -> None:
         f"it into a cluster with storage.api-version = {2 if expected == API_V2 else 1} and "
         f"storage.enable-ttl = {enable_ttl}"
     )
+
+
+def _has_tidb(pd: PdClient) -> bool:
+    key = encode(_BOOTSTRAP_KEY)
+    return any(raw_pages(StoreClient(pd, is_raw=True), WRITE, key, key + b"\xff" * (TS_SIZE + 1)))
+
+
+def warn_of_ingest_race(pd: PdClient, warn: Callable[[str], None]) -> None:
+    """Warn if the cluster's version cannot safely ingest files while other clients write."""
+    if version := INGEST_RACE.version_among(pd.stores()):
+        warn(
+            f"in rare cases, TiKV {version} corrupts a store that ingests files while clients "
+            "write to it (tikv#19891), and this restore ingests files, as br does. Stop other "
+            "writes during the restore, or upgrade TiKV first"
+        )
 
 
 def check_empty(

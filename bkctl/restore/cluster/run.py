@@ -48,6 +48,7 @@ from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.load import in_groups, load_here, load_on_hosts
+from bkctl.restore.cluster.other_applications import warn_of_other_application
 from bkctl.restore.cluster.pd_settings import (
     SettingsReport,
     SettingsRestore,
@@ -63,6 +64,7 @@ from bkctl.restore.cluster.preflight import (
     choose_split_keys,
     has_other_data,
     planned_key_ranges,
+    warn_of_ingest_race,
 )
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
@@ -208,6 +210,12 @@ class _ClusterRestore:
     def _chain(self) -> ChainReader:
         return ChainReader(self._plan.loaded, self._request.what.backup.cipher)
 
+    @cached_property
+    def _is_in_use(self) -> bool:
+        return self._request.into_nonempty or has_other_data(
+            self._stores, self._layout, self._windows
+        )
+
     def _is_in_cluster(self, keys: KeyRange) -> bool:
         pairs = Reader(self._layout, self._pd, self._pd.tso()).pairs(keys.start_key, keys.end_key)
         return next(pairs, None) is not None
@@ -219,6 +227,9 @@ class _ClusterRestore:
         and about missing keyspaces.
         """
         self._check(warn)
+        warn_of_other_application(self._chain, self._plan.requested, warn)
+        if self._is_in_use:
+            warn_of_ingest_race(self._pd, warn)
         subscribers = find_subscribers(self._request.pd, self._request.tls)
         found = () if self._layout.is_raw else subscribers.of_keys(KeySet.of(self._windows))
         self._bypassed = [describe_bypass(each, "the restored rows") for each in found]
@@ -332,12 +343,11 @@ class _ClusterRestore:
     def _prepare_regions(self) -> AbstractContextManager[None]:
         """Split and scatter the Regions, and return a context manager that keeps them in place."""
         request, stores, windows = self._request, self._stores, self._windows
-        is_in_use = request.into_nonempty or has_other_data(stores, self._layout, windows)
-        if is_in_use and self._borders and self._layout.api_version != API_V2:
+        if self._is_in_use and self._borders and self._layout.api_version != API_V2:
             # A scattered Region must not take other data along.
             split_regions(stores, [keys.end_key for keys in windows if keys.end_key])
         split_and_scatter(stores, self._borders, self._warn)
-        return undisturbed(stores, request, windows, self._warn, is_in_use=is_in_use)
+        return undisturbed(stores, request, windows, self._warn, is_in_use=self._is_in_use)
 
     def _load(self, folder: Path, validator: SstValidator, advance: Advance) -> tuple[Finding, ...]:
         """Fetch, validate and ingest the SST files that the checkpoint does not list yet.

@@ -39,7 +39,8 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
 from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
-from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
+from bkctl.restore.cluster.other_applications import warn_of_other_application
+from bkctl.restore.cluster.preflight import Layout, Reader, check_layout, warn_of_ingest_race
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.overwrite.differences import Counts, differences
@@ -234,6 +235,7 @@ class _OverwriteRun:
         else:
             self._scope = OverwriteScope(asked & chain.coverage.complete_keys)
         check_keyspaces(request, chain, self._scope.keys, warn, self._reader(self.ts))
+        warn_of_other_application(chain, self._scope.keys, warn)
         self.keyspaces = chain.chain.keyspaces_within(self._scope.keys)
         self.uncovered = asked - chain.coverage.complete_keys if what.tables is None else NO_KEYS
         self.tables = tuple(f"{each.database.name}.{each.name}" for each in self._scope.tables)
@@ -252,6 +254,7 @@ class _OverwriteRun:
             part.wait_for_locks(self.ts)
             changes = part.changes(self.ts, self.counts)
             if not self._layout.is_raw and not _take_one_transaction(changes)[1]:
+                warn_of_ingest_race(self._pd, self._warn)
                 self._warn_of_subscribers(part)
             for _batch in changes:
                 pass
@@ -300,6 +303,7 @@ class _OverwriteRun:
         else:
             first, skips_recheck = _take_one_transaction(changes)
             if not skips_recheck:
+                warn_of_ingest_race(self._pd, self._warn)
                 self._warn_of_subscribers(part)
                 commit_ts = self._load(part, chained(in_batches(first), changes))
                 self._warn_of_subscribers(part)

@@ -14,9 +14,12 @@ from msgspec import Struct
 
 from bkctl.clients.changed_ranges import ChangeFinder
 from bkctl.clients.locks import LockResolver
+from bkctl.clients.reading import pairs_of, raw_pages
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError, UsageError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.mvcc.format.keys import TS_SIZE, encode_ts
+from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.tidb.complete_tables import changing_indexes
 from bkctl.restore.tidb.create_tables import NewTables
@@ -193,6 +196,10 @@ class ResumeInspector:
             resolver.resolve(start, end, now)
 
         finder = ChangeFinder(self._stores, since, now, clear_locks, lambda: None)
+        if finder.problem:  # This version of TiKV cannot be asked.
+            for span in keys.ranges:
+                clear_locks(span.start_key, span.end_key)
+            return any(self._scan_for_commits(span, since) for span in keys.ranges)
         change = next(finder.find(keys.ranges), None)
         if change is not None and change.keys is None:
             raise ClusterError(
@@ -200,3 +207,10 @@ class ResumeInspector:
                 f"written to since it was loaded: {finder.problem or 'a transaction locks it'}"
             )
         return change is not None
+
+    def _scan_for_commits(self, keys: KeyRange, since: int) -> bool:
+        raw = StoreClient(self._stores.pd, is_raw=True, is_background=True)
+        start, end = map(self._stores.region_key, (keys.start_key, keys.end_key))
+        newer = encode_ts(since)  # A later timestamp sorts first.
+        records = pairs_of(raw_pages(raw, "write", start, end))
+        return any(key[-TS_SIZE:] < newer and value[0] in (PUT, DELETE) for key, value in records)

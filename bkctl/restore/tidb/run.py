@@ -31,7 +31,7 @@ from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_st
 from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
-from bkctl.restore.cluster.preflight import check_layout, choose_split_keys
+from bkctl.restore.cluster.preflight import check_layout, choose_split_keys, warn_of_ingest_race
 from bkctl.restore.cluster.subscribers import find_subscribers
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
@@ -190,6 +190,8 @@ class _TableRestore:
         self._check_any_remains()
         for message in (*self._methods.name_warnings(), *self._methods.gap_warnings()):
             self._warn(message)
+        if not all(self._records[each.new_name].is_logged for each in self._tables.with_rows):
+            warn_of_ingest_race(self._pd, self._warn)
         self._route, self._hosts = choose_route(
             into, self._plan, self._stores, LAYOUT, self._fence, self._warn
         )

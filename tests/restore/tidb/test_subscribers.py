@@ -163,7 +163,9 @@ def reject(code):
     raise SqlProblem(code, "rejected")
 
 
-def test_resume_never_drops_a_table_under_its_final_name(site):
+@pytest.mark.parametrize("version", ["8.5.0", "7.5.1"], ids=["backup service", "scan"])
+def test_resume_never_drops_a_table_under_its_final_name(site, version):
+    site.cluster.state.version = version
     site.cluster.placement.etcd = feed("shop.orders")
     site.after("ADMIN CHECK", lambda: reject(9005))
     assert site.restore().code == 1
@@ -171,6 +173,13 @@ def test_resume_never_drops_a_table_under_its_final_name(site):
     refused = site.restore("--resume")
     assert (refused.code, site.statements("DROP")) == (2, [])
     assert "was written to" in refused.stderr
+
+
+def test_resume_keeps_an_unchanged_table_without_the_backup_service(site):
+    site.cluster.state.version = "7.5.1"
+    site.after("ADMIN CHECK", lambda: reject(9005))
+    assert site.restore().code == 1
+    assert (site.restore("--resume").code, site.statements("DROP")) == (0, [])
 
 
 def test_a_table_is_analyzed_before_it_gets_its_name(site):
