@@ -267,14 +267,12 @@ class Cluster:
                 stderr=log,
             )
 
-    def _tls_config(self, *keys: str) -> str:
+    def _tls_config(self, *keys: str, table: str = "") -> str:
         """Return TLS settings, under a program's keys for the CA, certificate, key and names."""
         if self.tls is None:
             return ""
         values = str(self.tls.ca), str(self.tls.cert), str(self.tls.key), ["stand-in"]
-        return "\n".join(
-            f"security.{k} = {json.dumps(v)}" for k, v in zip(keys, values, strict=True)
-        )
+        return "\n".join(f"{table}{k} = {json.dumps(v)}" for k, v in zip(keys, values, strict=True))
 
     def _pd_config(self, name: str) -> str:
         scheme = "https" if self.tls else "http"
@@ -285,8 +283,9 @@ class Cluster:
             client-urls = "{scheme}://{self.address(name)}"
             peer-urls = "{urls[name]}"
             initial-cluster = "{",".join(map("=".join, urls.items()))}"
-            {self._tls_config("cacert-path", "cert-path", "key-path", "cert-allowed-cn")}
             lease = 10
+            [security]
+            {self._tls_config("cacert-path", "cert-path", "key-path", "cert-allowed-cn")}
             [replication]
             max-replicas = {self._replicas}
             [schedule]
@@ -298,10 +297,11 @@ class Cluster:
 
     def _tikv_config(self, name: str) -> str:
         settings = self.settings
+        tls_keys = "ca-path", "cert-path", "key-path", "cert-allowed-cn"
         config = f"""
             log.level = "warn"
             pd.endpoints = {json.dumps(self.pd.split(","))}
-            {self._tls_config("ca-path", "cert-path", "key-path", "cert-allowed-cn")}
+            {self._tls_config(*tls_keys, table="security.")}
             server.addr = "{self.address(name)}"
             server.status-addr = "127.0.0.1:{self._second_ports[name]}"
             server.grpc-concurrency = 1
@@ -350,6 +350,7 @@ class Cluster:
             socket = "tidb.sock"
             temp-dir = {json.dumps(str(self.home / "tidb-tmp"))}
             enable-telemetry = false
+            [security]
             {self._tls_config(*tls_keys)}
             [log]
             level = "warn"

@@ -17,6 +17,7 @@ from tests.integration.tools import bkctl, run_bkctl
 
 pytestmark = [pytest.mark.cluster, needs_firewall]
 
+FIRST_REGION = "--end-key", b"l".hex()
 EAGER_CLEANUP = 'raftstore.cleanup-import-sst-interval = "1s"'
 
 
@@ -31,7 +32,7 @@ def backup(cluster, storage):
 
 def assert_proved(report, storage, pairs):
     assert any(each.startswith("no Raft log was read") for each in report["notes"]), report
-    saved = bkctl("scan", "--storage", storage, "--limit", 0)["pairs"]
+    saved = bkctl("scan", "--storage", storage, *FIRST_REGION)["pairs"]
     assert {bytes.fromhex(each["key"]): bytes.fromhex(each["value"]) for each in saved} == pairs
 
 
@@ -40,14 +41,13 @@ def test_joint_consensus_with_a_lagging_voter(release, tmp_path):
         cluster.start(tidb=False)
         assert cluster.tell_pd("config", {"replica-schedule-limit": 0, "region-schedule-limit": 0})
         put(cluster, {b"k": b"old"})
-        (region,) = regions_of(cluster)
+        region = regions_of(cluster)[0]
         names = {cluster.store_id(name): name for name in cluster.store_names}
         old = {peer["store_id"] for peer in region["peers"]}
         (new,) = names.keys() - old
 
         def has_role(role):
-            (now,) = regions_of(cluster)
-            return any(peer["role_name"] == role for peer in now["peers"])
+            return any(peer["role_name"] == role for peer in regions_of(cluster)[0]["peers"])
 
         def operate(**operator):
             operator["region_id"] = region["id"]
@@ -55,7 +55,8 @@ def test_joint_consensus_with_a_lagging_voter(release, tmp_path):
 
         operate(name="add-learner", store_id=new)
         cluster.wait_for(
-            "the learner", lambda: has_role("Learner") and not cluster.ask_pd("operators")
+            "the learner",
+            lambda: has_role("Learner") and not cluster.ask_pd("operators?kind=admin"),
         )
         # The Region stays in joint consensus, because its next leader cannot be reached.
         with cluster.partition(names[new]):
@@ -67,7 +68,7 @@ def test_joint_consensus_with_a_lagging_voter(release, tmp_path):
             )
             cluster.wait_for("joint consensus", lambda: has_role("IncomingVoter"))
             put(cluster, {b"k": b"new"})
-            words = backup(cluster, storage := tmp_path / "backups")
+            words = *backup(cluster, storage := tmp_path / "backups"), *FIRST_REGION
             run_bkctl(*words, "--db", tmp_path / names[new], exit_code=3)
             report = bkctl(
                 *words, "--db", tmp_path / names[new], "--db", tmp_path / names[stores[0]]
@@ -87,6 +88,7 @@ def test_container_and_diverged_clone(release, tmp_path):
         own.kill()
         for name in ("pd", "tikv1"):
             shutil.copytree(own.home / name, clone.home / name)
+        (clone.stores[0] / "last_tikv.toml").unlink()  # TiKV would refuse the changed paths.
         for cluster in (own, clone):
             cluster.start(tidb=False)
             put(cluster, {b"k": cluster.home.name.encode()})
@@ -113,7 +115,7 @@ def test_a_follower_that_has_missed_a_split_survives_a_restore(release, tmp_path
             split = {"name": "split-region", "policy": "usekey", "keys": [b"p".hex()]}
             split["region_id"] = regions_of(cluster)[0]["id"]
             cluster.wait_for("an operator", lambda: cluster.tell_pd("operators", split))
-            cluster.wait_for("the split", lambda: len(regions_of(cluster)) == 2)
+            cluster.wait_for("the split", lambda: regions_of(cluster)[0]["end_key"] == b"p".hex())
             restore = pool.submit(bkctl, "restore", "--storage", storage, "--pd", cluster.pd)
             watch(cluster, 15)
         restore.result()

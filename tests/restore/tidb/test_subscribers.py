@@ -179,6 +179,7 @@ def test_resume_keeps_an_unchanged_table_without_the_backup_service(site):
     site.cluster.state.version = "7.5.1"
     site.after("ADMIN CHECK", lambda: reject(9005))
     assert site.restore().code == 1
+    site.sql.answer = site.tidb.answer
     assert (site.restore("--resume").code, site.statements("DROP")) == (0, [])
 
 
