@@ -19,7 +19,7 @@ from bkctl.clients.messages import read_region
 from bkctl.codec.proto import metapb_pb2, pdpb_pb2
 from bkctl.codec.tso import compose
 from bkctl.errors import ClusterError, UsageError
-from bkctl.process.deadline import ELECTION_SECONDS, Deadline, RetryCause
+from bkctl.process.deadline import FIRST_CONTACT_SECONDS, Deadline, RetryCause
 from bkctl.process.threads import Threads
 from bkctl.regions.region import Region
 from bkctl.security import Tls
@@ -106,7 +106,7 @@ class PdClient:
         self._leader = ""
         self._cluster_id = 0
         try:
-            self._find_leader(self.deadline(min(seconds, ELECTION_SECONDS)))
+            self._find_leader(self.deadline(min(seconds, FIRST_CONTACT_SECONDS)))
         except ClusterError as connection_error:
             self.close()
             tls_hint = "" if tls else ", and specify --ca if the cluster uses TLS"

@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from bkctl.codec.json_text import loads
 from bkctl.errors import ClusterError, UsageError
-from bkctl.process.deadline import ELECTION_SECONDS, Deadline, RetryCause
+from bkctl.process.deadline import ELECTION_SECONDS, FIRST_CONTACT_SECONDS, Deadline, RetryCause
 from bkctl.security import Tls, tls_problem, try_tls, wrapped_errors
 
 if TYPE_CHECKING:
@@ -133,7 +133,8 @@ def _ask_in_turn(
             statuses = {e.status for e in errors.values() if isinstance(e, _StatusError)}
             kind = PdRouteMissingError if statuses == {HTTPStatus.NOT_FOUND} else UsageError
             raise kind(message)
-        election = election or Deadline(ELECTION_SECONDS)
+        is_pd = any(isinstance(each, _StatusError) for each in errors.values())
+        election = election or Deadline(ELECTION_SECONDS if is_pd else FIRST_CONTACT_SECONDS)
         try:
             election.wait(RetryCause.UNREACHABLE, message)
         except ClusterError:

@@ -20,10 +20,11 @@ from bkctl.clients.store_states import StoreStates, fetch_store_states
 from bkctl.codec.proto import kvrpcpb_pb2, metapb_pb2
 from bkctl.codec.tso import IN_FLIGHT, physical_ms
 from bkctl.errors import ClusterError, UsageError
+from bkctl.process.deadline import ELECTION_SECONDS
 from bkctl.process.events import Routine
 from bkctl.security import Tls
 
-_PD_SECONDS = 10.0
+_PD_SECONDS = ELECTION_SECONDS
 _TRY_SECONDS = 3.0
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.01, 2.0
 _MOST_THREADS = 32

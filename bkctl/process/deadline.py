@@ -13,8 +13,11 @@ from enum import Enum
 
 from bkctl.errors import ClusterError
 
-ELECTION_SECONDS = 10.0
-"""Long enough for PD to elect a leader, and short enough to report a mistyped address quickly."""
+ELECTION_SECONDS = 30.0
+"""Long enough for etcd's election, and then for the lease of a dead PD leader to expire."""
+
+FIRST_CONTACT_SECONDS = 10.0
+"""How long to try an address that is not known to be a PD, so that a typo is reported quickly."""
 
 
 class RetryCause(Enum):

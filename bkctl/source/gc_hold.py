@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import ClusterError, GcPassedError, UsageError
+from bkctl.process.deadline import ELECTION_SECONDS
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 HELD_SECONDS = 300
 """The TTL of each renewal during a backup, long enough to survive a restart of PD."""
 
-_PD_SECONDS = 10.0
+_PD_SECONDS = ELECTION_SECONDS
 # PD counts whole seconds.
 _MARGIN_SECONDS = 2.0
 _CANNOT_SET_SAFE_POINT_WARNING = (

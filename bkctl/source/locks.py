@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.mvcc.format.lock import EARLIER_END_TS, LOCK_REMEDY
 from bkctl.process import idle
+from bkctl.process.deadline import ELECTION_SECONDS
 from bkctl.process.events import Routine
 from bkctl.regions.plan import BackupRange
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 _APPLY_SECONDS = 60.0
 _LONGEST_PAUSE = 5.0
 _POLL_SECONDS = 0.2
-_PD_SECONDS = 10.0
+_PD_SECONDS = ELECTION_SECONDS
 _NOT_APPLIED = "; the cluster has resolved the lock, but this store has not applied that yet"
 
 Ask = Callable[[Sequence[RangeFailure]], list[RangeFailure | None]]

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, ClusterError, UsageError
 from bkctl.keys import NO_KEYS, KeySet
+from bkctl.process.deadline import ELECTION_SECONDS
 from bkctl.raft.replica_choice import is_by_proof
 from bkctl.source.store_identity import advertised_address, refuse_copy
 from bkctl.store.datadir.layout import StoreLayout, is_in_use, locate
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 
 # A smaller WAL is cheaper to read than the compaction that a few more level 0 files cause.
 _LARGE_WAL = 64 << 20
-_PD_SECONDS = 10.0
+_PD_SECONDS = ELECTION_SECONDS
 _SCHEMA_SECONDS = 10.0
 _HIDDEN = (
     "bkctl cannot see TiKV's process; run bkctl as TiKV's user or root, in TiKV's PID and network "

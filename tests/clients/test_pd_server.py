@@ -53,6 +53,7 @@ ALIKE = ("stall", "drops of a head")
 def _short_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pd_server, "DEADLINE_SECONDS", SECONDS)
     monkeypatch.setattr(pd_server, "ELECTION_SECONDS", 0)
+    monkeypatch.setattr(pd_server, "FIRST_CONTACT_SECONDS", 0)
 
 
 @pytest.fixture

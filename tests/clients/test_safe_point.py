@@ -68,6 +68,7 @@ def test_unexpected_response_is_an_error(
     pd: FakePd, answer: tuple[int, bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bkctl.clients.pd_server.ELECTION_SECONDS", 0)
+    monkeypatch.setattr("bkctl.clients.pd_server.FIRST_CONTACT_SECONDS", 0)
     pd.answer = answer
     with pytest.raises(UsageError, match=r"127\.0\.0\.1.*check --pd"):
         fetch_gc_safe_point(f"http://127.0.0.1:{pd.server_port}")

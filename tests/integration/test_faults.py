@@ -197,7 +197,10 @@ def test_undo(cluster, number):
             assert sql.run(rows) == before
 
 
-def test_a_certificate_with_another_name_is_refused(cluster, tmp_path):
+def test_the_raft_logs_are_read_if_the_stores_refuse_the_certificate(cluster, tmp_path):
     stranger = "--cert", cluster.tls.cert.with_name("stranger.pem")
     words = "backup", *cluster.db_options, *cluster.pd_options, *stranger, "--storage", tmp_path
-    assert "certificate" in run_bkctl(*words, exit_code=2).stderr
+    done = run_bkctl(*words, "--raw", "--end-key", "00", "--priority", "normal", exit_code=None)
+    if done.returncode != 2:  # Only some releases of PD check the name themselves.
+        assert (done.returncode, done.stderr.count("UNAUTHENTICATED")) == (0, 3)
+    assert "no Raft log was read" not in done.stderr
