@@ -16,7 +16,7 @@ from pathlib import Path
 
 from bkctl.clients.api_version import api_version_of
 from bkctl.clients.pd import PdClient
-from bkctl.clients.reading import Pages, Pairs, pairs_of
+from bkctl.clients.reading import Pages, Pairs, pairs_of, raw_pages
 from bkctl.clients.settled_tso import take_settled_tso
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
@@ -117,8 +117,11 @@ class ClusterHistory:
 
     @cached_property
     def has_tidb(self) -> bool:
-        """Whether the cluster has TiDB's schemas."""
-        return bool(self._schemas_at(MAX_TS).databases)
+        """Whether the cluster is TiDB's, which is assumed unless it has data without schemas."""
+        raw = StoreClient(self._pd, is_raw=True, is_background=True)
+        return bool(self._schemas_at(MAX_TS).databases) or not any(
+            raw_pages(raw, "write", b"", b"")
+        )
 
     def tidb_safe_point(self) -> int | None:
         """Return the GC safe point in mysql.tidb, which TiDB advances before the one in PD."""

@@ -11,8 +11,9 @@ from bkctl.errors import GcPassedError
 from bkctl.source.gc_hold import GcHold
 
 STOP_GC = "first stop GC with SET GLOBAL tidb_gc_enable = OFF, and turn it on when you are done"
+_LOG = "read a log backup with --storage and --log"
 OLDER_SOURCES = (
-    "read a log backup with --storage and --log. Without one, bkctl undo with --db or --topology "
+    f"{_LOG}. Without one, bkctl undo with --db or --topology "
     "and without --apply prints the uncertain rows that remain in the stores"
 )
 
@@ -44,7 +45,7 @@ def check_safe_point(safe_point: int | None, start_ts: int, *, has_tidb: bool = 
             "Start at the safe point or later"
         )
         error = GcPassedError(
-            f"{STOP_GC}. The {cause}, or {OLDER_SOURCES}" if has_tidb else f"the {cause}"
+            f"{STOP_GC}. The {cause}, or {OLDER_SOURCES}" if has_tidb else f"the {cause}, or {_LOG}"
         )
         error.safe_point = safe_point
         raise error

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import islice
+
+from msgspec.structs import astuple
 
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeySet
+from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.table_id_guard import TIDB_KEYS
+from bkctl.storage.base import NotFoundError
 
 # A table key or a meta key, in an API V2 keyspace or not.
 _TIDB_KEY = re.compile(rb"(x...)?(t[\x80-\x81]|m(.{8}\xff)*.{7}\0[\xf7-\xfe])", re.DOTALL)
@@ -24,13 +29,23 @@ _WARNING = (
 def warn_of_other_application(
     chain: ChainReader, keys: KeySet, warn: Callable[[str], None]
 ) -> None:
-    """Warn if the first restored key before, within or after TiDB's key ranges is not TiDB's."""
-    spans = (*(keys - TIDB_KEYS).ranges, *(keys & TIDB_KEYS).ranges[:1])
-    is_other = chain.newest[1].is_raw_kv
-    for span in () if is_other else spans:
-        with suppress(CorruptionError):  # The restore itself reports damaged files.
-            first = next(chain.pairs(span.start_key, span.end_key), None)
-            if is_other := first is not None and not _TIDB_KEY.match(first[0]):
-                break
-    if is_other:
+    """Warn if the chain's data within `keys` is RawKV data, or a sample of it is not TiDB's."""
+    if chain.newest[1].is_raw_kv or not all(map(_TIDB_KEY.match, _sample(chain, keys))):
         warn(_WARNING)
+
+
+def _sample(chain: ChainReader, keys: KeySet) -> Iterator[bytes]:
+    """Yield the first keys within and around TiDB's key ranges, of the oldest backup with any."""
+    spans = (*(keys & TIDB_KEYS).ranges[:1], *(keys - TIDB_KEYS).ranges)
+    for backup in chain.chain.backups:
+        snapshot, has_keys = (
+            BackupSnapshot(backup.backup_dir, backup.meta.files, chain.cipher),
+            False,
+        )
+        for span in spans:
+            with suppress(CorruptionError, NotFoundError):  # The restore reports damaged files.
+                for first in islice(snapshot.versions(*astuple(span), ahead=False), 1):
+                    has_keys = True
+                    yield first.key
+        if has_keys:
+            return

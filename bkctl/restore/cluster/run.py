@@ -227,7 +227,8 @@ class _ClusterRestore:
         and about missing keyspaces.
         """
         self._check(warn)
-        warn_of_other_application(self._chain, self._plan.requested, warn)
+        if not self._table_ids.has_ids:
+            warn_of_other_application(self._chain, self._plan.requested, warn)
         if self._is_in_use:
             warn_of_ingest_race(self._pd, warn)
         subscribers = find_subscribers(self._request.pd, self._request.tls)

@@ -262,7 +262,7 @@ def test_a_filled_restore_finds_its_checkpoint_again(made: Made, tmp_path: Path)
 
 def test_lost_keys_without_tidb_need_no_action(made: Made, tmp_path: Path) -> None:
     outcome, _ = into_cluster(tmp_path, *made.partial(tmp_path, (b"", b"u")), "--partial")
-    assert (outcome.code, "TiDB" in outcome.stderr) == (0, False)
+    assert (outcome.code, "TiDB" in outcome.stderr.replace("is not TiDB's", "")) == (0, False)
 
 
 def test_a_table_that_was_never_covered_is_warned_of(made: Made, tmp_path: Path) -> None:

@@ -214,7 +214,8 @@ def test_a_signal_does_not_interrupt_a_commit(
 def test_a_backup_of_another_cluster_causes_a_warning(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert put_back(cluster, "--dry-run").stderr == ""
+    (only_warning,) = put_back(cluster, "--dry-run").stderr.splitlines()
+    assert "this data is not TiDB's" in only_warning
     monkeypatch.setattr(PdClient, "cluster_id", 77)
     done = put_back(cluster, "--dry-run")
     assert done.code == 0
