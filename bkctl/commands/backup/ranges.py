@@ -141,9 +141,11 @@ def ranges(
         check_region_map(choice)
     secured = tls.make() if pd else None
     opening = access.with_proofs(opening, pd, secured)
-    from bkctl.repository.read.table_key_ranges import key_selector
+    wanted, read_window, choose = table_filter(tables), keys.window_reader(is_raw=raw.raw), None
+    if wanted is not None or read_window is not None:
+        from bkctl.repository.read.table_key_ranges import key_selector  # It loads NumPy.
 
-    choose = key_selector(table_filter(tables), keys.window_reader(is_raw=raw.raw))
+        choose = key_selector(wanted, read_window)
     if choose is not None and (raw.raw or not opening):
         raise UsageError(
             "cannot select keys by table name without the table schemas from a TiDB store; "

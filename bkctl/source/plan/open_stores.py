@@ -69,12 +69,15 @@ def open_request(
     Raise SourceError if a store cannot be backed up, ClusterError if the service GC safe point was
     lost, and any error of the executor.
     """
+    from bkctl.raft.salvaged_stores import SalvagedStores
+
     begin_proof(request, only)
     stores = _open_or_repair(request, executor, is_cancelled)
     try:
         _check(stores, request, notify)
         record_safe_point(request, stores)
-        if (prover := prover_of(request)) is not None:
+        # A damaged store may show older Raft positions than its server has in memory.
+        if (prover := prover_of(request)) is not None and not isinstance(stores, SalvagedStores):
             prover.refuse_copies(stores.sources, is_cancelled)
     except BaseException:
         stores.close()

@@ -54,7 +54,7 @@ def test_a_resumed_backup_compares_at_its_own_timestamp(tmp_path):
 
 @pytest.mark.parametrize(("pd_safe_point", "is_own"), [(0, True), (200, False)])
 def test_a_reserved_safe_point_keeps_the_comparison_at_the_end_timestamp(pd_safe_point, is_own):
-    stores = SimpleNamespace(sources=[SimpleNamespace(is_live=True)])
+    stores = SimpleNamespace(sources=[SimpleNamespace(is_live=True)], pd_safe_point=None)
     with (
         mock.patch("bkctl.clients.pd.PdClient") as client,
         mock.patch.object(compare, "stored_safe_point", return_value=None),
