@@ -83,13 +83,13 @@ STORES ?= dist/stores
 MEASURE := PYTHONDONTWRITEBYTECODE= REFSCAN="$(BASELINE)" $(BIN)/bkctl bench --output docs/benchmark.json --update
 
 bench-stores: $(STAMP)  ## write the benchmark's real stores
-	$(BIN)/python -m tests.integration.benchmark_stores write "$(STORES)"
+	$(BIN)/python -m tests.integration.benchmark_stores "$(STORES)"
 
 bench-publish: $(STAMP) $(BASELINE)  ## measure the data of docs/benchmark.md, on a quiet machine
 	$(MEASURE) --db "real tables=$(STORES)/imported" --db "real tables in LZ4=$(STORES)/compacted" \
 		--store own,versions --rows 3000000 --measure incremental,restore,verify,export,scan $(BENCH)
 	$(MEASURE) --store production --rows 2000000 --runs 1
-	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.integration.benchmark_stores measure "$(STORES)" docs/benchmark-incremental.json
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.integration.benchmark_nights "$(STORES)/nights" docs/benchmark-incremental.json
 
 bench-docs: $(STAMP)  ## generate the figures of the benchmark page and the README from that data
 	$(BIN)/bkctl bench --from docs/benchmark.json --chart docs/benchmark.svg \

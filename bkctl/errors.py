@@ -95,9 +95,15 @@ class CorruptBaseError(NoBaseError):
     kind = "corrupt_base"
 
 
+class UnavailableBaseError(NoBaseError):
+    """Some keys need a full backup, because the storage withholds a file of the earlier backups."""
+
+    kind = "unavailable_base"
+
+
 def unreadable_base(error: BkctlError) -> NoBaseError:
     """Return the error for a base backup whose reading failed with `error`."""
-    kind = CorruptBaseError if isinstance(error, CorruptionError) else NoBaseError
+    kind = CorruptBaseError if isinstance(error, CorruptionError) else UnavailableBaseError
     return kind(f"the base backup cannot be read: {error}")
 
 

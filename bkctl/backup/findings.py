@@ -7,6 +7,9 @@ from collections.abc import Callable
 
 from bkctl.backup.job import Job
 from bkctl.backup.request import BackupRequest
+from bkctl.errors import CorruptionError
+from bkctl.keys import ALL_KEYS
+from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import (
     NOT_RECORDED,
     CheckRecords,
@@ -15,6 +18,7 @@ from bkctl.repository.catalog.checks import (
     backup_subject,
     replicas_subject,
 )
+from bkctl.repository.read.file_index import FileIndex
 from bkctl.source.stores import StoreSource
 from bkctl.storage.base import DeniedError, Storage
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -76,14 +80,16 @@ def record_base_damage(job: Job, message: str, notify: Callable[[str], None]) ->
         "file; take another backup, which will not build on it"
     )
     for backup in job.base.chain.backups if job.base.chain else ():
+        try:
+            files = FileIndex(job.storage, backup).files(ALL_KEYS.ranges[0])
+            names = [file.name for file in files if file.name in message]
+        except CorruptionError:
+            names = [META_NAME]
         found = [
-            OpenFinding(FindingKind.FILES, f"{file.name}: is not valid", time.time(), file.name)
-            for file in backup.meta.files
-            if file.name in message
+            OpenFinding(FindingKind.FILES, f"{name}: is not valid", time.time(), name)
+            for name in names
         ]
         try:
-            CheckRecords(job.storage).update(
-                backup_subject(backup.name, backup.stored.sha256), found
-            )
+            CheckRecords(job.storage).update(backup_subject(backup.name, backup.sha256), found)
         except DeniedError as e:
             notify(f"{NOT_RECORDED}: {e}")

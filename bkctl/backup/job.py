@@ -8,6 +8,8 @@ from msgspec import Struct
 
 from bkctl.regions.spans import Span
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
+from bkctl.repository.catalog.cache import lists_folder
+from bkctl.repository.catalog.summary import join_rules
 from bkctl.source.checkpoints import finished_span
 from bkctl.source.model.context import Reading
 from bkctl.source.model.output import ScanOutput
@@ -48,6 +50,13 @@ class Job(Reading, frozen=True, kw_only=True):
             cipher=request.cipher,
             rate_limit=request.rate_limit,
             by_table=self.has_schemas,
+            lists_folder=lists_folder(
+                self.stores.ident.cluster_id,
+                0 if self.is_part else self.store_id,
+                self.scope.window,
+                join_rules(request.filter_rules),
+                request.cipher.check_value if request.cipher else "",
+            ),
         )
 
 

@@ -25,12 +25,10 @@ from bkctl.backup.incremental.base_selection import (
     find_unfinished,
     with_reached,
 )
-from bkctl.backup.incremental.timestamp_eligibility import (
-    RAWKV_INELIGIBLE,
-    find_timestamp_eligible_keys,
-)
 from bkctl.backup.job import Claimed, Job
 from bkctl.backup.publish.br_schemas import find_schemas, with_schemas
+from bkctl.backup.publish.cache_update import update_cache
+from bkctl.backup.publish.cost import explain_cost
 from bkctl.backup.publish.keyspaces import read_keyspaces, with_keyspaces
 from bkctl.backup.publish.report import (
     capture_lineages,
@@ -317,15 +315,6 @@ def _prepare_job(
             scope = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
         resumes = bool(name)
     gc = check_gc(request, scope, stores, base)
-    if base.name and not scope.has_plain_keys:
-        eligibility = (
-            RAWKV_INELIGIBLE
-            if scope.is_raw
-            else find_timestamp_eligible_keys(base, stores, gc.risk)
-        )
-        base = structs.replace(
-            base, eligible_keys=eligibility.keys, comparison_reason=eligibility.reason
-        )
     name = name or default_backup_name(scope.end_ts, scope.kind)
     return Job(
         request=gc.request,
@@ -339,6 +328,7 @@ def _prepare_job(
         resumes=resumes,
         reads_all=request.read_all,
         knows_gc=gc.is_known,
+        gc_safe_point=gc.safe_point,
     )
 
 
@@ -479,7 +469,9 @@ def summarize_run(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult)
     newest = (record.newest_ts for record in claimed.finished)
     result.newest_ts = max((result.newest_ts, *newest))
     report = make_report(job, read, result, resumed)
-    return structs.replace(report, held_back_bytes=result.held_back_bytes)
+    return structs.replace(
+        report, held_back_bytes=result.held_back_bytes, cost=explain_cost(job, result)
+    )
 
 
 def _publish(
@@ -517,6 +509,7 @@ def _publish(
         claimed.backup_dir.remove_unnamed({file.name for file in meta.files})
     with contextlib.suppress(StorageError):
         remove_checkpoints(job.storage, job.name)
+    update_cache(claimed.backup_dir, report)
     return report
 
 

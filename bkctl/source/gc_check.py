@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import GcPassedError
-from bkctl.source.gc_hold import HELD_SECONDS, check_gc_safe_point
+from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.gc_passed import accept_gc_passed
@@ -35,19 +35,18 @@ __all__ = [
 ]
 
 _Request = TypeVar("_Request", bound=SourceRequest)
-_GC_TTL_HINT = "use --pd with --gc-ttl 25h to hold back GC between daily backups"
 
 
 class GcCheck(Struct, Generic[_Request], frozen=True):
     """The result of comparing a time range with the GC safe point.
 
     - `request`: has all keys as uncertain if GC has passed the end, and the user accepts that.
-    - `risk`: why changes since the base backup may be gone from the stores, or "".
+    - `safe_point`: the GC safe point, if PD, the user or the stores have it.
     - `is_known`: whether anything shows how far GC has come.
     """
 
     request: _Request
-    risk: str
+    safe_point: int | None
     is_known: bool
 
 
@@ -63,12 +62,13 @@ def check_gc(
         request = replace(request, gc_safe_point=point)
     stored_point = fallback_safe_point(request, scope, stores)
     try:
-        risk = protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
+        protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
     except GcPassedError as e:
         if scope.start_ts:
             raise
-        request, risk = accept_gc_passed(request, e), ""
-    return GcCheck(request, risk, any((request.gc_safe_point, request.gc_hold, stored_point)))
+        request = accept_gc_passed(request, e)
+    safe_point = stored_point if request.gc_safe_point is None else request.gc_safe_point
+    return GcCheck(request, safe_point, any((request.gc_safe_point, request.gc_hold, stored_point)))
 
 
 def protect_from_gc(
@@ -77,14 +77,11 @@ def protect_from_gc(
     cluster_id: int,
     base: BaseBackup,
     stored_point: int | None = None,
-) -> str:
+) -> None:
     """Check that GC has kept the versions that the backup needs, and hold back GC if requested.
 
     Call this after the time range is fixed and the store snapshot is taken. `stored_point` is the
     GC safe point read from the store, which is used if the request specifies none.
-
-    Return "" if all changes since the base backup are sure to be still in the store. Otherwise
-    return a reason to show the user; the changes must then be found by comparing with the base.
 
     Raise UsageError if GC has passed the end timestamp, or if it has passed the start timestamp and
     there is no base backup to compare with.
@@ -92,26 +89,11 @@ def protect_from_gc(
     if scope.has_plain_keys:
         if request.gc_hold is not None:
             request.gc_hold.release()
-        return ""  # GC does not apply to key-value pairs without versions
+        return  # GC does not apply to key-value pairs without versions
     may_compare = bool(base.name)
     start_ts = scope.start_ts
     point = stored_point if request.gc_safe_point is None else request.gc_safe_point
-    is_passed = point is not None and point > start_ts
     if point is not None:
         check_gc_safe_point(point, 0 if may_compare else start_ts, scope.end_ts)
-    if request.gc_hold is not None and not request.gc_hold.begin(
-        cluster_id, start_ts, scope.end_ts, may_compare=may_compare
-    ):
-        is_passed = True
-    if is_passed and request.gc_hold is not None and request.gc_hold.seconds > HELD_SECONDS:
-        return (
-            "garbage collection has passed the base backup's end timestamp (its service safe point "
-            "has expired, or the application ignores it)"
-        )
-    if is_passed:
-        return f"garbage collection has passed the base backup's end timestamp ({_GC_TTL_HINT})"
-    if point is None and request.gc_hold is None:
-        return (
-            f"garbage collection may have passed the base backup's end timestamp ({_GC_TTL_HINT})"
-        )
-    return ""
+    if request.gc_hold is not None:
+        request.gc_hold.begin(cluster_id, start_ts, scope.end_ts, may_compare=may_compare)

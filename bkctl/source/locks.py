@@ -137,6 +137,8 @@ def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) ->
         before.repairs + after.repairs,
         max(before.held_back_bytes, after.held_back_bytes),
         before.uncertain + after.uncertain,
+        before.chain_reads + after.chain_reads,
+        before.no_base or after.no_base,
     )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from msgspec import Struct, field
 
 from bkctl.errors import BkctlError
@@ -10,6 +12,9 @@ from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile
+
+if TYPE_CHECKING:
+    from bkctl.mvcc.scan.changed_scan import ChainRead
 
 LOCKED = "key_is_locked"
 """The kind of failure of a range that a transaction lock blocks."""
@@ -49,6 +54,8 @@ class RunResult(Struct):
     - `has_losses`: whether worker processes died, which may have left unreferenced files.
     - `newest_ts`: the newest commit timestamp seen.
     - `held_back_bytes`: the peak size of the files that TiKV had deleted, but that were kept open.
+    - `chain_reads`: the reason for each segment that was compared with the base backups.
+    - `no_base`: the storage error for which a range could not be compared with them, or "".
     """
 
     done: int = 0
@@ -67,3 +74,5 @@ class RunResult(Struct):
     repairs: list[str] = field(default_factory=list)
     held_back_bytes: int = 0
     uncertain: list[UncoveredKeys] = field(default_factory=list)
+    chain_reads: list[ChainRead] = field(default_factory=list)
+    no_base: str = ""

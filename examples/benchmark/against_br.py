@@ -62,15 +62,13 @@ class Tool(Protocol):
 class Bkctl:
     """Runs bkctl with as many workers as the stores have threads for br's backups."""
 
-    name = "bkctl"
-
-    def __init__(self, options: argparse.Namespace, cluster: LocalCluster) -> None:
-        self._options = options
+    def __init__(self, options: argparse.Namespace, cluster: LocalCluster, *flags: str) -> None:
+        self.name, self._options, self._flags = " ".join(("bkctl", *flags)), options, flags
         self._stores = cluster.tikv_setting("storage.data-dir")
         self._jobs = options.jobs or sum(map(int, cluster.tikv_setting("backup.num-threads")))
 
     def back_up(self, path: Path, base: Path | None = None) -> Measured:
-        arguments = ["backup", *self._stores, "--region-map", "store", "--flush"]
+        arguments = ["backup", *self._stores, "--region-map", "store", *self._flags]
         return self._run([*arguments, *(["--incremental"] if base else [])], path)
 
     def restore(self, path: Path, table: str | None) -> Measured:
@@ -322,7 +320,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         with SqlClient(SqlServer.at(options.tidb)) as sql:
             sql.rows(f"SELECT 1 FROM {quoted(options.database, options.table)} LIMIT 1")
             cluster = LocalCluster(sql)
-            tools = Bkctl(options, cluster), Br(options, sql)
+            tools = Bkctl(options, cluster), Bkctl(options, cluster, "--flush"), Br(options, sql)
             comparison = Comparison(options, sql, cluster, tools)
             results = comparison.results
             with cluster.without_background_jobs():

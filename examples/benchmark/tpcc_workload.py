@@ -25,8 +25,10 @@ _DISTRICTS, _CUSTOMERS, _ITEMS, _LINES = 10, 3000, 100_000, 10
 class Workload:
     """A context manager with the sessions that run `rate` transactions per second."""
 
-    def __init__(self, server: SqlServer, database: str, rate: float) -> None:
-        self._rate, self._random = rate, random.Random(1)
+    def __init__(
+        self, server: SqlServer, database: str, rate: float, dice: random.Random | None = None
+    ) -> None:
+        self._rate, self._random = rate, dice or random.Random(1)
         self._idle: SimpleQueue[SqlClient] = SimpleQueue()
         with ExitStack() as stack:
             for _ in range(_SESSIONS):

@@ -6,16 +6,16 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
 from rocksdict import AccessType, IngestExternalFileOptions, Options, Rdict, SstFileWriter
 
-from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import compose
 from bkctl.mvcc.format.keys import decode_ts, versioned_key
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.read.chain_reader import open_chain
-from bkctl.source.model.base import BaseBackup
+from bkctl.source.model.key_coverage import since_base
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import FAMILIES, TikvStore
 from tests.support.backup_model import parse_version
@@ -128,9 +128,7 @@ def store_shows(path: Path, end_ts: int = 2**64 - 1) -> Pairs:
     return found
 
 
-def by_timestamps(base: BaseBackup, stores: object, doubt: str) -> TimestampEligibility:
-    """Replace `find_timestamp_eligible_keys`, without checking the stores for GC or imports.
-
-    Changes are then found by commit timestamp for all keys for which the base backup allows it.
-    """
-    return TimestampEligibility(base.eligible_keys)
+def by_timestamps(plan, in_base, is_raw):
+    """Replace the planner's `since_base`, to trust commit timestamps as earlier releases could."""
+    plan = since_base(plan, in_base, is_raw)
+    return replace(plan, ranges=tuple(replace(each, is_compared=False) for each in plan.ranges))

@@ -20,11 +20,11 @@ from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
-from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.listing import Catalog, read_catalog
-from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
-from bkctl.repository.catalog.missing_files import with_file_check
+from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.catalog.missing_files import FileCheck
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.read.base_chain import BaseChain, load_base_chain
 from bkctl.source.model.base import BaseBackup
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
@@ -84,12 +84,13 @@ def find_base(
     if not same_data:
         base = _first_of_chain(storage, catalog, [e for e in related if e.is_whole], subject)
         return _with_warnings(base, *catalog.access_warnings)
-    candidates, problem = _intact_candidates(storage, catalog, same_data)
+    files = FileCheck(storage, catalog)
+    candidates, problem = _intact_candidates(files, same_data)
     for backup in candidates:
         _check_is_new(storage, backup, end_ts)
     base = BaseBackup(0, "", f"a full backup, because {problem}")
     if candidates:
-        base = _choose_base(storage, catalog, subject, candidates, end_ts, full_every, nothing)
+        base = _choose_base(files, subject, candidates, end_ts, full_every, nothing)
     return _with_warnings(base, *catalog.access_warnings, *_damage_warning(problem, base))
 
 
@@ -104,33 +105,32 @@ def _damage_warning(problem: str, base: BaseBackup) -> tuple[str, ...]:
 
 
 def _intact_candidates(
-    storage: Storage, catalog: Catalog, backups: list[BackupSummary]
+    files: FileCheck, backups: list[BackupSummary]
 ) -> tuple[list[BackupSummary], str]:
     """Return (the `backups` that are intact enough to be a base, a description of damage).
 
     The description concerns the newest backup's chain, and is "" if that chain is intact.
     """
+    catalog = files.catalog
     # A backup with an explicit time range may never have had a base.
     linked = [each for each in backups if each.facts.base or not catalog.chains.is_orphan(each)]
     newest = catalog.chains.expected_of(linked or backups)
     chain = list(catalog.chains.ancestry(newest))
-    chains = with_file_check(storage, catalog, chain).chains
+    chains = files.checked(chain).chains
     if problem := chains.problem(newest):
         backups = [e for e in backups if e in chain or e.facts.end_ts == newest.facts.end_ts]
     return [each for each in backups if each.is_whole and not chains.problem(each)], problem
 
 
-def _load_intact(
-    storage: Storage, catalog: Catalog, backup: BackupSummary, *, with_contents: bool = True
-) -> LoadedChain:
-    """Load the metadata of `backup` and of the backups that it depends on.
+def _load_intact(files: FileCheck, backup: BackupSummary) -> BaseChain:
+    """Load the chain that ends with `backup`.
 
     Raise CorruptionError if the metadata or the storage's file listing shows damage.
     """
-    chains = with_file_check(storage, catalog, catalog.chains.ancestry(backup)).chains
+    chains = files.checked(files.catalog.chains.ancestry(backup)).chains
     if problem := chains.problem(backup):
         raise CorruptionError(problem)
-    return load_chain(storage, chains.chain_of(backup), with_contents=with_contents)
+    return load_base_chain(files.storage, chains.chain_of(backup))
 
 
 def _first_of_chain(
@@ -167,8 +167,7 @@ def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
 
 
 def _choose_base(
-    storage: Storage,
-    catalog: Catalog,
+    files: FileCheck,
     subject: BackupIdentity,
     candidates: list[BackupSummary],
     end_ts: int,
@@ -179,10 +178,8 @@ def _choose_base(
 
     If a full backup must be taken instead, the result has an empty name and gives the reason.
     """
-    chains, reason = (
-        catalog.chains,
-        f"the end timestamp of {candidates[-1].name} was in the future when it was taken",
-    )
+    storage, chains = files.storage, files.catalog.chains
+    reason = f"the end timestamp of {candidates[-1].name} was in the future when it was taken"
     if candidates[-1].facts.end_ts == end_ts:
         reason = (
             f"{candidates[-1].name} has the same end timestamp and may be missing earlier writes"
@@ -196,18 +193,17 @@ def _choose_base(
             reason = f"the last full backup, {root.name}, has reached the age of --full-every"
             break
         try:
-            loaded = _load_intact(storage, catalog, found)
+            loaded = _load_intact(files, found)
+            contents = () if nothing is None else read_contents(storage, loaded, nothing)
         except CorruptionError as e:
             reason = damage = str(e)
             break
-        coverage = loaded.coverage
-        if not _usable_keys(coverage, subject, found.facts.end_ts or 0):
-            has_keys = coverage.complete_keys & KeySet.of([subject.window])
+        if not _usable_keys(loaded, subject, found.facts.end_ts or 0):
+            has_keys = loaded.complete_keys & KeySet.of([subject.window])
             problem = "may be missing writes" if has_keys else "covers none of these keys"
             reason = f"{found.name} {problem}"
             warning = f"{reason}. This backup therefore starts a new chain"
             continue
-        contents = () if nothing is None else read_contents(loaded, nothing)
         if nothing is not None and not contents:
             reason = f"{found.name} has no digests of its key-value pairs to compare with"
             break
@@ -254,35 +250,30 @@ def _reached(backup: BackupSummary) -> int:
 
 
 def _create_base(
-    found: BackupSummary, chain: LoadedChain, contents: tuple[ContentDigest, ...] = ()
+    found: BackupSummary, chain: BaseChain, contents: tuple[ContentDigest, ...] = ()
 ) -> BaseBackup:
-    link, coverage = chain.links[-1], chain.coverage
     end_ts = found.facts.end_ts or 0
     return BaseBackup(
         end_ts,
         found.name,
         f"builds on {found.name}",
-        eligible_keys=coverage.complete_keys & coverage.through.since(end_ts),
-        covered_keys=coverage.complete_keys,
-        through=coverage.through,
+        covered_keys=chain.complete_keys,
+        through=chain.through,
         chain=chain,
-        lineages=link.lineages,
-        sums=link.contents,
+        lineages=chain.last.lineages,
+        sums=chain.last.contents,
         contents=contents,
         sha256=found.facts.sha256,
     )
 
 
-def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) -> KeySet:
-    """Return the keys that earlier backups cover, so that only their changes need a backup.
-
-    `coverage` describes which keys the chain of earlier backups contains.
-    """
+def _usable_keys(chain: BaseChain, subject: BackupIdentity, end_ts: int) -> KeySet:
+    """Return the keys that earlier backups cover, so that only their changes need a backup."""
     window = KeySet.of([subject.window])
     if not subject.has_plain_keys:
-        # Keys are compared with the base if timestamps are not enough.
-        return coverage.complete_keys & window
-    return coverage.complete_keys & coverage.through.since(end_ts) & window
+        # The comparison also finds the writes that the base is missing.
+        return chain.complete_keys & window
+    return chain.complete_keys & chain.through.since(end_ts) & window
 
 
 def find_base_of_window(
@@ -312,15 +303,17 @@ def find_base_of_window(
     base, problem = BaseBackup(start_ts, "", ""), ""
     if ending and (by_clock or ending[-1].facts.end_ts == start_ts):
         wanted = ending if by_clock else [e for e in ending if e.facts.end_ts == start_ts]
-        candidates, problem = _intact_candidates(storage, catalog, wanted)
+        files = FileCheck(storage, catalog)
+        candidates, problem = _intact_candidates(files, wanted)
         for found in catalog.chains.newest_first(candidates.__contains__)[:1]:
             # The digests of an unencrypted base cannot match those of an encrypted backup, and its
             # segments would bring their first keys into the new report.
             has_same_key = found.facts.key_check == subject.key_check
             try:
-                loaded = _load_intact(storage, catalog, found, with_contents=has_same_key)
-                if _usable_keys(loaded.coverage, subject, found.facts.end_ts or 0):
+                loaded = _load_intact(files, found)
+                if _usable_keys(loaded, subject, found.facts.end_ts or 0):
                     base = _create_base(found, loaded)
+                    base = base if has_same_key else structs.replace(base, sums=())
             except CorruptionError as e:
                 problem = str(e)
         if problem and not base.name:
@@ -363,7 +356,7 @@ def _read_catalog(storage: Storage, kept: str = "") -> Catalog:
     is ignored, so that the same base is selected again.
     """
     try:
-        catalog = read_catalog(storage)
+        catalog = read_catalog(storage, fills_cache=True)
     except NotFoundError:
         return Catalog.of(storage.url, ())  # The first backup creates the repository.
     for backup in catalog.backups:

@@ -17,26 +17,27 @@ from msgspec.structs import replace
 
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys
-from bkctl.repository.catalog.loaded_chain import LoadedChain
+from bkctl.repository.read.base_chain import BaseChain
+from bkctl.repository.read.file_index import ChainFiles
+from bkctl.storage.base import Storage
 
 
-def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[ContentDigest, ...]:
+def read_contents(storage: Storage, chain: BaseChain, nothing: bytes) -> tuple[ContentDigest, ...]:
     """Return a digest for each key range of the data that restoring a backup chain would produce.
 
     The result is in key order. Ranges without data get the digest `nothing`. A range is omitted if
     its file has no digest, or if a later backup in the chain replaced part of that file.
     """
-    coverage = chain.coverage
     found: list[ContentDigest] = []
     held: list[KeyRange] = []
-    for backup, usable in zip(chain.backups, coverage.usable, strict=True):
-        for keys, digest in ((file.keys, file.content) for file in backup.meta.files):
-            own = usable.within(keys).ranges
+    for layer in ChainFiles(storage, chain.backups).newest_first(chain.complete_keys):
+        for keys, digest in ((file.keys, file.content) for file in layer.files):
+            own = layer.usable.within(keys).ranges
             held += own
             if digest and own == (keys,):
                 found.append(ContentDigest(keys, digest))
     found += (
-        ContentDigest(keys, nothing) for keys in (coverage.complete_keys - KeySet.of(held)).ranges
+        ContentDigest(keys, nothing) for keys in (chain.complete_keys - KeySet.of(held)).ranges
     )
     return tuple(sorted(found, key=lambda each: each.keys.start_key))
 

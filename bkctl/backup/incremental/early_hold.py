@@ -12,29 +12,35 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from bkctl.errors import StorageError
+from bkctl.process.events import Listener
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.summary import BackupState
 from bkctl.source import stores
-from bkctl.storage.url import open_storage
+from bkctl.storage.counted import counted_storage
 
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
 
 
 @contextlib.contextmanager
-def holding_gc(request: BackupRequest, *, in_round: bool = False) -> Iterator[None]:
+def holding_gc(
+    request: BackupRequest, listener: Listener, *, in_round: bool = False
+) -> Iterator[None]:
     """Keep the request's service GC safe point, if it has one, during the block.
 
     Enter the block before any store is opened. `in_round` means that the backup may adopt the time
-    range of a `--part` backup that another store has started.
+    range of a `--part` backup that another store has started. `listener` counts the downloads.
     """
     hold = request.gc_hold
     with stores.holding_gc(request) as cluster_id:
         is_open = request.incremental or request.start_by_clock or request.resume_newest or in_round
         if hold is not None and cluster_id and is_open:
             # The backup itself reports a repository that cannot be read.
-            with contextlib.suppress(StorageError), open_storage(request.storage) as storage:
-                catalog = read_catalog(storage)
+            with (
+                contextlib.suppress(StorageError),
+                counted_storage(request.storage, listener.storage_used) as storage,
+            ):
+                catalog = read_catalog(storage, fills_cache=True)
                 hold.reserve(
                     (
                         *_base_timestamps(catalog, request, cluster_id),

@@ -30,6 +30,7 @@ from bkctl.backup.parts.register import was_taken_in_time
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
 from bkctl.backup.publish.br_schemas import is_for_tables, with_schemas
+from bkctl.backup.publish.cache_update import update_cache
 from bkctl.backup.publish.keyspaces import with_keyspaces
 from bkctl.backup.publish.report import with_statistics
 from bkctl.codec.tso import format_ts
@@ -309,8 +310,8 @@ class _Sealing:
         keys = settings.window.start_key, settings.window.end_key
         regions = Regions(chosen.region_map, chosen.skipped, chosen)
         plan = plan_regions(regions, keys, None, is_raw=self._plain)
-        if settings.kind == "incr":
-            plan = since_base(plan, base.covered_keys, base.unchecked, self._plain)
+        if base.name:
+            plan = since_base(plan, base.covered_keys, self._plain)
         if settings.tables:
             plan = limited_to(plan, self._asked, self._plain)
         cover = compute_coverage(plan, self._asked, settings.start_ts, self._plain)
@@ -539,6 +540,7 @@ class _Sealing:
         report = self._folder.backup_dir.publish(meta, report, check)
         with contextlib.suppress(StorageError):  # the backup is already published
             self._folder.clear(file.name for file in files)
+        update_cache(self._folder.backup_dir, report)
         for warning in warnings:
             self._notify(warning)
         return report

@@ -17,6 +17,7 @@ from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.spans import keys_span
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
+from bkctl.repository.read.file_index import ChainFiles
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import META_KEYS
@@ -39,10 +40,13 @@ def record_table_keys(
     if (chain := job.base.chain) is not None:
         in_full = (each.record for each in finished if each.record.is_in_full)
         needed = META_KEYS - KeySet.of(KeyRange(each.start_key, each.end_key) for each in in_full)
-        layers[:0] = (
-            (BackupSnapshot(each.backup_dir, each.meta.files, request.cipher), usable & needed)
-            for each, usable in zip(chain.backups, chain.coverage.usable, strict=True)
-        )
+        for each in ChainFiles(job.storage, chain.backups).newest_first(
+            needed & chain.complete_keys
+        ):
+            folder_of_base = each.directory(job.storage)
+            layers.insert(
+                0, (BackupSnapshot(folder_of_base, each.files, request.cipher), each.usable)
+            )
     elif job.scope.start_ts:
         raise UsageError(
             "cannot find the tables that --filter selects: with --part, an incremental backup "

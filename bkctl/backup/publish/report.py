@@ -10,11 +10,10 @@ from msgspec import structs
 
 from bkctl import __version__
 from bkctl.backup.incremental.content_digests import since_base
-from bkctl.backup.incremental.timestamp_eligibility import capture_lineage
+from bkctl.backup.incremental.lineage import capture_lineage
 from bkctl.backup.job import Job
 from bkctl.backup.request import BackupRequest
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock_summary import summarize_locks
 from bkctl.regions.plan import to_raw_key
 from bkctl.regions.spans import find_containing_range, span_of
@@ -80,7 +79,7 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         note=job.base.note,
         filter=request.filter_rules,
         covered=covered,
-        contents=_contents(job, read, result),
+        contents=_contents(job, result),
         complete_through=complete_through,
         stopped=bool(complete_through) and has_last_writes(job, read, result.newest_ts),
         lost=outcome.lost,
@@ -112,7 +111,7 @@ def describe_store_problems(job: Job) -> tuple[str, ...]:
     return *absent_store_notes(job.stores), *describe_stopped_stores(is_live)
 
 
-def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[ContentDigest, ...]:
+def _contents(job: Job, result: RunResult) -> tuple[ContentDigest, ...]:
     """Return a digest of the data in each backed-up key range, to be recorded with the backup.
 
     The next incremental backup uses the digests to recognize unchanged ranges. The result is empty
@@ -120,11 +119,7 @@ def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[ContentDiges
     """
     if job.scope.is_raw:
         return ()
-    untouched = KeySet.of(
-        KeyRange(brange.raw_start_key, brange.raw_end_key) for brange in read.plan.unchanged
-    )
-    known = [each for each in job.base.sums if untouched.has(each.keys)]
-    return tuple(sorted([*result.contents, *known], key=lambda each: each.keys.start_key))
+    return tuple(sorted(result.contents, key=lambda each: each.keys.start_key))
 
 
 def capture_lineages(job: Job) -> tuple[StoreLineage, ...]:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.backup.incremental.timestamp_eligibility import was_replaced_with_older_copy
+from bkctl.backup.incremental.lineage import was_replaced_with_older_copy
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.json_struct import decode
 from bkctl.errors import UsageError

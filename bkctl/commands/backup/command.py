@@ -105,7 +105,7 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
         if remote is None:
             workers = stack.enter_context(local_workers(request, jobs))
         request = options.with_final_end(request, remote)
-        stack.enter_context(holding_gc(request))
+        stack.enter_context(holding_gc(request, watch.listener()))
         if remote is not None:
             workers = stack.enter_context(dask_workers(remote, request))
         run_backup(request, workers, options, watch)

@@ -14,6 +14,7 @@ from bkctl.backup.incremental.early_hold import holding_gc
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.publish.report import failed_report
 from bkctl.backup.request import BackupRequest
+from bkctl.commands.backup.cost import cost_fields, cost_line, log_high_costs
 from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.backup.seal import (
@@ -53,9 +54,10 @@ def run_backup(
     if (report.errors or report.uncovered or report.is_damaged) and not request.scope.is_raw:
         load_report_table_names(report, request.storage, request.cipher)
     if options.output.json:
-        print_json(report_document(report))
+        print_json(report_document(report) | cost_fields(report, watch.downloads.size))
     else:
-        _print_summary(report)
+        _print_summary(report, watch.downloads.size)
+    log_high_costs(report, watch.downloads.size)
     log_ending(report, salvages=request.skips_damaged)
     log_resumable(report)
     _end_if_unfinished(report, stop)
@@ -88,7 +90,7 @@ def run_part(
     timeout = None if wait is None else Timeout(duration("--wait", wait))
     request = replace(request, arguments=recorded_arguments(ctx, options, request))
     request = options.with_final_end(request, None)
-    with holding_gc(request, in_round=in_round):
+    with holding_gc(request, watch.listener(), in_round=in_round):
         if in_round and timeout is not None:
             _run_round(request, timeout, options, watch)
         else:
@@ -105,9 +107,11 @@ def _run_share(
         outcome = take_store_backup(request, listener, stop.is_asked, notify, timeout)
         report = watch.report = outcome.report
     if options.output.json:
-        print_json({**report.to_json_dict(), "left": list(outcome.left)})
+        cost = cost_fields(report, watch.downloads.size)
+        print_json({**report.to_json_dict(), **cost, "left": list(outcome.left)})
     else:
-        _print_part_summary(report)
+        _print_part_summary(report, watch.downloads.size)
+    log_high_costs(report, watch.downloads.size)
     for line in outcome.left:
         log.info("left", line)
     log_ending(report, is_part=True)
@@ -137,9 +141,12 @@ def _run_round(
         outcome = take_round(request, listener, timeout, stop.is_asked, notify)
         if outcome.sealing is not None:
             watch.report = outcome.sealing.report
+    bytes_read = watch.downloads.size
+    if outcome.own is not None:
+        log_high_costs(outcome.own.report, bytes_read)
     if outcome.sealing is not None:
         report = outcome.sealing.report
-        report_outcome(outcome.sealing, as_json=options.output.json)
+        report_outcome(outcome.sealing, bytes_read, as_json=options.output.json)
     else:
         assert outcome.sealed is not None
         report = outcome.sealed
@@ -148,9 +155,11 @@ def _run_round(
         own = watch.report = own if own.status == "ok" else report
         watch.is_skipped = outcome.is_late
         if options.output.json:
-            print_json({**own.to_json_dict(), "left": [], "sealed": True})
+            print_json(
+                {**own.to_json_dict(), **cost_fields(own, bytes_read), "left": [], "sealed": True}
+            )
         elif own is not report:
-            _print_part_summary(own, "and another store has sealed the backup")
+            _print_part_summary(own, bytes_read, "and another store has sealed the backup")
         if own is not report:
             log_ending(own, is_part=True)
         if outcome.is_late:
@@ -212,7 +221,7 @@ def _end_if_unfinished(report: Report, stop: Stop) -> None:
         raise typer.Exit(exit_code_of_errors(report))
 
 
-def _print_summary(report: Report) -> None:
+def _print_summary(report: Report, bytes_read: int) -> None:
 
     page = Page.of_stdout()
     counts = report.ranges
@@ -225,6 +234,7 @@ def _print_summary(report: Report) -> None:
         f"{counts.skipped} skipped"
     )
     print_figures(page, report)
+    page.line(cost_line(report, bytes_read))
     if report.is_damaged:
         page.line(
             f"  damage  {format_count(len(report.lost), 'key range')} lost, "
@@ -241,7 +251,9 @@ def _print_summary(report: Report) -> None:
 
 
 def _print_part_summary(
-    report: Report, sealing: str = "not sealed yet (bkctl seal publishes the backup)"
+    report: Report,
+    bytes_read: int,
+    sealing: str = "not sealed yet (bkctl seal publishes the backup)",
 ) -> None:
 
     page, counts = Page.of_stdout(), report.ranges
@@ -255,3 +267,4 @@ def _print_part_summary(
         f"  ranges  {counts.done} of this store's {counts.total} done, {counts.failed} failed"
     )
     print_figures(page, report)
+    page.line(cost_line(report, bytes_read))

@@ -7,19 +7,18 @@ locked repository, a signal, and even a bug in bkctl.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.commands.runtime.exit_codes import exit_code_of
 from bkctl.errors import BkctlError, CancelledError, UsageError
-from bkctl.process.events import Listeners
+from bkctl.process.events import Listener, Listeners, OperationCounts
 from bkctl.process.shortage import os_error_reason
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.commands.options.hooks import Hooks
-    from bkctl.process.events import Listener
     from bkctl.repository.backup_dir.report import Report
     from bkctl.ui.metrics.backup_metrics import RunMetrics
     from bkctl.ui.metrics.outcome import CommandOutcome
@@ -27,6 +26,15 @@ if TYPE_CHECKING:
 
 FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 """A function that builds a report for a run that failed before it produced one."""
+
+
+class _Downloads(Listener):
+    """Adds up the bytes that all processes of a command read from the repository."""
+
+    size = 0
+
+    def storage_used(self, counts: Sequence[OperationCounts]) -> None:
+        self.size += sum(each.bytes_received for each in counts)
 
 
 class OutcomeReporter:
@@ -59,12 +67,12 @@ class OutcomeReporter:
         self.report: Report | CommandOutcome | None = None
         self.failed = failed
         self.is_skipped = False
+        self.downloads = _Downloads()
 
-    def listener(self, display: Listener) -> Listener:
-        """Return a progress listener that updates `display` and, if requested, the metrics."""
-        if self._metrics is None:
-            return display
-        return Listeners(display, self._metrics)
+    def listener(self, *displays: Listener) -> Listener:
+        """Return a progress listener that updates `displays`, `downloads` and any metrics."""
+        metrics = () if self._metrics is None else (self._metrics,)
+        return Listeners(*displays, self.downloads, *metrics)
 
     def __enter__(self) -> OutcomeReporter:
         try:

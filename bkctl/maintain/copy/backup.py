@@ -23,7 +23,7 @@ from bkctl.process.files.access import FILE_MODE
 from bkctl.process.folders import temp_file_failure
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME
-from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
+from bkctl.repository.catalog.summary import Claim, cache_summary, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
 from bkctl.storage.base import NotFoundError, RandomReader, Storage, map_concurrently
 from bkctl.verify.files.file import Finding
@@ -108,6 +108,7 @@ class BackupCopy:
         if hashlib.sha256(meta).digest() != stored.sha256:
             return (Finding(META_NAME, None, "the file changed while the backup was being copied"),)
         self._target_dir.publish_copy(meta, check)
+        cache_summary(self._target_dir)
         return ()
 
     def _claim_or_resume(self, claim: bytes | None, sha256: bytes) -> None:

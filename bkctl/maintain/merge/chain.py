@@ -26,7 +26,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backup_dir.report import Report, StoreLineage
-from bkctl.repository.backupmeta.covered_keys import CoveredKeys
+from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.catalog.chain_coverage import (
     ChainCoverage,
@@ -68,6 +68,7 @@ class MergeChain(Struct, frozen=True):
     - `samples`: the objects that show whether another host can read the chain.
     - `warnings`: the warnings about the choice of `latest`.
     - `keyspaces`: the API V2 keyspaces that the backups record.
+    - `contents`: the digests and SST file states that the newest backup recorded.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -90,6 +91,7 @@ class MergeChain(Struct, frozen=True):
     samples: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     keyspaces: tuple[Keyspace, ...] = ()
+    contents: tuple[ContentDigest, ...] = ()
 
     @property
     def is_raw(self) -> bool:
@@ -148,7 +150,7 @@ def read_chain(
             "was corrupt, and the merged backup would appear complete although keys are missing; "
             "take a new full backup instead"
         )
-    loaded, findings = load_checked_chain(storage, backups)
+    loaded, findings = load_checked_chain(storage, backups, with_contents=True)
     links = loaded.backups
     for backup in links:
         _check_usable(backup.backup_dir, backup.meta, cipher)
@@ -190,6 +192,7 @@ def read_chain(
         tuple(chain_samples(loaded.backups)),
         catalog.choice_warnings(backups[-1], name, store_id=store_id),
         loaded.keyspaces,
+        loaded.links[-1].contents,
     )
 
 

@@ -29,16 +29,17 @@ from bkctl.backup.publish.resume import (
 )
 from bkctl.backup.publish.throughput import PaceNotes
 from bkctl.errors import StorageError, UsageError
-from bkctl.keys import KeyRange
+from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.merge.chain import MergeChain, read_chain
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import RangeCounts, Report
-from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
+from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
+from bkctl.repository.catalog.summary import cache_summary
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.repository.locking.owner import Life, parse_holder
 from bkctl.source.chain import ChainRef, PlannedChain
@@ -180,6 +181,7 @@ def merge(
                 backup_dir.remove_unnamed({file.name for file in meta.files})
             with contextlib.suppress(StorageError):
                 remove_checkpoints(storage, name)
+            cache_summary(backup_dir)
         else:
             backup_dir.write_report(report)
         return MergeResult(chain, name, report, None if hosts is None else hosts.take_place())
@@ -339,9 +341,23 @@ def _report(
         stopped=chain.stopped,
         keyspaces=chain.keyspaces,
         filter=facts.filter_rules,
-        contents=tuple(sorted(result.contents, key=lambda each: each.keys.start_key)),
+        contents=_contents(request, chain, result),
     )
     return with_statistics(report, result)
+
+
+def _contents(
+    request: MergeRequest, chain: MergeChain, result: RunResult
+) -> tuple[ContentDigest, ...]:
+    """Return the digests from which the next backup finds its changes.
+
+    Those of the chain's last backup are preferred, because they also describe the stores' files.
+    """
+    key_check = request.cipher.check_value if request.cipher else ""
+    described = KeySet.of(each.keys for each in chain.contents)
+    if key_check == chain.last.facts.key_check and described == chain.complete_keys:
+        return chain.contents
+    return tuple(sorted(result.contents, key=lambda each: each.keys.start_key))
 
 
 def _meta(chain: MergeChain, result: RunResult) -> BackupMeta:

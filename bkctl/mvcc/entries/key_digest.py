@@ -83,7 +83,7 @@ class KeySum:
 
     def pair_numbers(self, keys: ByteStrings, values: ByteStrings) -> U64:
         """Return a 64-bit hash of each key together with its value."""
-        numbers = self._value_numbers(values)
+        numbers = self.value_numbers(values)
         numbers += self.numbers(keys)
         return numbers
 
@@ -117,7 +117,7 @@ class KeySum:
         start_ts = records.start_ts(long_rows)
         return self.version_numbers(keys, short, long_rows, start_ts, records.types == PUT)
 
-    def _value_numbers(self, values: ByteStrings) -> U64:
+    def value_numbers(self, values: ByteStrings) -> U64:
         """Return a hash of each value that does not depend on the others in the batch."""
         lengths, weights = values.lengths, self._weights
         numbers: U64 = lengths.astype(np.uint64) * weights[-2]
@@ -125,7 +125,7 @@ class KeySum:
             is_long, seed = lengths > _SHORT, int(weights[0])
             hashes = [xxh3_64_intdigest(each, seed) for each in values.take(is_long).views()]
             numbers[is_long] = np.array(hashes, np.uint64)
-            numbers[~is_long] = self._value_numbers(values.take(~is_long))
+            numbers[~is_long] = self.value_numbers(values.take(~is_long))
         elif longest:
             # A weighted sum of 32-bit words; with 64-bit words, changed high bits could cancel out.
             width, data = longest + -longest % _WORD, values.data

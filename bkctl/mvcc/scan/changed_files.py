@@ -1,39 +1,41 @@
 """Finds the changes in a key range by reading only its small SST files, if the large ones remain.
 
-    last backup    overlay   |--a--|  |-b-|          read, and recorded as a digest of its records
+    last backup    overlay   |--a--|  |-b-|          read, and recorded as a key list
                    bulk      |---x---|---y---|       recorded as a hash of the files' identities
 
     now            overlay   |----c----|  |-d-|      a and b were compacted, and more was written
                    bulk      |---x---|---y---|       not read
 
 A backup records this state of the write CF only if the backup chain shows exactly the versions that
-these files show at the end timestamp T, the bulk has no visible record after T, and no version that
-is visible at T has a GC fence after T. (Such a fence would remove the key without a new record.)
+these files show at the end timestamp T, the bulk has no visible record after T, and no record that
+decides at T has a GC fence after T. (Such a fence would remove the key without a new record.)
 The next backup checks three conditions:
 
 1. The bulk consists of the same files. An identity covers the file's number, size and sequence
    number, and its last bytes, where RocksDB records its session and the creation time. A number
    that is reused by another store, or by a copy of this one, therefore does not match.
-2. The overlay's records up to the recorded sequence number have the recorded digest. It covers
-   RocksDB deletes and sequence numbers too, so it also fixes which record hides which.
-3. All other records of the overlay are RocksDB puts with a commit timestamp after T.
+2. The overlay lies above the bulk, so its record wins where both have the same key and timestamp.
+   This was also checked when the state was recorded.
+3. Each key without a put or delete in the new time range has the recorded deciding records at T
+   (`bkctl.mvcc.scan.overlay_records`).
 
-By 1 and 2, every record of the last backup's snapshot still exists. By 3, nothing else was added
-that a reader at T could see, or that hides a record. The store at T thus still equals the chain,
-and the changes are the versions after T. All of those are in the overlay, and none is hidden by the
-bulk, because their sequence numbers are checked to be higher.
+All versions after T are in the overlay. A key that has one in the new time range is saved, whatever
+GC has done to its older versions. Any other key has the same deciding records above the same bulk,
+so it still equals the chain, unless a new record has a GC fence, which fails the proof.
 
 The argument uses only the two snapshots, and not what happened between them:
 
     event                                              what fails
-    GC, DeleteFilesInRange, a rebuilt or other store   1 or 2
-    an older copy of the store                         1 or 2, unless it has the same records
-    deletes of single records (GC, DROP, a removed     3
+    GC of replaced versions or locks in the overlay    nothing
+    GC of the bulk, DeleteFilesInRange, another store  1
+    an older copy of the store                         1 or 3, unless it shows the same records
+    deletes of single versions (GC, DROP, a removed    3
       replica), a GC fence, a commit that arrives late
     an import or a Raft snapshot with old timestamps   2 or 3
     DeleteRange                                        the file cannot be read directly
     replay of the WAL and the Raft log                 nothing: its files are part of the snapshot
 
+The report has the key list's hash. The list itself is needed only if that hash no longer matches.
 If the overlay consists of the same files too, and had no version after T, nothing is read at all.
 """
 
@@ -42,7 +44,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
-from typing import Annotated
+from typing import Annotated, Protocol
 
 import numpy as np
 from msgspec import Meta, Struct
@@ -50,17 +52,17 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.mvcc.entries.key_digest import KeySum, add_digests
-from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.mvcc.format.version_batch import WriteRecords, decode_timestamps
 from bkctl.mvcc.format.write import DELETE, PUT
+from bkctl.mvcc.scan.overlay_records import KeyList, OverlayRecords
 from bkctl.mvcc.scan.visible_versions import Picker
 from bkctl.process import heartbeat
 from bkctl.sst.read.batch_decoder import Columns
-from bkctl.sst.read.reader import SstReader
 from bkctl.store.db.database import Database
 from bkctl.store.format.manifest import LiveFile
-from bkctl.store.scan.decoded_blocks import KIND_BITS, UnreadableError, records
+from bkctl.store.scan.decoded_blocks import UnreadableError, records
 from bkctl.store.scan.table_cache import Tables
 
 MAX_HELD_BYTES = 24 << 20
@@ -69,13 +71,11 @@ _RECORD_OVERHEAD = 200
 _FAMILY = "write"
 # A range with fewer stored bytes is as quick to read as to describe.
 _MIN_DESCRIBED_BYTES = 128 << 10
-# The overlay is at most this share of the stored bytes when it is chosen. Later, it is read as long
-# as it is small, or no larger than the bulk.
-_OVERLAY_SHARE = 1 / 8
-_SMALL_OVERLAY_BYTES = 1 << 20
+# Deeper levels than 0 join the overlay as long as it has at most this share of the bytes.
+_OVERLAY_SHARE = 1 / 3
 _READ_BYTES = 1 << 20
-_KIND_MASK, _VALUE = np.uint64((1 << KIND_BITS) - 1), 1
 _ID_SIZE = 12
+_NO_KEYS = bytes(16)
 # A scan of all records follows, and reports the error or reads the files through RocksDB.
 NOT_PROVABLE = (UnreadableError, CorruptionError, StorageError, OSError)
 
@@ -94,8 +94,9 @@ class FileState(Struct, frozen=True, array_like=True):
     deeper with file numbers up to `number`, and `bulk` is a hash of their identities.
 
     The remaining files are called the overlay. `overlay` is a hash of their identities, or empty if
-    they have a record after the backup's end timestamp. `records` is a digest of their records, and
-    `sequence` is the highest sequence number of those records.
+    they have a record after the backup's end timestamp. `records` is the hash of their key list,
+    which the last three fields locate. (Before 0.15, it was a digest that matches only an empty
+    list, and the next field was a sequence number.)
     """
 
     level: int
@@ -103,11 +104,23 @@ class FileState(Struct, frozen=True, array_like=True):
     bulk: bytes
     overlay: bytes = b""
     records: bytes = b""
-    sequence: Annotated[int, Meta(ge=0)] = 0
+    list_size: Annotated[int, Meta(ge=0)] = 0
+    list_object: bytes = b""
+    list_offset: Annotated[int, Meta(ge=0)] = 0
 
     def has_in_bulk(self, file: LiveFile) -> bool:
         """Return whether `file` is one of the range's large, stable SST files (the "bulk")."""
         return file.level >= self.level and file.number <= self.number
+
+
+class KeyLists(Protocol):
+    """The place where key lists are kept from one backup to the next."""
+
+    def load(self, state: FileState) -> bytes:
+        """Return the list that `state` refers to, or any other bytes if it is lost or corrupt."""
+
+    def add(self, encoded: bytes) -> tuple[bytes, int, int]:
+        """Keep a list, and return its object, offset and size."""
 
 
 class Additions(Struct, frozen=True):
@@ -119,6 +132,8 @@ class Additions(Struct, frozen=True):
     - `history`: if there are changes, the digest of all puts and deletes in the backup's time
       range, including those that a later one replaces.
     - `has_imports`: whether one of those is an imported version with a default CF value.
+    - `needs_scan`: the commits since the last backup are proved to be all changes, but the caller
+      must scan the range for them, and record it again. The other fields are then unset.
     """
 
     changes: Batch | None
@@ -126,17 +141,26 @@ class Additions(Struct, frozen=True):
     newest_ts: int = 0
     history: bytes = b""
     has_imports: bool = False
+    needs_scan: bool = False
 
 
 class RangeFileReader:
     """Finds the changes in a data key range by comparing its write CF files between two backups."""
 
     def __init__(
-        self, database: Database, lower: bytes, upper: bytes, end_ts: int, secret: bytes
+        self,
+        database: Database,
+        lower: bytes,
+        upper: bytes,
+        end_ts: int,
+        secret: bytes,
+        lists: KeyLists,
     ) -> None:
         """Prepare for a backup that ends at `end_ts`; `secret` is the key for the digests."""
         self._database, self._lower, self._upper = database, lower, upper
-        self._end_ts, self._secret = end_ts, secret
+        self._end_ts, self._secret, self._lists = end_ts, secret, lists
+        self.lacks_list = False
+        """Whether `find_additions` has failed because the recorded key list is unavailable."""
 
     def record(self, newest_ts: int) -> FileState | None:
         """Return a fingerprint of the key range's SST files, for the next incremental backup.
@@ -149,45 +173,47 @@ class RangeFileReader:
             sizes = self._stored_sizes()
             if not sizes or sum(sizes.values()) < _MIN_DESCRIBED_BYTES:
                 return None
-            bulk = _choose_bulk(sizes)
-            state = FileState(bulk[-1].level, max(file.number for file in bulk), b"")
+            state = _choose_bulk(sizes)
             bulk, overlay = _divide(sizes, state)
-            if newest_ts > self._end_ts and not all(map(self._has_no_later_version, bulk)):
+            if not _is_above(overlay, bulk):
                 return None
-            found = _Overlay(self._secret, 0, self._end_ts, self._end_ts)
+            found = OverlayRecords(self._secret, bulk_ts := self._max_ts(bulk))
             for columns in self._read(overlay):
                 found.add(columns)
+            # A tombstone in the overlay may have hidden a later version of the bulk from the scan.
+            if min(max(newest_ts, found.newest_ts), bulk_ts) > self._end_ts:
+                return None
             return self._with_overlay(replace(state, bulk=self._identify(bulk)), overlay, found)
         except NOT_PROVABLE:
             return None
 
-    def find_additions(self, earlier: FileState, since: int) -> Additions | None:
+    def find_additions(
+        self, earlier: FileState, since: int, *, scans_changes: bool = False
+    ) -> Additions | None:
         """Return the key range's changes since the last backup, reading only its small SST files.
 
         That backup ended at the timestamp `since`, and recorded the file fingerprint `earlier`.
-        Return None unless the large files are unchanged and records were only added; the module
-        docstring has the exact conditions.
+        Return None unless the conditions in the module docstring hold. `scans_changes` says that
+        the caller will scan the range anyway if it has changed.
         """
         try:
             sizes = self._stored_sizes()
             bulk, overlay = _divide(sizes, earlier)
-            if self._identify(bulk) != earlier.bulk:
+            if self._identify(bulk) != earlier.bulk or not _is_above(overlay, bulk):
                 return None
             if self._identify(overlay) == earlier.overlay:
                 return Additions(None, earlier)
-            max_overlay_bytes = max(_SMALL_OVERLAY_BYTES, sum(sizes.values()) // 2)
-            if sum(sizes[file] for file in overlay) > max_overlay_bytes:
-                return None
-            found = _Overlay(self._secret, earlier.sequence, since, self._end_ts)
-            bulk_sequence = max(file.largest_sequence for file in bulk)
+            found = OverlayRecords(self._secret, self._max_ts(bulk))
+            held = _NewRecords(since, self._end_ts, 0 if scans_changes else MAX_HELD_BYTES)
             for columns in self._read(overlay):
                 found.add(columns)
-                if not found.keep_changes(columns, bulk_sequence):
-                    return None
-            if found.earlier.digest() != earlier.records:
+                held.add(columns)
+            if not self._has_same_past(found, earlier, since):
                 return None
+            if held.has_overflowed or _has_outgrown(bulk, sizes):
+                return Additions(None, None, needs_scan=True)
             picker, changes, history = Picker(since, self._end_ts), None, KeySum(self._secret)
-            if (batch := found.changes()) is not None and (shown := picker.pick(*batch)):
+            if (batch := held.in_order()) is not None and (shown := picker.pick(*batch)):
                 changes = shown.keys, shown.values
                 writes = WriteRecords.read(batch[1])
                 numbers = history.record_numbers(batch[0], writes)
@@ -199,15 +225,34 @@ class RangeFileReader:
         except NOT_PROVABLE:
             return None
 
+    def _has_same_past(self, found: OverlayRecords, earlier: FileState, since: int) -> bool:
+        """Return whether the keys without a new version have the recorded deciding records."""
+        past = found.deciding(since)
+        if self._hash(past.encode()) == earlier.records:
+            return True
+        changed = found.changed_keys(since, self._end_ts)
+        if not len(changed):
+            return False
+        recorded = self._lists.load(earlier) if earlier.list_object else b""
+        self.lacks_list = self._hash(recorded) != earlier.records
+        return not self.lacks_list and past.equals(KeyList.decode(recorded), changed)
+
     def _with_overlay(
-        self, state: FileState, overlay: Iterable[LiveFile], found: _Overlay
+        self, state: FileState, overlay: Iterable[LiveFile], found: OverlayRecords
     ) -> FileState:
-        return replace(
-            state,
-            overlay=self._identify(overlay) if found.newest_ts <= self._end_ts else b"",
-            records=add_digests((found.earlier.digest(), found.later.digest())),
-            sequence=found.last_sequence,
+        identity = self._identify(overlay) if found.newest_ts <= self._end_ts else b""
+        encoded = found.deciding(self._end_ts).encode()
+        if (digest := self._hash(encoded)) == state.records:
+            return replace(state, overlay=identity)
+        name, offset, size = self._lists.add(encoded) if encoded else (b"", 0, 0)
+        return FileState(
+            state.level, state.number, state.bulk, identity, digest, size, name, offset
         )
+
+    def _hash(self, key_list: bytes) -> bytes:
+        if not key_list:
+            return _NO_KEYS
+        return blake2b(key_list, digest_size=len(_NO_KEYS), key=self._secret).digest()
 
     def _stored_sizes(self) -> dict[LiveFile, int]:
         """Return each file that overlaps the range, with the size of its blocks in the range."""
@@ -228,14 +273,15 @@ class RangeFileReader:
         identities = sorted(tables.open(file).identity for file in files)
         return blake2b(b"".join(identities), digest_size=_ID_SIZE).digest()
 
-    def _has_no_later_version(self, file: LiveFile) -> bool:
-        """Return whether an SST file's properties show no commit after the backup's end_ts."""
-        with self._database.tables(_FAMILY).view().open(file.name) as reader:
-            properties = SstReader(reader, file.name, ingested=True).properties
-        max_ts = properties.user_u64("tikv.max_ts")
-        if max_ts is None or properties.user_u64("tikv.num_errors"):
-            return False
-        return 0 < max_ts <= self._end_ts
+    def _max_ts(self, files: Iterable[LiveFile]) -> int:
+        """Return a timestamp that no record of `files` exceeds, according to their properties."""
+        tables, newest = self._database.tables(_FAMILY), 0
+        for file in files:
+            properties = tables.open(file).properties
+            if properties.user_u64("tikv.num_errors"):
+                return MAX_TS
+            newest = max(newest, properties.user_u64("tikv.max_ts") or MAX_TS)
+        return newest
 
     def _read(self, files: Iterable[LiveFile]) -> Iterator[Columns]:
         return file_records(self._database.tables(_FAMILY), files, self._lower, self._upper)
@@ -258,8 +304,8 @@ def file_records(
         tables.open(file).forget()
 
 
-def _choose_bulk(sizes: dict[LiveFile, int]) -> list[LiveFile]:
-    """Return the SST files that hold most of a key range's data and are unlikely to change soon.
+def _choose_bulk(sizes: dict[LiveFile, int]) -> FileState:
+    """Select the SST files that hold most of a key range's data and are unlikely to change soon.
 
     `sizes` has each file's bytes within the range.
     """
@@ -267,10 +313,17 @@ def _choose_bulk(sizes: dict[LiveFile, int]) -> list[LiveFile]:
     room = sum(sizes.values()) * _OVERLAY_SHARE
     while len(files) > 1 and not 0 < files[-1].level == files[0].level:
         room -= sizes[files[-1]]
-        if room < 0:
+        # Level 0 does not last until the next backup, however large it is.
+        if room < 0 and (files[-1].level or not files[0].level):
             break
         files.pop()
-    return files
+    return FileState(files[-1].level, max(file.number for file in files), b"")
+
+
+def _has_outgrown(bulk: list[LiveFile], sizes: dict[LiveFile, int]) -> bool:
+    """Return whether most of a range's bytes are outside `bulk`, and a larger bulk is available."""
+    is_small = 2 * sum(sizes[file] for file in bulk) < sum(sizes.values())
+    return is_small and _divide(sizes, _choose_bulk(sizes))[0] != bulk
 
 
 def _divide(files: Iterable[LiveFile], state: FileState) -> Sequence[list[LiveFile]]:
@@ -282,59 +335,42 @@ def _divide(files: Iterable[LiveFile], state: FileState) -> Sequence[list[LiveFi
     return bulk, overlay
 
 
-class _Overlay:
-    """Collects digests and changes from a key range's small SST files, in any record order.
+def _is_above(overlay: Iterable[LiveFile], bulk: Sequence[LiveFile]) -> bool:
+    """Return whether RocksDB prefers every overlay record to a bulk record with the same key."""
+    return all(
+        small.level < large.level
+        or small.smallest_sequence > large.largest_sequence
+        or small.largest_key < large.smallest_key
+        or small.smallest_key > large.largest_key
+        for small in overlay
+        for large in bulk
+    )
 
-    `earlier` is the digest of the records up to the last backup's sequence number, and `later` is
-    the digest of the records with higher sequence numbers.
-    """
 
-    def __init__(self, secret: bytes, sequence: int, since: int, end_ts: int) -> None:
-        self._sequence = np.uint64(sequence)
-        self._since, self._end_ts = np.uint64(since), np.uint64(end_ts)
-        self.earlier, self.later = KeySum(secret), KeySum(secret)
-        self.newest_ts = self.last_sequence = self._held_bytes = 0
+class _NewRecords:
+    """Holds up to `limit` bytes of the overlay's records in the time range `(since, end_ts]`."""
+
+    def __init__(self, since: int, end_ts: int, limit: int) -> None:
+        self._since, self._end_ts, self._room = np.uint64(since), np.uint64(end_ts), limit
         self._held: list[tuple[bytes, int, bytes]] = []
 
+    @property
+    def has_overflowed(self) -> bool:
+        return self._room < 0
+
     def add(self, columns: Columns) -> None:
-        """Add records to the digests; raise CorruptionError for a key without a timestamp."""
-        if int(columns.keys.lengths.min()) < TS_SIZE:
-            raise CorruptionError("a key in the write column family has no timestamp")
-        sequences = columns.trailers >> np.uint64(KIND_BITS)
-        # Records share sequence number 0 in the last level, and a copy of the store reuses others.
-        numbers = self.later.pair_numbers(columns.keys, columns.values) ^ columns.trailers
-        is_earlier = sequences <= self._sequence
-        self.earlier.add_numbers(numbers[is_earlier])
-        self.later.add_numbers(numbers[~is_earlier])
-        self.last_sequence = max(self.last_sequence, int(sequences.max()))
-        self.newest_ts = max(self.newest_ts, int(decode_timestamps(columns.keys).max()))
-
-    def keep_changes(self, columns: Columns, bulk_sequence: int) -> bool:
-        """Buffer the records in `columns` that were committed in the backup's time range.
-
-        Return False if these records may not be all of the changes, or take too much memory.
-        `bulk_sequence` is the highest sequence number in the large SST files, which are not read.
-        """
-        sequences = columns.trailers >> np.uint64(KIND_BITS)
         timestamps = decode_timestamps(columns.keys)
-        is_new = timestamps > self._since
-        is_plain = columns.trailers & _KIND_MASK == _VALUE
-        is_plain &= sequences > np.uint64(bulk_sequence)
-        if not np.where(is_new, is_plain, sequences <= self._sequence).all():
-            return False
-        rows = np.flatnonzero(is_new & (timestamps <= self._end_ts))
+        rows = np.flatnonzero((timestamps > self._since) & (timestamps <= self._end_ts))
         keys, values = columns.keys.take(rows), columns.values.take(rows)
-        self._held_bytes += held_size(keys, values)
-        self._held += zip(keys.tolist(), sequences[rows].tolist(), values.tolist(), strict=True)
-        return self._held_bytes <= MAX_HELD_BYTES
+        self._room -= held_size(keys, values)
+        if not self.has_overflowed:
+            trailers = columns.trailers[rows].tolist()
+            self._held += zip(keys.tolist(), trailers, values.tolist(), strict=True)
 
-    def changes(self) -> Batch | None:
-        """Return the keys and write records that `keep_changes` buffered, in key order, or None.
-
-        If a key was written several times, the record with the highest sequence number is returned.
-        """
-        self._held.sort()
-        newest = {key: value for key, _, value in self._held}
-        if not newest:
+    def in_order(self) -> Batch | None:
+        """Return the keys and write records that RocksDB shows, or None if there are none."""
+        newest = {key: value for key, _, value in sorted(self._held)}
+        shown = {key: value for key, value in newest.items() if value}  # A tombstone is empty.
+        if not shown:
             return None
-        return ByteStrings.of(list(newest)), ByteStrings.of(list(newest.values()))
+        return ByteStrings.of(list(shown)), ByteStrings.of(list(shown.values()))

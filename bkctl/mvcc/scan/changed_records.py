@@ -85,8 +85,6 @@ class ChangedRecords:
         self._ours = _StoreSide(visible, form, visible_keys)
         self._theirs = _ChainSide(chain, form, visible_keys)
         self._form, self._long_values = form, long_values
-        self.has_removed = False
-        """Whether the store no longer shows some version that the chain shows."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
         """Return the next keys that changed since the base backup, with their records.
@@ -133,7 +131,6 @@ class ChangedRecords:
         changed = {key[:-TS_SIZE]: key for key, _ in found}
         replaced = {key: deleted[key] for key in deleted.keys() & changed.keys()}
         for key in known.keys() - visible:
-            self.has_removed = True
             user_key, ts = key[:-TS_SIZE], decode_ts(key[-TS_SIZE:])
             if user_key in changed:
                 replaced[user_key] = key

@@ -3,12 +3,12 @@
 Each segment of a range (`bkctl.mvcc.scan.changed_segments`) is read in the first way that applies:
 
     way      reads                     applies if
-    files    the store's small files   the large files remain, and records were only added
+    files    the store's small files   the large files remain, and unchanged keys are as recorded
                                        (`bkctl.mvcc.scan.changed_files`)
     digest   the store                 the store at the chain's end timestamp has the chain's digest
     chain    the store and the chain   always (`bkctl.mvcc.scan.changed_records`)
 
-The first two prove that the store at the chain's end timestamp still shows the chain's versions, so
+The first two prove that the store still shows the chain's version of each key without a new one, so
 that the changes are the versions committed since. A digest depends only on the keys, their
 timestamps and what their write records show, so it also holds for another replica, and after a
 compaction. It does not cover the default CF. Where a value there may have been replaced
@@ -24,15 +24,17 @@ For each key, the chain shows the newest version in this set. That is true at H,
 because each backup adds all puts and deletes of its time range to the set, and the newest of each
 key to the chain. A reader of the store at T sees the newest version in the same selection of the
 store's records, so equal digests again prove that the store at T equals the chain. If GC has
-removed a version of the history, the digests differ, and the chain is read.
+removed a version of the history, the digests differ, and the chain is read. While GC is held
+between backups, changed segments are therefore scanned for a digest without history.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
+from enum import Enum, auto
 
 import numpy as np
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.strings import I64, ByteStrings
@@ -43,6 +45,7 @@ from bkctl.mvcc.scan.changed_files import (
     MAX_HELD_BYTES,
     Additions,
     Batch,
+    KeyLists,
     RangeFileReader,
     held_size,
 )
@@ -63,9 +66,15 @@ from bkctl.store.db.database import Database
 from bkctl.store.format.ingest_history import StoreMark
 
 _ANY_TIME = 1
-# GC affects some key ranges of a store and not others, so past successes earn limited credit.
-_MOST_CREDIT = 2
-_CREDIT_WITHOUT_TRYING = 1 / 32
+
+
+class ChainRead(Enum):
+    """The reason why a segment had to be compared with the backup chain."""
+
+    REWRITTEN = auto()
+    NO_LIST = auto()
+    NO_DIGEST = auto()
+    IMPORT = auto()
 
 
 class Recorder(Struct):
@@ -74,6 +83,9 @@ class Recorder(Struct):
     - `secret`: the key for keyed hashing of the digests.
     - `budget`: the number of segments into which a range may be divided.
     - `records_files`: whether a later backup can find the same SST files.
+    - `lists`: keeps the key lists of the small files.
+    - `oldest_history_ts`: GC is expected to pass this timestamp before the next backup, but not the
+      end timestamp, so no digest may depend on older versions. It is 0 if GC is not held back.
     - `has_decided`: whether the backup includes commits that the store has only as locks.
     """
 
@@ -82,6 +94,8 @@ class Recorder(Struct):
     secret: bytes
     budget: SegmentBudget
     records_files: bool
+    lists: KeyLists
+    oldest_history_ts: int = 0
     has_decided: bool = False
 
     @property
@@ -99,7 +113,7 @@ class Recorder(Struct):
 
     def files(self, lower: bytes, upper: bytes) -> RangeFileReader:
         """Return a reader that detects changes to the write CF files in `[lower, upper)`."""
-        return RangeFileReader(self.database, lower, upper, self.end_ts, self.secret)
+        return RangeFileReader(self.database, lower, upper, self.end_ts, self.secret, self.lists)
 
     def describe(self, sums: SegmentSums, upper: bytes, picker: Picker) -> Iterator[Segment]:
         """Yield the digest and SST file fingerprint of each subrange, for the next backup.
@@ -115,40 +129,23 @@ class Recorder(Struct):
             yield replace(each, files=files, has_imports=sums.has_imports)
 
 
-class _Credit(Struct):
-    """A score that decides whether checking a key range's digest is likely to save work.
-
-    If the digest matches the last backup's, the earlier backups need not be read. If it does not,
-    the store must be scanned a second time. The score rises with each match and falls with each
-    mismatch. Digests are skipped while it is negative.
-    """
-
-    score: float = _MOST_CREDIT
-
-    def add(self, amount: float) -> None:
-        self.score = min(_MOST_CREDIT, self.score + amount)
-
-
 class EarlierBackups(Struct):
     """The earlier backups with which a store is compared, which end at `end_ts`.
 
     `scan` starts a scan of their write CF in a data key range, and `scan_values` starts a scan of
-    their default CF. `credit` tracks how often their digests still match the store. Digests that
-    also cover replaced versions are tracked in `history_credit`, because GC invalidates them
-    sooner.
+    their default CF.
     """
 
     end_ts: int
     scan: Callable[[bytes, bytes], ChainRecordSource]
     scan_values: Callable[[bytes, bytes], ChainRecordSource]
-    credit: _Credit = field(default_factory=_Credit)
-    history_credit: _Credit = field(default_factory=_Credit)
 
 
 class ChangedScanner(EntryScanner):
     """A scanner of the changes that an incremental backup must add to its backup chain.
 
-    After the scan, `segments` describes the range for the next backup.
+    After the scan, `segments` describes the range for the next backup, and `chain_reads` has the
+    reason for each segment that was compared with the chain.
     """
 
     def __init__(
@@ -170,7 +167,7 @@ class ChangedScanner(EntryScanner):
         super().__init__(recorder.database, earlier[0].start, upper, _ANY_TIME, recorder.end_ts)
         self._changes = _SegmentChanges(recorder, chain, progress, mark)
         self._writes = _Batches(self._changes.scan(earlier, upper))
-        self.segments = self._changes.segments
+        self.segments, self.chain_reads = self._changes.segments, self._changes.chain_reads
 
     def count_decided(self, decider: Decider) -> None:
         self._changes.decider = decider
@@ -204,29 +201,34 @@ class _SegmentChanges:
         self._mark = mark
         self.decider: Decider | None = None
         self.segments: list[Segment] = []
+        self.chain_reads: list[ChainRead] = []
         self.newest_ts = 0
 
     def scan(self, earlier: tuple[Segment, ...], upper: bytes) -> Iterator[Batch]:
         """Yield the changed keys and their write records, in key order."""
-        recorder = self._recorder
+        recorder, since = self._recorder, self._chain.end_ts
         for number, (recorded, end) in enumerate(with_ends(earlier, upper)):
             self._progress()
             doubt, found = self._doubt(recorded, end), None
             segment = Segment(recorded.start) if _is_affected(recorded, doubt) else recorded
+            files = recorder.files(segment.start, end)
+            history_expires = (segment.history_ts or since) < recorder.oldest_history_ts
             if segment.files is not None and recorder.write_cf_is_complete(segment.start, end):
-                files = recorder.files(segment.start, end)
-                found = files.find_additions(segment.files, self._chain.end_ts)
-            if found is None:
-                budget = recorder.budget.without(len(self.segments) + len(earlier) - number - 1)
-                sums, picker = yield from self._read(segment, end, budget, doubt)
-                self.segments += recorder.describe(sums, end, picker)
-                newest_ts = picker.newest_ts
-            else:
-                self.segments.append(_extended(segment, found, self._chain.end_ts))
-                newest_ts = found.newest_ts
+                found = files.find_additions(segment.files, since, scans_changes=history_expires)
+            if found and not (found.needs_scan or (history_expires and segment.history_ts)):
+                self.segments.append(_extended(segment, found, since))
+                self.newest_ts = max(self.newest_ts, found.newest_ts)
                 if found.changes is not None:
                     yield found.changes
-            self.newest_ts = max(self.newest_ts, newest_ts)
+                continue
+            budget = recorder.budget.without(len(self.segments) + len(earlier) - number - 1)
+            scanned = yield from self._read_store(segment, end, budget, is_proved=bool(found))
+            if scanned is None:
+                self.chain_reads.append(_why_compared(recorded, doubt, files))
+                scanned = yield from self._read_chain(segment.start, end, budget, doubt)
+            sums, picker = scanned
+            self.segments += recorder.describe(sums, end, picker)
+            self.newest_ts = max(self.newest_ts, picker.newest_ts)
 
     def _doubt(self, segment: Segment, end: bytes) -> Doubt:
         """Return which default CF values in `[segment.start, end)` an import may have replaced.
@@ -240,40 +242,46 @@ class _SegmentChanges:
             return Doubt.NONE
         return doubt
 
-    def _read(
-        self, segment: Segment, end: bytes, budget: SegmentBudget, doubt: Doubt
-    ) -> Generator[Batch, None, tuple[SegmentSums, Picker]]:
-        """Scan the store in `[segment.start, end)`, and yield the changes since the last backup.
+    def _read_store(
+        self, segment: Segment, end: bytes, budget: SegmentBudget, *, is_proved: bool
+    ) -> Generator[Batch, None, tuple[SegmentSums, Picker] | None]:
+        """Yield a segment's commits since the last backup, if they are all of its changes.
 
-        `doubt` says which default CF values to compare with the earlier backups. Return the new
-        digests of the range, split into subranges within `budget`, and the scan's MVCC filter.
+        Unless that `is_proved` already, the segment's digest must show it. Return the new digests,
+        split within `budget`, and the scan's MVCC filter; or None, without yielding anything.
         """
-        chain, secret = self._chain, self._recorder.secret
-        credit = chain.history_credit if segment.history_ts else chain.credit
-        is_tried = bool(segment.digest) and credit.score >= 0
-        if is_tried:
-            store, sums = self._open(segment.start, end), SegmentSums(secret, segment.start, budget)
-            newer = _NewerRecords(store.picker, chain.end_ts, segment, KeySum(secret), sums)
-            is_proven = newer.read(self._reported(store.reads()))
-            credit.add(1 if is_proven else -1)
-            if is_proven:
-                if newer.held is None:
-                    yield from self._reported(self._open(segment.start, end, chain.end_ts).shown())
-                else:
-                    yield from newer.held
-                return sums, store.picker
+        if not (is_proved or segment.digest):
+            return None
+        since, secret = self._chain.end_ts, self._recorder.secret
         store, sums = self._open(segment.start, end), SegmentSums(secret, segment.start, budget)
+        newer = _NewerRecords(store.picker, since, segment, KeySum(secret), sums)
+        has_same_digest = newer.read(self._reported(store.reads()))
+        # A GC fence removes a key without a delete, so any fence fails the proof. That is why the
+        # past state needs no fence check.
+        if store.picker.has_fenced or not (is_proved or has_same_digest):
+            return None
+        if newer.held is None:
+            yield from self._reported(self._open(segment.start, end, since).shown())
+        else:
+            yield from newer.held
+        return sums, store.picker
+
+    def _read_chain(
+        self, start: bytes, end: bytes, budget: SegmentBudget, doubt: Doubt
+    ) -> Generator[Batch, None, tuple[SegmentSums, Picker]]:
+        """Yield the differences between the store and the chain, and return as `_read_store` does.
+
+        `doubt` says which default CF values to compare.
+        """
+        chain, values = self._chain, None
+        store, sums = self._open(start, end), SegmentSums(self._recorder.secret, start, budget)
         visible = self._reported(store.shown())
-        values = None
         if doubt is not Doubt.NONE:
             values = ValueComparison(
                 store.long_values, lambda lower: chain.scan_values(lower, end), doubt
             )
-        changed = ChangedRecords(visible, chain.scan(segment.start, end), WRITES, sums, values)
+        changed = ChangedRecords(visible, chain.scan(start, end), WRITES, sums, values)
         yield from iter(changed.take, None)
-        if segment.digest and not is_tried:
-            would_match = not (changed.has_removed or segment.history_ts)
-            credit.add(1 if would_match else _CREDIT_WITHOUT_TRYING)
         return sums, store.picker
 
     def _open(self, lower: bytes, upper: bytes, start_ts: int = 0) -> EntryScanner:
@@ -295,6 +303,14 @@ def _is_affected(segment: Segment, doubt: Doubt) -> bool:
     The range's digest covers only the write CF, and would not show such a change.
     """
     return doubt is Doubt.ALL or (doubt is Doubt.IMPORTED and segment.has_imports)
+
+
+def _why_compared(segment: Segment, doubt: Doubt, files: RangeFileReader) -> ChainRead:
+    if _is_affected(segment, doubt):
+        return ChainRead.IMPORT
+    if files.lacks_list:
+        return ChainRead.NO_LIST
+    return ChainRead.REWRITTEN if segment.digest else ChainRead.NO_DIGEST
 
 
 def _extended(segment: Segment, found: Additions, since: int) -> Segment:
@@ -336,7 +352,7 @@ class _NewerRecords:
         self.held: list[Batch] | None = None
 
     def read(self, reads: Iterable[Batch]) -> bool:
-        """Scan the write records, and return whether the newer records are the only changes."""
+        """Scan the write records, and return whether the older ones match the segment's digest."""
         keys: list[bytes] = []
         values: list[bytes] = []
         size = 0
@@ -349,9 +365,7 @@ class _NewerRecords:
                 values += newer[1].tolist()
         if size <= MAX_HELD_BYTES:
             self.held = [(ByteStrings.of(keys), ByteStrings.of(values))] if keys else []
-        # A GC fence removes a key without a delete, so any fence fails the proof. That is why the
-        # past state needs no fence check.
-        return not self._present.has_fenced and self._past_sum.digest() == self._digest
+        return self._past_sum.digest() == self._digest
 
     def _newer(self, keys: ByteStrings, values: ByteStrings) -> I64:
         """Return the indexes of the write records in a batch that belong in the incremental backup.

@@ -20,7 +20,7 @@ from msgspec import Struct
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.br_compat import is_own
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
-from bkctl.repository.backupmeta.names import CHECKS_FOLDER, LOCKS_FOLDER, META_NAME
+from bkctl.repository.backupmeta.names import CACHE_FOLDER, CHECKS_FOLDER, LOCKS_FOLDER, META_NAME
 from bkctl.storage.base import ObjectInfo, Storage
 
 _LOCAL = "local://"
@@ -60,7 +60,7 @@ def _next_to(backup_dir: BackupDir) -> Iterator[ObjectInfo]:
     storage = backup_dir.storage
     if backup_dir.object_name(""):
         for folder in storage.list_folders():
-            is_own = folder in (LOCKS_FOLDER, CHECKS_FOLDER)
+            is_own = folder in (LOCKS_FOLDER, CHECKS_FOLDER, CACHE_FOLDER)
             if not is_own and storage.stat(f"{folder}/{META_NAME}") is None:
                 yield from storage.list(folder)
 

@@ -155,6 +155,14 @@ class StoreSequence(Struct, frozen=True):
     sequence: Count
 
 
+class Cost(Struct, frozen=True):
+    """The size of a chain's full backup, and the explanations for a costly incremental backup."""
+
+    full_size: int
+    download_cause: str
+    upload_cause: str
+
+
 class Report(Struct, frozen=True):
     """The outcome and statistics of a backup run, as stored in report.json.
 
@@ -165,7 +173,7 @@ class Report(Struct, frozen=True):
     - `resumed`: the number of key ranges that earlier, interrupted runs had finished.
     - `base`: the name of the backup that an incremental backup depends on.
     - `base_end_ts`, `base_sha256`: that base backup's end timestamp and backupmeta hash.
-    - `note`: why that base backup was chosen. This field is not stored.
+    - `note`: why that base backup was chosen. This field and `cost` are not stored.
     - `complete_through`: the timestamp up to which no write is missing; None if not recorded.
     - `backupmeta_sha256`: the hash of backupmeta; empty until the backup is published.
 
@@ -220,6 +228,7 @@ class Report(Struct, frozen=True):
     stopped: bool = False
     filter: tuple[str, ...] = ()
     keyspaces: tuple[Keyspace, ...] = ()
+    cost: Cost | None = None
 
     @property
     def is_damaged(self) -> bool:

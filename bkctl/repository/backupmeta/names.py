@@ -4,6 +4,7 @@ repository/
   bkctl.lock       the exclusive repository lock
   .bkctl-locks/    the locks of runs that may write concurrently
   .bkctl-checks/   what verifications have found
+  .bkctl-cache/    disposable data that saves downloads
   <backup name>/
     backup.lock    who started the backup; written first
     *.sst          {store}_{region}_{epoch version}_{sha256 of raw start key}_{unix ms}_{cf}.sst;
@@ -34,6 +35,7 @@ KEY_CHECK_SETTING = "crypter.key (a hash of it)"
 REPOSITORY_LOCK_NAME = "bkctl.lock"
 LOCKS_FOLDER = ".bkctl-locks"
 CHECKS_FOLDER = ".bkctl-checks"
+CACHE_FOLDER = ".bkctl-cache"
 MAX_BACKUP_NAME_BYTES = 200
 LATEST = "latest"
 """The alias that commands accept for the newest backup."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -19,6 +20,7 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import (
+    CACHE_FOLDER,
     CHECKS_FOLDER,
     LATEST,
     LOCKS_FOLDER,
@@ -26,6 +28,7 @@ from bkctl.repository.backupmeta.names import (
     REPOSITORY_LOCK_NAME,
     is_backup_name,
 )
+from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.latest import (
@@ -55,8 +58,8 @@ class RootBackupDir(BackupDir):
         return file_name
 
     def list_files(self) -> tuple[ObjectInfo, ...]:
-        """List all objects in the storage except repository locks."""
-        locks = (REPOSITORY_LOCK_NAME, f"{LOCKS_FOLDER}/")
+        """List all objects in the storage except repository locks and the cache."""
+        locks = (REPOSITORY_LOCK_NAME, f"{LOCKS_FOLDER}/", f"{CACHE_FOLDER}/")
         return tuple(info for info in self._storage.list() if not info.name.startswith(locks))
 
 
@@ -215,7 +218,7 @@ def skipped_warning(name: str) -> str:
     return f"backup {name} is corrupt and was skipped; run bkctl list for details"
 
 
-def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
+def read_catalog(storage: Storage, *, to_show: bool = False, fills_cache: bool = False) -> Catalog:
     """List the backups of a repository and read a summary of each.
 
     A corrupt backup is listed and marked as corrupt. Directories with invalid backup names are
@@ -224,7 +227,7 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
 
     A directory that this user may not read is listed with the reason. With `to_show`, other storage
     errors are listed in the same way instead of raised, unless no directory can be read. Such a
-    catalog is only suitable for display.
+    catalog is only suitable for display. Only writers pass `fills_cache`.
     """
     names = storage.list_folders()
     folders = [BackupDir(storage, name) for name in names if is_backup_name(name)]
@@ -239,7 +242,7 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
             f"{storage.url}: cannot list the repository: it has {len(folders)} directories, and "
             f"the limit is {MAX_FOLDERS}. Specify the URL of a subdirectory"
         )
-    summaries = _Summaries(storage)
+    summaries = _Summaries(storage, fills_cache=fills_cache)
     backups = read_many(
         summaries.summarize_or_report if to_show else summaries.summarize_or_raise, folders
     )
@@ -254,6 +257,15 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
     )
 
 
+def clean_cache(storage: Storage) -> None:
+    """Make the repository's cache match its backups, after some have been deleted."""
+    with suppress(StorageError):  # The deletions have succeeded, and the next run tries again.
+        if CACHE_FOLDER in storage.list_folders():
+            backups = read_catalog(storage, fills_cache=True).backups
+            series = {each.facts.lists_folder for each in backups}
+            remove_unused(storage, [each.name for each in backups], series)
+
+
 def backup_folders(storage: Storage) -> list[str]:
     """Return the names of the repository's directories that are valid backup names."""
     return [name for name in storage.list_folders() if is_backup_name(name)]
@@ -262,8 +274,8 @@ def backup_folders(storage: Storage) -> list[str]:
 class _Summaries:
     """Summarizes backup directories and limits the total memory used by their text fields."""
 
-    def __init__(self, storage: Storage) -> None:
-        self._storage = storage
+    def __init__(self, storage: Storage, *, fills_cache: bool) -> None:
+        self._storage, self._fills_cache = storage, fills_cache
         self._bytes_left = MAX_TEXTS
         self._lock = threading.Lock()
         self.failures: dict[str, StorageError] = {}
@@ -271,7 +283,7 @@ class _Summaries:
     def summarize_or_raise(self, folder: BackupDir) -> BackupSummary:
         """Summarize a backup directory. Raise StorageError if the storage fails."""
         try:
-            summary = summarize(self._storage, folder)
+            summary = summarize(self._storage, folder, fills_cache=self._fills_cache)
         except DeniedError as e:
             self.failures[folder.name] = e
             denied = damaged(folder.name, str(e))

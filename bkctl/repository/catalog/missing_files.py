@@ -6,6 +6,7 @@ therefore counted and their sizes summed before a backup replaces others or is u
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterable
 from functools import partial
 
@@ -17,6 +18,22 @@ from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import Storage, read_many
 
 _SUFFIX = ".sst"
+
+
+class FileCheck:
+    """Checks the backups of a catalog for missing files, and lists each directory only once."""
+
+    def __init__(self, storage: Storage, catalog: Catalog) -> None:
+        self.storage, self.catalog = storage, catalog
+        self._checked = catalog
+        self._listed: set[str] = set()
+
+    def checked(self, backups: Iterable[BackupSummary]) -> Catalog:
+        """Check `backups`, and return the catalog with all damage that was found so far."""
+        new = [each for each in backups if each.name not in self._listed]
+        self._listed.update(each.name for each in new)
+        self._checked = with_file_check(self.storage, self._checked, new)
+        return self._checked
 
 
 def with_file_check(
@@ -51,15 +68,15 @@ def _describe_missing_files(storage: Storage, backup: BackupSummary) -> str:
     """
     facts = backup.facts
     backup_dir = open_backup(storage, backup.name)
-    files = backup_dir.list_files()
-    sizes = [info.size for info in files if info.name.endswith(_SUFFIX)]
+    files = partial(storage.list, backup_dir.object_name(""))
+    sizes = array("Q", (info.size for info in files() if info.name.endswith(_SUFFIX)))
     if len(sizes) > facts.files or sum(sizes) > facts.size:
         # Files of an interrupted run must not stand in for missing ones.
         try:
             named = {backup_dir.object_name(file.name) for file in backup_dir.read_meta().files}
         except CorruptionError as e:
             return str(e)
-        sizes = [info.size for info in files if info.name in named]
+        sizes = array("Q", (info.size for info in files() if info.name in named))
     if len(sizes) < facts.files:
         return f"{facts.files - len(sizes)} of its {facts.files} files are missing"
     if facts.files and sum(sizes) < facts.size:

@@ -8,7 +8,7 @@ The summary comes from three objects, each of which may be missing:
     backup.lock    records who started the run, when, and with which settings; without it, the
                    requested key range is taken from the report
 
-Pins and tags come from `tags.json`.
+Pins and tags come from `tags.json`. Large metadata is summarized once, in the repository's cache.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import contextlib
 import hashlib
 import re
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import lru_cache
 from typing import Any
@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from bkctl.codec.json_struct import decode
 from bkctl.codec.json_text import loads
 from bkctl.codec.tso import compose, physical_ms
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
@@ -46,12 +46,13 @@ from bkctl.repository.backupmeta.names import (
     PARTS_FOLDER,
     REPORT_NAME,
 )
+from bkctl.repository.catalog import cache
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding, backup_subject
 from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_range
 from bkctl.repository.catalog.meta_totals import MetaTotals
 from bkctl.repository.catalog.scope import BackupScope
 from bkctl.repository.locking.liveness import is_running
-from bkctl.storage.base import Storage
+from bkctl.storage.base import ObjectInfo, Storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 
 _LARGE_META = 1 << 20
@@ -180,6 +181,12 @@ class BackupFacts(Struct, frozen=True):
         return BackupScope(self.window, self.tables, self.br_tables)
 
     @property
+    def lists_folder(self) -> str:
+        """The cache directory with the key lists of this backup's series."""
+        ids = self.cluster_id or 0, self.store_id or 0
+        return cache.lists_folder(*ids, self.window, self.tables, self.key_check)
+
+    @property
     def has_plain_pairs(self) -> bool:
         """Whether the backup holds RawKV data without timestamps (API V1 or V1TTL).
 
@@ -218,6 +225,7 @@ class BackupSummary(Struct, frozen=True):
     - `marks`: the backup's pin and tags.
     - `is_running`: whether an unfinished backup is still being written; None if unknown.
     - `findings`: what checks have found in the backup, and no later check has cleared.
+    - `fingerprint`: the key of the backup's cache entries, or empty if it is not cached.
     """
 
     name: str
@@ -229,6 +237,7 @@ class BackupSummary(Struct, frozen=True):
     marks: Marks = NO_MARKS
     is_running: bool | None = None
     findings: tuple[OpenFinding, ...] = ()
+    fingerprint: bytes = b""
 
     @property
     def subject(self) -> str:
@@ -318,12 +327,47 @@ def damaged(name: str, remark: str) -> BackupSummary:
     return BackupSummary(name, BackupState.DAMAGED, remark, None, BackupFacts(), 0.0)
 
 
-def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
-    """Read a backup directory's metadata and return its summary.
+def summarize(
+    storage: Storage, backup_dir: BackupDir, *, fills_cache: bool = False
+) -> BackupSummary:
+    """Return the summary of a backup directory, from the cache or else from its metadata.
 
     Corruption is reported in the summary. Raise StorageError if the storage fails.
     """
     meta_info = storage.stat(backup_dir.object_name(META_NAME))
+    read_claim, key = lru_cache(backup_dir.read_claim), b""
+    with contextlib.suppress(CorruptionError):  # `_read_summary` reports it.
+        if meta_info is not None and settings_in(claimed := read_claim() or b""):
+            key = cache.fingerprint_of(backup_dir, meta_info, claimed)
+    name = cache.entry_name(backup_dir.name, "summary")
+    summary = cache.read_entry(storage, name, key, BackupSummary)
+    if summary is None:
+        summary = _read_summary(backup_dir, meta_info, read_claim)
+        # The tables of a backup that br took may be encrypted.
+        if summary.is_complete and summary.facts.br_tables is None:
+            summary = replace(summary, fingerprint=key)
+        if fills_cache:
+            cache.write_entry(storage, name, summary.fingerprint, summary)
+    if summary.state in (BackupState.UNFINISHED, BackupState.LOG):
+        return summary
+    try:
+        return replace(summary, marks=read_marks(storage, backup_dir))
+    except CorruptionError as e:
+        return replace(summary, marks=UNREADABLE, remark=summary.remark or str(e))
+
+
+def cache_summary(backup_dir: BackupDir) -> BackupSummary | None:
+    """Cache and return the summary of a backup that was just published, if the storage allows."""
+    with contextlib.suppress(StorageError):
+        return summarize(backup_dir.storage, backup_dir, fills_cache=True)
+    return None
+
+
+def _read_summary(
+    backup_dir: BackupDir, meta_info: ObjectInfo | None, read_claim: Callable[[], bytes | None]
+) -> BackupSummary:
+    """Read a backup's metadata, and return its summary without its pin and tags."""
+    storage = backup_dir.storage
     state, remark = BackupState.UNFINISHED, ""
     meta: MetaTotals | None = None
     if meta_info is not None:
@@ -342,7 +386,7 @@ def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
     claim: Claim | None = None
     report: Report | None = None
     try:
-        claim = parse_claim(claimed := backup_dir.read_claim())
+        claim = parse_claim(claimed := read_claim())
         report = backup_dir.read_report(figures_only=bool(claim and claim.mode))
     except CorruptionError as e:
         remark = remark or str(e)
@@ -357,18 +401,12 @@ def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
         remark = _why_unfinished(backup_dir, claim, report, remark)
     elif state is BackupState.COMPLETE:
         remark = remark or _completeness_remark(facts, report)
-    marks = NO_MARKS
-    if meta_info is not None:
-        try:
-            marks = read_marks(storage, backup_dir)
-        except CorruptionError as e:
-            marks, remark = UNREADABLE, remark or str(e)
     running = None
     if state is BackupState.UNFINISHED and claimed is not None and claim is not None:
         facts = _with_stored_files(facts, backup_dir)
         if not (claim.is_parted or claim.is_deleted):
             running = is_running(storage, claimed, claim.cluster_id, claim.store_id)
-    return BackupSummary(backup_dir.name, state, remark, claim, facts, created, marks, running)
+    return BackupSummary(backup_dir.name, state, remark, claim, facts, created, NO_MARKS, running)
 
 
 def _summarize_log(

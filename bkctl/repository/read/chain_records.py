@@ -129,6 +129,11 @@ class ChainRecords:
                 for file in level.run(first, end).files:
                     self._stored.check_hash(file.name)
 
+    def raw_range(self, lower: bytes, upper: bytes) -> KeyRange:
+        """Convert a range of data keys to raw user keys."""
+        start = self._raw_key(lower) if lower > DATA_PREFIX else b""
+        return KeyRange(start, b"" if upper >= DATA_END else self._raw_key(upper))
+
     def _pieces(self, lower: bytes, upper: bytes) -> Iterator[_Piece]:
         """Split a range of data keys into pieces that are each read from a fixed set of backups.
 
@@ -136,8 +141,8 @@ class ChainRecords:
         """
         if lower >= upper:
             return
-        start = self._raw_key(lower) if lower > DATA_PREFIX else b""
-        keys = KeyRange(start, b"" if upper >= DATA_END else self._raw_key(upper))
+        keys = self.raw_range(lower, upper)
+        start = keys.start_key
         within = [(level, level.usable.within(keys)) for level in self._levels_of(keys)]
         cuts = {each.start_key for _, own in within for each in own.ranges}
         cuts |= {each.end_key for _, own in within for each in own.ranges}
@@ -232,6 +237,9 @@ class _ChainTables(Tables):
 
     def runs(self, family: str, lower: bytes, upper: bytes) -> list[SortedRun]:
         return [run for level in self.levels if (run := level.run(lower, upper)).files]
+
+    def remote_runs(self) -> int:
+        return len(self.levels)
 
 
 class _FileLocation(Struct, frozen=True):

@@ -30,7 +30,7 @@ from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
 from bkctl.repository.backupmeta.names import META_NAME, PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords
-from bkctl.repository.catalog.listing import Catalog, read_catalog
+from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog
 from bkctl.repository.catalog.missing_files import with_file_check
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.retention.dropped_tables import DropHistory
@@ -317,6 +317,7 @@ def execute_plan(
     storage.discard_staging("")
     with suppress(DeniedError):
         CheckRecords(storage).remove_obsolete(set(storage.list_folders()))
+    clean_cache(storage)
     for decision in plan.decisions:
         if decision.backup.state is BackupState.LOG:
             continue  # TiKV is writing there.

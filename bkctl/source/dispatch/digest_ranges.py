@@ -8,6 +8,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from bkctl.keys import KeyRange
 from bkctl.regions.plan import BackupRange, to_encoded_range
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.source.dispatch.coalesce_ranges import JoinedRange
@@ -24,7 +25,8 @@ def cut_by_contents(
     for run in _group_adjacent(ranges):
         at: bytes | None = run[0].start_key
         end = run[-1].end_key
-        for content in contents[bisect_left(contents, run[0].start_key, key=_start_key) :]:
+        first = bisect_left(contents, run[0].start_key, key=_start_key)
+        for content in map(contents.__getitem__, range(first, len(contents))):
             keys = content.keys
             if end and (not keys.end_key or keys.end_key > end):
                 break
@@ -47,8 +49,39 @@ def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[ContentDigest]) ->
     ranges = list(ranges)
     encoded = [replace(each, keys=to_encoded_range(each.keys, is_raw=False)) for each in sums]
     found = [brange for brange in ranges if not brange.is_compared]
-    found += cut_by_contents((brange for brange in ranges if brange.is_compared), encoded)
+    for brange in cut_by_contents((brange for brange in ranges if brange.is_compared), encoded):
+        inner = [] if brange.content else list(_segments_within(brange, encoded))
+        found += cut_by_contents([brange], inner) if inner else [brange]
     return sorted(found, key=attrgetter("start_key"))
+
+
+def _segments_within(
+    brange: BackupRange, contents: Sequence[ContentDigest]
+) -> Iterator[ContentDigest]:
+    """Yield the base's digests for the segments in `brange`, which has part of a recorded range.
+
+    A Region that has split, and whose halves are read separately, thus loses only one segment.
+    """
+    # Imported here because it loads NumPy, which planning a full backup does not need.
+    from bkctl.mvcc.scan.changed_segments import decode_segments, encode_segments, with_ends
+
+    first = max(0, bisect_left(contents, brange.start_key, key=_start_key) - 1)
+    for content in map(contents.__getitem__, range(first, len(contents))):
+        whole = replace(brange, start_key=content.keys.start_key, end_key=content.keys.end_key)
+        if whole.data_start_key >= brange.data_end_key:
+            return
+        recorded = decode_segments(content.digest, whole.data_start_key, whole.data_end_key)
+        inside = [
+            (segment, end)
+            for segment, end in with_ends(recorded.segments, whole.data_end_key)
+            if brange.data_start_key <= segment.start and end <= brange.data_end_key
+        ]
+        if inside:
+            segments, ends = zip(*inside, strict=True)
+            keys = KeyRange(segments[0].start[1:], ends[-1][1:])
+            yield ContentDigest(
+                keys, encode_segments(replace(recorded, segments=segments), ends[-1])
+            )
 
 
 def _start_key(content: ContentDigest) -> bytes:
@@ -75,7 +108,7 @@ def _clip_ranges(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterat
     first = bisect_left(run, start, key=lambda brange: brange.start_key)
     if first == len(run) or run[first].start_key != start:
         first -= 1
-    for brange in run[first:]:
+    for brange in map(run.__getitem__, range(first, len(run))):
         if end and brange.start_key >= end:
             return
         is_cut = end and (not brange.end_key or brange.end_key > end)

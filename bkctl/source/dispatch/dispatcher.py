@@ -19,6 +19,7 @@ from bkctl.errors import (
     LowSpaceError,
     NoBaseError,
     ShortageError,
+    UnavailableBaseError,
     WorkerDiedError,
 )
 from bkctl.keys import KeySet
@@ -31,7 +32,7 @@ from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKey
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
 from bkctl.source.dispatch.executor import Workers
 from bkctl.source.dispatch.needed_files import NeededFiles
-from bkctl.source.results import RangeFailure, RunResult
+from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.worker.messages import (
     Omitted,
     RangeAdvanced,
@@ -143,14 +144,15 @@ class BackupRun:
         numbers: Iterator[int] | None = None,
         needed: NeededFiles | None = None,
         chain: Excerpts | None = None,
+        resolves_locks: bool = False,
     ) -> None:
         """Prepare to scan the key ranges that `progress` hands out, on the workers of `pool`.
 
-        `chain` finds each job's files in a backup chain. That is the chain to read if the scan has
-        no stores, and otherwise the base backups with which the stores are compared.
+        `chain` finds each job's files, if a backup chain is read instead of stores.
+        `resolves_locks` says that the cluster will be asked about the ranges that fail on locks.
         """
         self._pool, self._task, self._progress = pool, task, progress
-        self._needed, self._chain = needed, chain
+        self._needed, self._chain, self._resolves_locks = needed, chain, resolves_locks
         self._listener = listener
         self._batch_size = batch_size
         self._is_cancelled = is_cancelled
@@ -205,8 +207,7 @@ class BackupRun:
         """
         if self._chain is None:
             return ()
-        reading = (each for each in ranges if each.is_compared or self._task.chain is not None)
-        keys = KeySet.of(each.raw_keys for each in reading)
+        keys = KeySet.of(each.raw_keys for each in ranges)
         return tuple(map(self._chain.of, keys.ranges))
 
     def _handle(self, event: PoolEvent) -> None:
@@ -262,6 +263,7 @@ class BackupRun:
             self._result.unchanged.append(backup_range.raw_keys)
         if range_event.content:
             self._result.contents.append(ContentDigest(backup_range.raw_keys, range_event.content))
+        self._result.chain_reads += range_event.chain_reads
         self._result.decided_locks += range_event.decided_locks
         if range_event.omitted is not None:
             self._note_omitted(range_event.omitted, backup_range)
@@ -300,7 +302,12 @@ class BackupRun:
         is_host_lost: bool = False,
         host_error: type[BkctlError] | None = None,
     ) -> None:
-        members = members_of(self._open.pop(number).backup_range)
+        failed = self._open.pop(number).backup_range
+        members = members_of(failed)
+        # Ranges that share a digest are retried together, or they would be read from the chain.
+        stays_joined = kind == LOCKED and self._resolves_locks and failed.content
+        if kind == UnavailableBaseError.kind:
+            self._result.no_base, kind = message, NoBaseError.kind
         if kind == CorruptBaseError.kind:
             self._result.base_damage, kind = message, NoBaseError.kind
         if kind == NoBaseError.kind and len(members) == 1 and not self._loop.cancelled:
@@ -309,6 +316,7 @@ class BackupRun:
             return
         if (
             len(members) > 1
+            and not stays_joined
             and kind not in ("storage", LowSpaceError.kind)
             and not self._loop.cancelled
         ):

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from msgspec import Struct
 
-from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
-from bkctl.repository.catalog.loaded_chain import LoadedChain
 from bkctl.store.format.ingest_history import StoreMark
+
+if TYPE_CHECKING:
+    from bkctl.repository.read.base_chain import BaseChain
 
 
 class BaseBackup(Struct, frozen=True):
@@ -18,11 +22,9 @@ class BaseBackup(Struct, frozen=True):
     - `start_ts`: the base's end timestamp, at which the new backup starts.
     - `name`: the base's name, or empty if there is no base.
     - `note`: an explanation of the choice, for the user.
-    - `eligible_keys`: the keys whose changes can be found by commit timestamp. All other keys
-      must be compared with the base, and `comparison_reason` says why.
     - `covered_keys`: the user keys that the base contains.
     - `through`: for those keys, the timestamps up to which the base has no missing writes.
-    - `chain`: the metadata of the base and of the backups that it depends on.
+    - `chain`: the base and the backups that it depends on.
     - `sums`: digests of the data in the base's key ranges.
     - `contents`: the corresponding digests for RawKV data without timestamps.
     - `reached`: if there is no base, a timestamp that the cluster is known to have passed.
@@ -33,13 +35,11 @@ class BaseBackup(Struct, frozen=True):
     start_ts: int
     name: str
     note: str
-    eligible_keys: KeySet = ALL_KEYS
     covered_keys: KeySet = ALL_KEYS
     through: RecoveryPoints = NOT_COMPLETE
-    chain: LoadedChain | None = None
+    chain: BaseChain | None = None
     lineages: tuple[StoreLineage, ...] = ()
     sums: tuple[ContentDigest, ...] = ()
-    comparison_reason: str = ""
     contents: tuple[ContentDigest, ...] = ()
     reached: int = 0
     sha256: bytes = b""
@@ -51,16 +51,8 @@ class BaseBackup(Struct, frozen=True):
 
         It is None unless that backup read exactly one local store.
         """
-        stores = () if self.chain is None else self.chain.links[-1].lineages
+        stores = () if self.chain is None else self.chain.last.lineages
         return (stores[0].store_id, StoreMark.of(stores[0].lineage)) if len(stores) == 1 else None
-
-    @property
-    def unchecked(self) -> KeySet:
-        """The keys whose changes cannot be checked by comparing them with a base backup.
-
-        These are all keys if there is no base backup, and no keys otherwise.
-        """
-        return NO_KEYS if self.name else ALL_KEYS
 
 
 NO_BASE = BaseBackup(0, "", "")

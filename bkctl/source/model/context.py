@@ -61,6 +61,7 @@ class Reading(Struct, frozen=True, kw_only=True):
     - `base`: the earlier backup since which the changes are read, if any.
     - `reads_all`: whether the ranges that cannot have changed are read too.
     - `knows_gc`: whether the GC safe point is known not to have passed the end timestamp.
+    - `gc_safe_point`: the GC safe point at the first snapshots, if it is known.
     - `checks_start`: whether a retry fails if GC has passed the start, and there is no `base`.
     - `may_omit`: whether keys that turn out to be unreadable during the scan are omitted.
     - `keeps_files`: whether the snapshots are read at other keys after the planned ranges.
@@ -82,6 +83,7 @@ class Reading(Struct, frozen=True, kw_only=True):
     base: BaseBackup = NO_BASE
     reads_all: bool = False
     knows_gc: bool = False
+    gc_safe_point: int | None = None
     checks_start: bool = True
     may_omit: bool = False
     keeps_files: bool = False

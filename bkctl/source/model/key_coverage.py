@@ -5,7 +5,7 @@ Boundaries are combined in encoded form, which preserves their order, and decode
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -50,37 +50,20 @@ def compute_coverage(plan: Plan, asked: KeySet, start_ts: int, is_raw: bool) -> 
     return Cover(tuple(covered), tuple(_explain(plan, uncovered, is_raw)))
 
 
-def since_base(plan: Plan, in_base: KeySet, by_timestamp: KeySet, is_raw: bool) -> Plan:
+def since_base(plan: Plan, in_base: KeySet, is_raw: bool) -> Plan:
     """Split a plan's key ranges, and mark each with how an incremental backup must read it.
 
-    Keys outside `in_base` are backed up in full. For keys in `by_timestamp`, changes are found by
-    commit timestamp. All other keys are compared with the base backup.
-    """
-    plan = _marked(plan, in_base, is_raw, lambda brange: replace(brange, takes_all=True))
-    return _marked(
-        plan,
-        by_timestamp,
-        is_raw,
-        lambda brange: brange if brange.takes_all else replace(brange, is_compared=True),
-    )
-
-
-def _marked(
-    plan: Plan, keys: KeySet, is_raw: bool, mark: Callable[[BackupRange], BackupRange]
-) -> Plan:
-    """Return the plan with the function `mark` applied to every key range that is outside `keys`.
-
-    A range that is only partly outside `keys` is split first.
+    The keys `in_base` are compared with the base backup, and all others are backed up in full.
     """
     ranges: list[BackupRange] = []
-    encoded = _encoded(keys, is_raw)
+    encoded = _encoded(in_base, is_raw)
     for brange in plan.ranges:
         inside = encoded.within(brange.encoded_keys)
         parts = [(each, False) for each in inside.ranges]
         parts += [(each, True) for each in (KeySet.of([brange.encoded_keys]) - inside).ranges]
         for each, is_outside in sorted(parts, key=lambda part: part[0].start_key):
             part = replace(brange, start_key=each.start_key, end_key=each.end_key)
-            ranges.append(mark(part) if is_outside else part)
+            ranges.append(replace(part, takes_all=is_outside, is_compared=not is_outside))
     return replace(plan, ranges=tuple(ranges))
 
 

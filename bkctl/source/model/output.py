@@ -35,6 +35,7 @@ class ScanOutput(Struct, frozen=True):
     - `records`: the subdirectory for checkpoints.
     - `rate_limit`: limits writes, in bytes per second across all workers.
     - `by_table`: whether each SST file holds the rows or one index of one table.
+    - `lists_folder`: where a backup of stores keeps the key lists for the next one.
     - `consumer`: receives the data. Without one, the workers write the SST files of a backup.
     """
 
@@ -47,6 +48,7 @@ class ScanOutput(Struct, frozen=True):
     rate_limit: int | None = None
     by_table: bool = False
     consumer: Consumer | None = None
+    lists_folder: str = ""
 
     def task(self, scope: Scope, staging: Path, limit_dir: Path) -> ScanTask:
         """Return the settings with which workers scan the time range of `scope` into this output.
@@ -72,6 +74,7 @@ class ScanOutput(Struct, frozen=True):
             records=self.records,
             by_table=self.by_table,
             consumer=self.consumer,
+            lists_folder=self.lists_folder,
             writes_checkpoints=self.consumer is None or self.consumer.is_resumable,
         )
 

@@ -13,6 +13,7 @@ from bkctl.regions.region_map import RegionMap, SkippedRegion
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.checks import OpenFinding
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE
+from bkctl.source.gc_hold import HELD_SECONDS
 from bkctl.source.locks import OnlineCluster, Timeout
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.scope import Scope
@@ -98,6 +99,11 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     jobs: int = 1
     piece_size: int = MIN_PIECE_SIZE
     batch_size: int | None = None
+
+    @property
+    def holds_gc_afterwards(self) -> bool:
+        """Whether `--gc-ttl` is meant to hold GC until the next backup."""
+        return self.gc_hold is not None and self.gc_hold.seconds > HELD_SECONDS
 
     @property
     def skips_damaged(self) -> bool:

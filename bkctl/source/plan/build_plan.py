@@ -101,7 +101,7 @@ def plan_regions(
 def plan_reads(job: Reading, found: CheckedPlan, lost: Sequence[UncoveredKeys] = ()) -> ReadPlan:
     """Determine which key ranges and SST files the backup must read from each store.
 
-    An incremental backup skips the ranges that cannot have changed since the base backup.
+    An incremental backup without a base skips the ranges that have no commit in its time range.
 
     - `found`: the planned key ranges. Those that were found unsafe to read become failures.
     - `lost`: the keys to skip because corruption has made them unreadable.
@@ -135,18 +135,11 @@ def plan_reads(job: Reading, found: CheckedPlan, lost: Sequence[UncoveredKeys] =
         in_base, check = base.covered_keys, job.request.replicas
         if check is not None:  # The chain may have been read from the replica that differs.
             in_base -= check.differing_keys
-        plan = since_base(plan, in_base, base.eligible_keys, scope.has_plain_keys)
+        plan = since_base(plan, in_base, scope.has_plain_keys)
         if full_count := sum(brange.takes_all for brange in plan.ranges):
             notes.append(
                 f"{full_count} ranges are backed up in full, because base backup {base.name} "
                 "does not cover them"
-            )
-        compared = sum(brange.is_compared for brange in plan.ranges)
-        if compared and base.comparison_reason:
-            subject = "1 range is" if compared == 1 else f"{compared} ranges are"
-            notes.append(
-                f"{subject} compared with {base.name} (the base backup) to find the "
-                f"changes, as {base.comparison_reason}"
             )
     lost_keys = disjoint_lost_keys(lost, asked)
     if unreadable := KeySet.of(each.keys for each in lost_keys if each.region_id):
@@ -210,7 +203,7 @@ def plan_store_reads(plan: Plan, job: Reading) -> tuple[Plan, tuple[StoreReads, 
     """
     scope, stores = job.scope, job.stores
     families = (scope.family,) if scope.is_raw else ("write", "default")
-    skips_unchanged = scope.kind == "incr" and not job.reads_all and not scope.is_raw
+    skips_unchanged = scope.kind == "incr" and not (job.reads_all or scope.is_raw or job.base.name)
     parts: list[Plan] = []
     reads: list[StoreReads] = []
     for source, own in zip(

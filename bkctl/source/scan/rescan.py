@@ -15,12 +15,14 @@ from msgspec import Struct, structs
 from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError, UsageError
-from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.regions.check import EPOCH_NOT_MATCH, NOT_LEADER
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import (
+    group_by_store,
     span_of,
 )
+from bkctl.source.dispatch.digest_ranges import cut_by_sums
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.plan.build_plan import plan_reads
@@ -86,14 +88,8 @@ class Rescan(Struct):
                 return RunResult(failures=[RangeFailure(each, "other", str(e)) for each in ranges])
             if job.split_factor:
                 require_gc_held(job, opened.stores)
-            # Only the first snapshots were checked for changes that timestamps do not show.
-            base = (
-                replace(job.base, eligible_keys=NO_KEYS)
-                if job.base.name and not job.scope.has_plain_keys
-                else job.base
-            )
             store_id = job.store_id or opened.stores.ident.store_id
-            job = replace(job, stores=opened.stores, store_id=store_id, reads_all=True, base=base)
+            job = replace(job, stores=opened.stores, store_id=store_id, reads_all=True)
             read = plan_reads(job, found)
             read = refuse_lost_quorums(read, self.minority)
             usable = read.ranges
@@ -113,6 +109,9 @@ class Rescan(Struct):
                     task,
                     self.context,
                 )
+            elif job.base.sums:
+                by_store = group_by_store(sorted(parts, key=span_of), len(views))
+                parts = [each for own in by_store for each in cut_by_sums(own, job.base.sums)]
             task = prepare_lock_resolution(job, task, parts, self.context, read)
             again = partial(scan_once, job, task, context=self.context)
             result = again(parts, size_of=size_estimator(read) if job.split_factor else None)
@@ -159,6 +158,7 @@ def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[Backup
                 start_key=next_key,
                 end_key=piece_end,
                 takes_all=brange.takes_all,
+                is_compared=planned.is_compared and not brange.takes_all,
                 as_of=brange.as_of,
             )
         )

@@ -15,7 +15,6 @@ from bkctl.raft.regions import ClusterRegions
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.source.dispatch.coalesce_ranges import members_of
 from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares
 from bkctl.source.dispatch.needed_files import NeededFiles
@@ -38,10 +37,24 @@ def build_task(job: Reading, read: ReadPlan, output: ScanOutput, staging: Path) 
         decides_locks=request.resolve_locks,
         api_version=stores.ident.api_version,
         staging_cipher=_staging_cipher(job.stores, output),
+        base=() if job.base.chain is None else job.base.chain.backups,
+        oldest_history_ts=_oldest_history_ts(job),
         base_mark=job.base.mark,
         has_free_core=request.jobs < cores(),
         bypassed=bypassed_transactions(job),
     )
+
+
+def _oldest_history_ts(job: Reading) -> int:
+    """Estimate the GC safe point at the next backup; return 0 if GC will pass this backup."""
+    request, scope = job.request, job.scope
+    if request.holds_gc_afterwards:
+        return scope.end_ts
+    point = job.gc_safe_point
+    if point is None or point > scope.start_ts:
+        return 0
+    # The GC life time spans the time between backups. Allow for one backup that is left out.
+    return min(scope.end_ts, point + 2 * (scope.end_ts - scope.start_ts))
 
 
 def bypassed_transactions(job: Reading) -> tuple[int, ...]:
@@ -149,7 +162,7 @@ def scan_once(
             is_cancelled=context.is_cancelled,
             numbers=context.numbers,
             needed=needed,
-            chain=None if job.base.chain is None else Excerpts(job.base.chain, task.cipher),
+            resolves_locks=job.request.resolve_locks and job.request.cluster is not None,
         ).run()
     finally:
         context.listener.finished()

@@ -25,7 +25,6 @@ from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.source.worker.chain_view import ChainView
 from bkctl.source.worker.key_routes import Routes
 from bkctl.source.worker.messages import (
@@ -38,7 +37,7 @@ from bkctl.source.worker.messages import (
     ScanTask,
     StorageUsed,
 )
-from bkctl.source.worker.txn_range import Advance, BaseChain, Ranges
+from bkctl.source.worker.txn_range import Advance, BaseReader, Ranges
 from bkctl.source.worker.uploader import Outcome, PendingFile, PendingRanges, Saver
 from bkctl.storage.base import Storage
 from bkctl.storage.metrics import Metrics
@@ -67,7 +66,7 @@ class _Opened:
         self._storage: Storage | None = None
         self._saver: Saver | None = None
         self._deciding: dict[int, Database] = {}
-        self._base: BaseChain | None = None
+        self._base: BaseReader | None = None
         self._routes: Routes | None = None
         self.storage_metrics = Metrics()
         self.lock_counts = LockCounts()
@@ -79,7 +78,7 @@ class _Opened:
             self._saver = Saver(
                 self._storage, task.name, writer_bucket(task.storage), task.staging_cipher
             )
-            self._task, self._base = task, BaseChain(self._storage, task)
+            self._task, self._base = task, BaseReader(self._storage, task)
         if view not in self._databases:
             # Ranges arrive sorted by store, so earlier snapshots are rarely needed again.
             while len(self._databases) >= _MAX_VIEWS:
@@ -89,14 +88,9 @@ class _Opened:
             )
         return self._databases[view], self._storage, self._saver
 
-    def base(self, excerpts: Sequence[ChainExcerpt]) -> BaseChain:
-        """Return a reader of the base backups, with which an incremental backup compares data.
-
-        `excerpts` list the backup files that the current job needs. Call this only after the `get`
-        method has opened the stores for the current backup.
-        """
+    def base(self) -> BaseReader:
+        """Return the reader of the base backups; `get` must have been called for this backup."""
         assert self._base is not None
-        self._base.excerpts = excerpts
         return self._base
 
     def decider(self, task: ScanTask) -> LockDecider | None:
@@ -254,7 +248,7 @@ class JobRun:
     def __init__(self, job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
         self.task = job.task
         self._numbered, self._excerpts = job.ranges, job.excerpts
-        self._ranges = Ranges(job.task, job.ranges, partial(_opened.base, job.excerpts))
+        self._ranges = Ranges(job.task, job.ranges, _opened.base)
         self._decided = None if job.decided is None else DecidedLocks(job.decided)
         self._emit = emit
         self._cancelled = cancelled
@@ -339,6 +333,7 @@ class JobRun:
                 content=self._ranges.content,
                 summarized=self._ranges.summarized,
                 omitted=self._ranges.omitted,
+                chain_reads=self._ranges.chain_reads,
             )
             self._scanned.append(_Scanned(brange, files, done, self._ranges.newest_ts, *seconds))
             if len(self._scanned) >= _SHARED_RANGES or scanned - self._since >= _REPORT_SECONDS:

@@ -19,12 +19,14 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.mvcc.entries.entry_batch import EntryBatch
     from bkctl.mvcc.format.lock import BlockingLock, DecidedLock, UnreadableStatus
+    from bkctl.mvcc.scan.changed_scan import ChainRead
     from bkctl.mvcc.scan.default_cf_values import LongValues
     from bkctl.mvcc.scan.raw_scan import RawLayout
     from bkctl.process.events import OperationCounts, PhaseSeconds
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.backupmeta.meta import BackupFile
     from bkctl.repository.read.chain_excerpt import ChainExcerpt
+    from bkctl.repository.read.file_index import BackupRef
     from bkctl.source.worker.uploader import PendingFile, Saver
     from bkctl.sst.write.writer import SstFormat
     from bkctl.storage.url import StorageSpec
@@ -152,6 +154,9 @@ class ScanTask(Struct, frozen=True):
     - `writer`: a number in file names that keeps those of different machines distinct.
     - `by_table`: whether each file holds the rows or one index of one table, as br requires.
     - `hidden`: a file of keys to skip (`bkctl.store.scan.excluded_keys`).
+    - `base`: the backups with which the stores are compared, oldest first.
+    - `lists_folder`: the directory for key lists; without one, no state of SST files is recorded.
+    - `oldest_history_ts`: see `bkctl.mvcc.scan.changed_scan.Recorder`.
     - `base_mark`: if the base backup read one local store, its ID and its position then.
     - `has_free_core`: whether there are fewer workers than CPU cores.
     - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
@@ -181,6 +186,9 @@ class ScanTask(Struct, frozen=True):
     writer: int = 0
     by_table: bool = False
     hidden: Path | None = None
+    base: tuple[BackupRef, ...] = ()
+    lists_folder: str = ""
+    oldest_history_ts: int = 0
     base_mark: tuple[int, StoreMark] | None = None
     has_free_core: bool = True
     bypassed: tuple[int, ...] = ()
@@ -213,7 +221,7 @@ class ScanTask(Struct, frozen=True):
     @property
     def records_files(self) -> bool:
         """Whether to record the state of each range's SST files, for use by later backups."""
-        return self.chain is None
+        return bool(self.lists_folder)
 
     @property
     def reused_codec(self) -> str:
@@ -247,7 +255,7 @@ class RangeJob(Struct, frozen=True):
     """A batch of key ranges for one worker to back up, each with a number unique in the run.
 
     `decided` are the transaction locks in these ranges that were resolved in advance, or None.
-    `excerpts` have the files of the chain that the ranges are read from, or are compared with.
+    `excerpts` have the files of the chain that the ranges are read from.
     """
 
     task: ScanTask
@@ -288,6 +296,7 @@ class RangeDone(Struct, frozen=True):
     `files` is empty if the range has no visible data, or if it is unchanged since the base backup.
     `content` describes the range for the next backup (`bkctl.mvcc.scan.changed_segments`), or is
     empty. `summarized` are the records and bytes that were read for a summary instead of files.
+    `chain_reads` has the reason for each segment that was compared with the base backups.
     """
 
     number: int
@@ -298,6 +307,7 @@ class RangeDone(Struct, frozen=True):
     content: bytes = b""
     omitted: Omitted | None = None
     summarized: tuple[int, int] = (0, 0)
+    chain_reads: tuple[ChainRead, ...] = ()
 
 
 class RangeFailed(Struct, frozen=True):

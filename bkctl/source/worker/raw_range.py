@@ -17,7 +17,7 @@ from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.mvcc.scan.changed_scan import ChangedRawScanner
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.read.chain_records import ChainRecords
+from bkctl.repository.read.chain_records import ChainScan
 from bkctl.source.worker.messages import ScanTask
 from bkctl.source.worker.sst_pair_writer import RawWriter
 from bkctl.source.worker.uploader import PendingFile, Saver
@@ -50,12 +50,12 @@ def backup_raw(
     database: Database,
     saver: Saver,
     advance: Advance,
-    open_base: Callable[[], ChainRecords],
+    scan_base: Callable[[str, bytes, bytes], ChainScan],
 ) -> tuple[list[PendingFile], int]:
     """Back up a RawKV key range, and return its SST files and the newest timestamp seen.
 
     The files cover the range without gaps; an empty range has none. The timestamp is 0 for data
-    without timestamps. `open_base` returns the base backup's records for comparison. `advance` is a
+    without timestamps. `scan_base` returns the base backup's records for comparison. `advance` is a
     progress callback, which raises to cancel the scan.
 
     Raise CorruptionError, StorageError, or any error of `advance`.
@@ -63,7 +63,7 @@ def backup_raw(
     scanner: RawScanner | ChangedRawScanner = _scanner(task, brange, database)
     if brange.is_compared:
         bounds = brange.data_start_key, brange.data_end_key
-        base = open_base().scan(*bounds)
+        base = scan_base(task.family, *bounds)
         scanner = ChangedRawScanner(database, task.family, *bounds, task.raw_layout, base)
     is_plain = has_plain_keys(task.is_raw, task.api_version)
     limit = min(PLAIN_FILE_SIZE, task.sst.max_size) if is_plain else None

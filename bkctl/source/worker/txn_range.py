@@ -10,19 +10,30 @@ output is split at the range boundaries:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
-from bkctl.errors import BkctlError, CancelledError, LowSpaceError
+from bkctl.errors import (
+    BkctlError,
+    CancelledError,
+    CorruptionError,
+    LowSpaceError,
+    StorageError,
+    unreadable_base,
+)
+from bkctl.keys import KeySet
 from bkctl.mvcc.check.value_sieve import ValueSieve
 from bkctl.mvcc.entries.key_digest import SegmentBudget, SegmentSums
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.mvcc.scan.changed_scan import ChangedScanner, EarlierBackups, Recorder
+from bkctl.mvcc.scan.changed_scan import ChainRead, ChangedScanner, EarlierBackups, Recorder
 from bkctl.mvcc.scan.changed_segments import Segment, Segments, decode_segments, encode_segments
 from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
+from bkctl.process import heartbeat
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
-from bkctl.repository.read.chain_records import ChainRecords
+from bkctl.repository.read.chain_records import ChainRecords, ChainScan
+from bkctl.repository.read.file_index import ChainFiles
 from bkctl.source.consumer import (
     AllVersionsConsumer,
     RangeOutput,
@@ -32,6 +43,7 @@ from bkctl.source.consumer import (
 )
 from bkctl.source.worker import raw_range as raw_ranges
 from bkctl.source.worker.file_rotation import RangeFiles
+from bkctl.source.worker.key_lists import StoredKeyLists
 from bkctl.source.worker.messages import Omitted, ScanTask
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.storage.base import Storage
@@ -47,31 +59,35 @@ raises to cancel.
 """
 
 
-class BaseChain:
-    """The earlier backups with which a worker compares key ranges during an incremental backup.
-
-    Only the backup files listed in `excerpts` can be read. Each job sets its own list.
-    """
+class BaseReader:
+    """Reads the earlier backups with which a worker compares key ranges."""
 
     def __init__(self, storage: Storage, task: ScanTask) -> None:
         self._storage, self._task = storage, task
+        self._files = ChainFiles(storage, task.base)
         self._records: dict[str, ChainRecords] = {}
-        self.excerpts: Sequence[ChainExcerpt] = ()
         self.chain = EarlierBackups(
-            task.start_ts,
-            lambda lower, upper: self.records().scan(lower, upper),
-            lambda lower, upper: self.records("default").scan(lower, upper),
+            task.start_ts, partial(self.scan, "write"), partial(self.scan, "default")
         )
 
-    def records(self, family: str = "write") -> ChainRecords:
-        """Return a reader for a column family of the chain; RawKV data has only one."""
+    def scan(self, family: str, lower: bytes, upper: bytes) -> ChainScan:
+        """Start a scan of data keys in a column family of the chain, which ends its previous scan.
+
+        Raise NoBaseError if the chain's files cannot be looked up.
+        """
         task = self._task
-        family = task.family if task.is_raw else family
         if family not in self._records:
             is_plain = has_plain_keys(task.is_raw, task.api_version)
             self._records[family] = ChainRecords(self._storage, family, is_plain=is_plain)
-        self._records[family].select(self.excerpts)
-        return self._records[family]
+        records = self._records[family]
+        keys = records.raw_range(lower, upper)
+        try:
+            with heartbeat.waiting():
+                layers = tuple(self._files.newest_first(KeySet.of([keys]), family))
+        except (CorruptionError, StorageError) as e:
+            raise unreadable_base(e) from None
+        records.select([ChainExcerpt(keys, layers[::-1], task.cipher)])
+        return records.scan(lower, upper)
 
     def mark(self, earlier: Segments, store_id: int) -> StoreMark | None:
         """Return a store's MANIFEST position at the time when the base backup read a key range.
@@ -101,7 +117,7 @@ class Ranges:
         self,
         task: ScanTask,
         numbered: Sequence[tuple[int, BackupRange]],
-        open_base: Callable[[], BaseChain],
+        open_base: Callable[[], BaseReader],
     ) -> None:
         """Store the job's ranges; `open_base` returns the base backups to compare them with."""
         self._task, self._open_base = task, open_base
@@ -116,6 +132,8 @@ class Ranges:
         """The last range's encoded segments or its summary, or empty if it has neither."""
         self.summarized = 0, 0
         """The records and uncompressed bytes that the last range's `RangeSummary` has read."""
+        self.chain_reads: tuple[ChainRead, ...] = ()
+        """The reason for each segment of the last range that was compared with the chain."""
         self.omitted: Omitted | None = None
         """The keys of the last range whose values cannot be read, if the task omits such keys."""
 
@@ -151,7 +169,7 @@ class Ranges:
             if consumer is not None:
                 return consumer.write_raw(scan)
             pending, newest_ts = raw_ranges.backup_raw(
-                task, brange, database, saver, advance, self._open_base().records
+                task, brange, database, saver, advance, self._open_base().scan
             )
             self.newest_ts = max(self.newest_ts, newest_ts)
             return pending
@@ -167,11 +185,20 @@ class Ranges:
         # The report is not encrypted, and would reveal the segments' first keys.
         limit = _SEGMENTS_PER_RANGE if task.cipher is None else 1
         budget = SegmentBudget(task.most_segments, limit)
-        recorder = Recorder(database, task.end_ts, task.content_key, budget, task.records_files)
+        lists = StoredKeyLists(task, saver)
+        recorder = Recorder(
+            database,
+            task.end_ts,
+            task.content_key,
+            budget,
+            task.records_files,
+            lists,
+            task.oldest_history_ts,
+        )
         if self._shared is not None:
             files = _open_output(scan)
             try:
-                return self._fill(files, self._shared, brange, recorder, advance)
+                return self._fill(files, self._shared, brange, recorder, advance) + lists.flush()
             except CancelledError:
                 raise
             except BkctlError:
@@ -181,6 +208,7 @@ class Ranges:
         if brange.is_compared:
             bounds = brange.data_start_key, brange.data_end_key
             base, earlier = self._open_base(), decode_segments(brange.content, *bounds)
+            base.close()  # The previous range's files would only take up memory.
             scanner: EntryScanner = ChangedScanner(
                 recorder,
                 base.chain,
@@ -197,7 +225,7 @@ class Ranges:
         if task.most_omitted:
             scanner.sieve = sieve = ValueSieve(database, brange.data_end_key, task.most_omitted)
         files = _open_output(scan)
-        pending = self._fill(files, scanner, brange, recorder, advance)
+        pending = self._fill(files, scanner, brange, recorder, advance) + lists.flush()
         if sieve is not None:
             self.omitted = Omitted(tuple(sieve.lost), sieve.rest, sieve.rest_count)
             # The state of the files would let a later backup take the omitted keys for unchanged.
@@ -223,7 +251,7 @@ class Ranges:
         advance: Advance,
     ) -> list[PendingFile]:
         """Write the scanner's entries for one range to `files`, and return the saved files."""
-        self.content = b""
+        self.content, self.chain_reads = b"", ()
         scans_all_keys = self._task.sums_keys and (not self._task.start_ts or brange.takes_all)
         visible_keys = SegmentSums(recorder.secret, brange.data_start_key, recorder.budget)
         try:
@@ -236,6 +264,7 @@ class Ranges:
                 del batch
             if isinstance(scanner, ChangedScanner):
                 self._note_segments(brange, scanner.segments, recorder)
+                self.chain_reads = tuple(scanner.chain_reads)
             elif scans_all_keys:
                 segments = recorder.describe(visible_keys, brange.data_end_key, scanner.picker)
                 self._note_segments(brange, segments, recorder)

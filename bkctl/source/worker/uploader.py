@@ -26,6 +26,7 @@ from bkctl.errors import BkctlError
 from bkctl.process import heartbeat
 from bkctl.process.threads import Threads
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.cache import write_object
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import TokenBucket
@@ -94,7 +95,7 @@ class Saver:
         - `staging_cipher`: if set, local files are encrypted with this cipher, and are decrypted
           when they are saved.
         """
-        self._storage, self._staging_cipher = storage, staging_cipher
+        self.storage, self._staging_cipher = storage, staging_cipher
         self._folder = folder
         self._bucket = bucket
         self._threads = Threads(THREADS, thread_name_prefix="saver")
@@ -125,6 +126,16 @@ class Saver:
             return self._keep(sst, describe)
         return self._submit(self._save, sst, describe)
 
+    def save_cached(self, name: str, data: bytes) -> PendingFile:
+        """Write an object of the repository's cache in the background; a failure is no error."""
+
+        def write() -> Saved:
+            started_at = time.monotonic()
+            write_object(self.storage, name, data)
+            return Saved((), time.monotonic() - started_at)
+
+        return self._submit(write)
+
     def _submit(self, call: Callable[..., _T], *arguments: Any) -> Future[_T]:
         while not self._in_flight.acquire(timeout=heartbeat.BEAT_SECONDS):
             heartbeat.beat()
@@ -153,10 +164,10 @@ class Saver:
             # A local storage syncs the file itself, and an upload needs no sync.
             finished = sst.finish(sync=False)
             file = describe(finished)
-            if self._staging_cipher is not None and not self._storage.discards:
+            if self._staging_cipher is not None and not self.storage.discards:
                 file = self._save_decrypted(file, finished, self._staging_cipher)
             else:
-                self._storage.save_files(self._folder, {file.name: finished.path})
+                self.storage.save_files(self._folder, {file.name: finished.path})
         except BaseException:
             sst.abandon()
             raise
@@ -169,7 +180,7 @@ class Saver:
         from bkctl.source.worker.decrypted_file import DecryptedBackupFile
 
         with DecryptedBackupFile(staged, staging_cipher) as plain:
-            self._storage.save_files(self._folder, {file.name: plain.path})
+            self.storage.save_files(self._folder, {file.name: plain.path})
             staged.path.unlink()
             return structs.replace(file, sha256=plain.sha256, cipher_iv=b"")
 
@@ -204,7 +215,7 @@ class Saver:
         started_at = time.monotonic()
         paths = {file.name: each.path for each in kept for file in each.saved.files}
         try:
-            self._storage.save_files(self._folder, paths)
+            self.storage.save_files(self._folder, paths)
         except (BkctlError, OSError, MemoryError) as e:
             for each in kept:
                 each.path.unlink(missing_ok=True)
@@ -224,7 +235,7 @@ class Saver:
                 continue
             with suppress(BkctlError, OSError, MemoryError):  # unsaved, or left unreferenced
                 for file in heartbeat.result_of(pending).files:
-                    self._storage.delete(f"{self._folder}/{file.name}")
+                    self.storage.delete(f"{self._folder}/{file.name}")
 
     def close(self) -> None:
         """Wait for the running uploads, cancel the queued ones, and stop the threads."""

@@ -120,6 +120,9 @@ class CachedReader:
         end = offset + length
         if offset >= self._tail_start:
             return self._tail[offset - self._tail_start : end - self._tail_start]
+        if self._tail and end > self._tail_start and not ahead_to:
+            head = self.read(offset, self._tail_start - offset)
+            return head + self._tail[: end - self._tail_start]
         kept = offset - self._ahead_start
         if kept < 0 or end > self._ahead_start + len(self._ahead):
             wanted = max(length, min(self.AHEAD, ahead_to - offset))

@@ -14,6 +14,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from hashlib import blake2b
+from operator import attrgetter
 from pathlib import Path
 
 from msgspec import Struct
@@ -21,7 +22,7 @@ from msgspec import Struct
 from bkctl.codec.log import read_blocks
 from bkctl.sst.format.file_reader import CachedReader
 from bkctl.sst.format.footer import BlockHandle
-from bkctl.sst.format.properties import EXTERNAL_VERSION
+from bkctl.sst.format.properties import EXTERNAL_VERSION, TableProperties
 from bkctl.sst.read.reader import RANGE_DELETIONS, FileReader, SstReader
 from bkctl.store.datadir.snapshot_files import SnapshotFiles, own_manifest
 from bkctl.store.format.manifest import LiveFile, ManifestState, read_manifest
@@ -68,6 +69,11 @@ class SstTable:
     def codec(self) -> str:
         """RocksDB's name of the codec that compresses the file's blocks."""
         return self._sst.properties.compression_name
+
+    @property
+    def properties(self) -> TableProperties:
+        """The file's table properties."""
+        return self._sst.properties
 
     def __len__(self) -> int:
         return len(self._separators)
@@ -232,6 +238,7 @@ class Tables:
         self._snapshot_files = files
         self._state: ManifestState | None = None
         self._files: dict[str, list[LiveFile]] | None = None
+        self._levels: dict[str, dict[int, list[LiveFile]]] = {}
         self._open: OrderedDict[str, SstTable] = OrderedDict()
         self._with_tails: deque[SstTable] = deque()
         # The total number of blocks in the indexes of the open files.
@@ -270,15 +277,24 @@ class Tables:
 
         Each level is one run, except level 0, which may need several.
         """
-        levels: dict[int, list[LiveFile]] = {}
-        for file in self.files().get(family, []):
-            if file.smallest_key < upper and file.largest_key >= lower:
+        if family not in self._levels:
+            levels: dict[int, list[LiveFile]] = {0: []}
+            ordered = attrgetter("level", "smallest_key", "largest_key")
+            for file in sorted(self.files().get(family, []), key=ordered):
                 levels.setdefault(file.level, []).append(file)
-        runs = _group_into_runs(levels.pop(0, []))
-        for level in levels.values():
-            level.sort(key=lambda file: (file.smallest_key, file.largest_key))
-            runs.append(SortedRun(tuple(level)))
+            self._levels[family] = levels
+        top, *sorted_levels = self._levels[family].values()
+        runs = _group_into_runs(e for e in top if e.smallest_key < upper and e.largest_key >= lower)
+        for files in sorted_levels:
+            first = bisect_left(files, lower, key=attrgetter("largest_key"))
+            stop = bisect_left(files, upper, key=attrgetter("smallest_key"))
+            if first < stop:
+                runs.append(SortedRun(tuple(files[first:stop])))
         return runs
+
+    def remote_runs(self) -> int:
+        """Return how many runs are being downloaded, whose files keep their last bytes cached."""
+        return 0
 
     def open(self, file: LiveFile) -> SstTable:
         """Return a cached reader for an SST file; a later call may evict and close the reader."""
@@ -287,11 +303,11 @@ class Tables:
         if table is None:
             table = SstTable(self.view().open(name), file)
             self._open[name] = table
-            if file.size > CachedReader.TAIL:
+            if file.size > CachedReader.TAIL and not self.remote_runs():
                 table.forget_tail()
             else:
                 self._with_tails.append(table)
-            if len(self._with_tails) > _WITH_TAILS:
+            if len(self._with_tails) > _WITH_TAILS + self.remote_runs():
                 self._with_tails.popleft().forget_tail()
             self._blocks += len(table)
             while len(self._open) > 1 and (

@@ -15,13 +15,17 @@ from bkctl.verify.files.metadata import check_metadata
 
 
 def load_checked_chain(
-    storage: Storage, backups: Sequence[BackupSummary], *, verify: bool = True
+    storage: Storage,
+    backups: Sequence[BackupSummary],
+    *,
+    verify: bool = True,
+    with_contents: bool = False,
 ) -> tuple[LoadedChain, list[Finding]]:
     """Load the metadata of a backup chain, collecting problems instead of raising them.
 
     Return the backups whose metadata is readable, and the problems found in all backups. With
     `verify`, the metadata's consistency and the SST file sizes are checked too; otherwise only
-    unreadable metadata is detected.
+    unreadable metadata is detected. `with_contents` keeps the digests of the last backup.
     """
     findings: dict[str, list[Finding]] = {}
 
@@ -29,7 +33,7 @@ def load_checked_chain(
         loaded, findings[backup_dir.name] = (_check if verify else _read)(backup_dir)
         return loaded
 
-    chain = load_chain(storage, backups, load)
+    chain = load_chain(storage, backups, load, with_contents=with_contents)
     return chain, [
         Finding(f"{backup.name}/{finding.file}", finding.offset, finding.what)
         for backup in backups

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup import pipeline as taking
 from bkctl.codec.cipher import Cipher
 from examples.tikv_store import TikvStore
 from tests.support.backup_schedule import at, by_timestamps, chain_shows, store_shows
@@ -84,7 +83,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
 
     A comparison with the base backup would find its missing keys, and hide a wrong choice of base.
     """
-    monkeypatch.setattr(taking, "find_timestamp_eligible_keys", by_timestamps)
+    monkeypatch.setattr("bkctl.source.plan.build_plan.since_base", by_timestamps)
     return Site(tmp_path)
 
 

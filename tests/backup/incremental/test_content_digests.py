@@ -11,6 +11,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.keys import KeyRange
 from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.scan.changed_segments import Segment, Segments, decode_segments, encode_segments
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
@@ -67,3 +68,12 @@ def test_compared_ranges_are_split_to_match_the_base_digests(
 def cells_of(brange: BackupRange) -> range:
     bounds = [key and encode(key) for key in KEYS]
     return range(bounds.index(brange.start_key), bounds.index(brange.end_key, 1))
+
+
+def test_part_of_a_recorded_range_keeps_the_digests_of_its_whole_segments():
+    starts = [b"z", *(b"z" + encode(KEYS[cell]) for cell in (2, 4, 5))]
+    segments = tuple(Segment(start, sum_of(range(n, n + 1))) for n, start in enumerate(starts))
+    sums = [ContentDigest(KeyRange(b"", b""), encode_segments(Segments(7, segments), b"{"))]
+    edge, rest = cut_by_sums([range_of((3, CELLS), is_compared=True)], sums)
+    assert (cells_of(edge), edge.content, cells_of(rest)) == (range(3, 4), b"", range(4, CELLS))
+    assert decode_segments(rest.content, starts[2], b"{") == Segments(7, segments[2:])

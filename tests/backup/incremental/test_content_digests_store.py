@@ -33,7 +33,7 @@ def compacted_night(nights, name, minute):
     nights.compact(b"a", b"z")
     nights.restart()
     report = nights.back_up(name, minute)
-    assert any("is compared with" in note or "are compared with" in note for note in report.notes)
+    assert all(each.is_compared for each in report.covered)
     return report
 
 

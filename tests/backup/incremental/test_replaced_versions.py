@@ -7,9 +7,6 @@ import random
 import pytest
 from rocksdict import Options, SstFileWriter
 
-from bkctl.backup import pipeline
-from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
-from bkctl.keys import NO_KEYS
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan import changed_segments
 from bkctl.mvcc.scan.changed_values import ValueComparison
@@ -101,9 +98,6 @@ def compared(monkeypatch):
         return compare(self, some, values)
 
     monkeypatch.setattr(ValueComparison, "_compare", counting)
-    monkeypatch.setattr(
-        pipeline, "find_timestamp_eligible_keys", lambda *_: TimestampEligibility(NO_KEYS, "asked")
-    )
     return keys
 
 

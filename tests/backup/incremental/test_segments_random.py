@@ -11,10 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup import pipeline
-from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from bkctl.codec.cipher import random_cipher
-from bkctl.keys import NO_KEYS
 from bkctl.mvcc.entries import key_digest
 from bkctl.mvcc.entries.key_digest import SegmentSums
 from bkctl.mvcc.scan import changed_scan
@@ -47,8 +44,8 @@ def ways(monkeypatch):
             own = None if selected is None else selected[rows]
             add(self, keys.slice(rows.start, rows.stop), numbers[rows], own)
 
-    def find_additions(*given):
-        found = find(*given)
+    def find_additions(*given, **options):
+        found = find(*given, **options)
         counts["other files" if found is None else "added" if found.changes else "same"] += 1
         return found
 
@@ -59,13 +56,11 @@ def ways(monkeypatch):
             counts["history"] += 1
         return found
 
+    monkeypatch.setattr("bkctl.repository.catalog.cache._MIN_METADATA_BYTES", 0)
     monkeypatch.setattr(key_digest, "SEGMENT_KEYS", 8)
     monkeypatch.setattr(SegmentSums, "add_selected", add_each)
     monkeypatch.setattr(RangeFileReader, "find_additions", find_additions)
     monkeypatch.setattr(changed_scan._NewerRecords, "read", read_newer)
-    monkeypatch.setattr(
-        pipeline, "find_timestamp_eligible_keys", lambda *_: TimestampEligibility(NO_KEYS, "asked")
-    )
     with inline():
         yield counts
 
@@ -83,7 +78,10 @@ class History:
     """Random events in a store, whose last backup ended at the minute `since`."""
 
     def __init__(self, folder: Path, seed: int) -> None:
-        self.nights, self.rng = Nights(folder, resolve_locks=True), random.Random(seed)
+        self.cipher = random_cipher() if seed % 3 == 2 else None
+        self.nights = Nights(folder, resolve_locks=True, cipher=self.cipher)
+        self.rng = random.Random(seed)
+        self.is_gc_held = seed % 4 == 3
         self.since, self.cuts = 10, [b"k20"]
         self.written: list[tuple[bytes, float]] = [(key, 1) for key in KEYS]
         fill(self.nights)
@@ -92,8 +90,13 @@ class History:
         bounds = pairwise([b"", *self.cuts, b""])
         regions = RegionMap.build([txn_region(n + 1, *each) for n, each in enumerate(bounds)])
         nights, end = self.nights, self.since + 10
-        nights.back_up(f"night{end}", end, load_regions=lambda source: (regions, []))
-        assert nights.shown(f"night{end}") == store_shows(nights.store.path, at(end))
+        nights.back_up(
+            f"night{end}",
+            end,
+            load_regions=lambda source: (regions, []),
+            gc_safe_point=at(self.since if self.is_gc_held else end),
+        )
+        assert nights.shown(f"night{end}", self.cipher) == store_shows(nights.store.path, at(end))
         self.since = end
 
     def add_and_compact(self) -> None:
@@ -183,7 +186,7 @@ class History:
 
 
 def test_chain_equals_the_store_after_any_history(tmp_path, ways):
-    for seed in range(rounds(2, soak=100)):
+    for seed in range(rounds(4, soak=100)):
         history = History(tmp_path / str(seed), seed)
         for night in range(6):
             history.live_a_day()
@@ -302,7 +305,7 @@ def test_more_changes_than_can_be_held_are_read_again_from_the_store(nights, way
     nights.put(b"k06", 15, LONG)
     nights.delete(b"k05", 15)
     nights.back_up("two", 20)
-    assert (ways["other files"], ways["digest"], ways["other digest"]) == (1, 1, 0)
+    assert (ways["other files"], ways["digest"], ways["other digest"]) == (0, 1, 0)
     assert nights.shown() == nights.there
 
 
@@ -337,8 +340,12 @@ def test_other_file_with_the_same_number_is_read(tmp_path, ways):
     assert ways["other files"] == 1
 
 
-def test_merged_backup_records_only_the_digest(nights):
+def test_backup_after_a_merge_still_reads_only_the_small_files(nights, ways):
     nights.put(b"k06", 15)
     nights.back_up("two", 20)
-    report = report_of(merged(nights.repository))
-    assert {len(each.digest) for each in report.contents} == {key_digest.SIZE}
+    name = report_of(merged(nights.repository)).name
+    nights.put(b"k06", 25)
+    nights.remove(b"k06", 15)
+    assert nights.back_up("three", 30).base == name
+    assert ways.keys() == {"same", "added"}
+    assert nights.shown() == nights.there

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup import pipeline as taking
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
 from bkctl.regions import region as regions
@@ -45,7 +44,7 @@ def map_file(tmp_path: Path) -> Path:
 @pytest.fixture(autouse=True)
 def trust(monkeypatch: pytest.MonkeyPatch) -> None:
     """Find changes by timestamp, except for keys for which the base is known to be incomplete."""
-    monkeypatch.setattr(taking, "find_timestamp_eligible_keys", by_timestamps)
+    monkeypatch.setattr("bkctl.source.plan.build_plan.since_base", by_timestamps)
 
 
 def night(

@@ -13,12 +13,11 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup import pipeline as taking
-from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from examples.make_store import END_TS, MID_TS
 from examples.tikv_store import TikvStore
 from tests.clients.fake_pd import answering, fake_pd
 from tests.conftest import SampleStore
+from tests.support.backup_schedule import by_timestamps
 from tests.support.console import Outcome, bkctl, process
 from tests.support.real_stores import raw_backup
 from tests.support.soak import IS_SOAK
@@ -228,11 +227,7 @@ def test_chain_differences_are_reported_with_known_and_unknown_causes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Its backups go by timestamps alone, as earlier releases did, and so can be wrong.
-    monkeypatch.setattr(
-        taking,
-        "find_timestamp_eligible_keys",
-        lambda base, stores, doubt: TimestampEligibility(base.covered_keys),
-    )
+    monkeypatch.setattr("bkctl.source.plan.build_plan.since_base", by_timestamps)
     chain = Chain(tmp_path)
     for key in (b"deleted", b"kept"):
         chain.commit(key, 10)

@@ -47,11 +47,11 @@ def plan_of(cut: list[tuple[int, int]], left_out: set[int]) -> Plan:
     return Plan(tuple(ranges), (), ())
 
 
-@given(cuts, st.sets(st.integers(0, CELLS)), cells, cells)
+@given(cuts, st.sets(st.integers(0, CELLS)), cells)
 def test_read_mode_of_each_key_depends_on_the_base(
-    cut: list[tuple[int, int]], left_out: set[int], there: Cells, proven: Cells
+    cut: list[tuple[int, int]], left_out: set[int], there: Cells
 ) -> None:
-    plan = cover.since_base(plan_of(cut, left_out), keys_of(there), keys_of(proven), is_raw=False)
+    plan = cover.since_base(plan_of(cut, left_out), keys_of(there), is_raw=False)
     here = {
         cell
         for number, (first, behind) in enumerate(cut)
@@ -65,7 +65,7 @@ def test_read_mode_of_each_key_depends_on_the_base(
             for each in plan.ranges
             if key in KeySet.of([KeyRange(each.raw_start_key, each.raw_end_key)])
         ]
-        manner = (cell not in there, cell in there and cell not in proven)
+        manner = (cell not in there, cell in there)
         assert own == ([manner] if cell in here else [])
         told = [
             (each.start_ts, each.is_compared)

@@ -9,8 +9,6 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup import pipeline as taking
-from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
@@ -21,6 +19,7 @@ from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2
 from bkctl.verify.against.causes import DifferenceCause
 from bkctl.verify.against.difference_counts import Differences, KeyDifference, Since
 from bkctl.verify.against.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
+from tests.support.backup_schedule import by_timestamps
 from tests.support.soak import rounds
 from tests.tidb import made
 from tests.tidb.stores import opened
@@ -44,11 +43,7 @@ def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
 
     Its incremental backups can therefore miss changes.
     """
-    monkeypatch.setattr(
-        taking,
-        "find_timestamp_eligible_keys",
-        lambda base, stores, doubt: TimestampEligibility(base.covered_keys),
-    )
+    monkeypatch.setattr("bkctl.source.plan.build_plan.since_base", by_timestamps)
     return Chain(tmp_path)
 
 

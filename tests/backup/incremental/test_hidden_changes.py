@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup.incremental import timestamp_eligibility as proof
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import encode_ts
@@ -71,10 +70,9 @@ def test_rows_added_or_removed_without_a_new_commit_are_detected(nights: Nights)
 
 
 @pytest.mark.parametrize("change", ["late", "deleted", "dropped", "none"])
-def test_ordinary_writes_need_no_comparison_if_gc_is_held_back(
-    nights: Nights, monkeypatch: pytest.MonkeyPatch, change: str
+def test_changes_are_detected_and_digests_recorded_if_gc_is_held_back(
+    nights: Nights, change: str
 ) -> None:
-    monkeypatch.setattr(proof, "_NEW_BYTES_RATIO", 0)  # whatever part of the store they are
     nights.put(b"newer", 15)
     nights.back_up("base", 11, gc_safe_point=at(9))
     if change == "late":
@@ -86,14 +84,10 @@ def test_ordinary_writes_need_no_comparison_if_gc_is_held_back(
     nights.put(b"k01", 18)
     report = nights.back_up("two", 19, gc_safe_point=at(9))
     assert nights.shown("two") == nights.there
-    is_compared = any(each.is_compared for each in report.covered or ())
-    assert is_compared == (change != "none")
+    assert report.contents
 
 
-def test_row_removed_by_a_compaction_of_new_files_is_detected(
-    nights: Nights, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(proof, "_NEW_BYTES_RATIO", 0)
+def test_row_removed_by_a_compaction_of_new_files_is_detected(nights: Nights) -> None:
     nights.compact(b"k", b"l")
     nights.put(b"short-lived", 5)
     nights.put(b"unlike", 15)
@@ -226,10 +220,9 @@ def test_row_with_a_resolved_lock_is_unchanged_once_committed(nights: Nights) ->
 @pytest.mark.parametrize("is_flushed", [False, True])
 @pytest.mark.parametrize("has_rows", [False, True])
 def test_store_replaced_with_an_older_copy_is_detected(
-    nights: Nights, monkeypatch: pytest.MonkeyPatch, writes: int, is_flushed: bool, has_rows: bool
+    nights: Nights, writes: int, is_flushed: bool, has_rows: bool
 ) -> None:
     """It has the MANIFEST and the files that it had, and perhaps as many writes."""
-    monkeypatch.setattr(proof, "_NEW_BYTES_RATIO", 0)
     path = nights.store.path
     nights.restart()
     nights.store.close()

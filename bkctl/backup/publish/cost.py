@@ -1,0 +1,58 @@
+"""Explain an incremental backup that cost more than half of a full one, and name the remedy."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from bkctl.backup.job import Job
+from bkctl.mvcc.scan.changed_scan import ChainRead
+from bkctl.repository.backup_dir.report import Cost
+from bkctl.source.results import RunResult
+
+_REWRITTEN = "GC or a dropped table has removed old versions from the store's large SST files"
+_CAUSES = {
+    ChainRead.REWRITTEN: (
+        f"{_REWRITTEN}, so only the chain shows which keys are gone. To avoid that, hold GC "
+        "between backups, for example with --pd and --gc-ttl 25h"
+    ),
+    ChainRead.NO_LIST: (
+        "the base backup's key lists in .bkctl-cache were missing or unreadable. If this repeats, "
+        "check that bkctl may write there, and that no cleanup or lifecycle rule applies to it"
+    ),
+    ChainRead.NO_DIGEST: (
+        "the base backup has no digests for these key ranges, as after an upgrade or many Region "
+        "moves. This backup has recorded them, so nothing needs to be done"
+    ),
+    ChainRead.IMPORT: (
+        "an import or a moved replica may have replaced long values, which had to be compared. "
+        "After a large import or a restore, take a full backup instead"
+    ),
+}
+_DESPITE_HOLD = (
+    f"{_REWRITTEN}, although GC is held. If this repeats, check that --gc-ttl exceeds the time "
+    "between backups, and that the application's GC honors service safe points"
+)
+_METADATA = (
+    "the repository's metadata is large compared with the data. If this repeats, check that bkctl "
+    "may write to .bkctl-cache, and use --full-every and bkctl prune"
+)
+
+
+def explain_cost(job: Job, result: RunResult) -> Cost | None:
+    """Return why an incremental backup has read the chain or saved ranges in full."""
+    if job.base.chain is None:
+        return None
+    downloads = _METADATA
+    if job.scope.is_raw and not job.scope.has_plain_keys:
+        downloads = "RawKV data is always compared with the chain. Full backups download nothing"
+    for cause, _ in Counter(result.chain_reads).most_common(1):
+        is_held = cause is ChainRead.REWRITTEN and job.request.holds_gc_afterwards
+        downloads = _DESPITE_HOLD if is_held else _CAUSES[cause]
+    uploads = result.no_base
+    if uploads and job.request.storage.is_archive:
+        uploads = "the chain is in an archive storage class, and cannot be read for a comparison"
+    if uploads:
+        uploads += ". Keep the current chain in a class that can be read at once"
+        if not (job.request.holds_gc_afterwards or job.scope.is_raw):
+            uploads += ", or hold GC between backups with --pd and --gc-ttl 25h"
+    return Cost(job.base.chain.full_size, downloads, uploads)

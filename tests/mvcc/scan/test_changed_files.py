@@ -1,0 +1,186 @@
+"""Test the proof from small SST files against a model of RocksDB and of an MVCC reader."""
+
+import random
+from collections import Counter
+from itertools import count
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.mvcc.format.keys import MAX_TS, split_versioned, versioned_key
+from bkctl.mvcc.scan.changed_files import RangeFileReader
+from bkctl.sst.read.batch_decoder import Columns
+from bkctl.store.format.manifest import LiveFile
+from tests.support.handmade_backups import write_record
+from tests.support.soak import rounds
+
+KEYS = (b"a", b"b", b"a longer key")
+NIGHT = 4
+
+
+class Record(NamedTuple):
+    """A write record of the type P, D, L or R, or a RocksDB tombstone (X)."""
+
+    key: bytes
+    ts: int
+    kind: str
+    value: bytes | None = None
+    start_ts: int = 1
+    fence: int = 0
+
+    @property
+    def stored(self):
+        fence = b"RF" + self.fence.to_bytes(8, "big") if self.fence else b""
+        record = write_record(self.kind.encode(), self.start_ts, self.value) + fence
+        return b"" if self.kind == "X" else record
+
+
+def visible(records, ts):
+    """Return the puts that a reader sees, and whether a later GC fence affects them."""
+    newest = {(each.key, each.ts): each for each in records}
+    found, decided, has_later_fence = {}, set(), False
+    for _, each in sorted(newest.items(), reverse=True):
+        if each.kind == "X" or each.ts > ts or each.key in decided:
+            continue
+        has_later_fence |= each.fence > ts
+        is_fenced = 0 < each.fence <= ts
+        if is_fenced or each.kind in "PD":
+            decided.add(each.key)
+        if each.kind == "P" and not is_fenced:
+            found[each.key] = shown(each)
+    return found, has_later_fence
+
+
+def shown(record):
+    return record.ts, record.start_ts if record.value is None else record.value
+
+
+class Lists(dict):
+    def load(self, state):
+        return self.get(state.list_object, b"")
+
+    def add(self, encoded):
+        name = b"%d" % len(self)
+        self[name] = encoded
+        return name, 0, len(encoded)
+
+
+class Store(RangeFileReader):
+    """One large file, and a small file for each record of `overlay`, which is oldest first."""
+
+    numbers = count(2)
+
+    def __init__(self, bulk, overlay, end_ts, lists, secret=b"", has_max_ts=True, level=0):
+        super().__init__(None, b"z", b"{", end_ts, secret, lists)
+        self.bulk_ts = max(each.ts for each in bulk) if has_max_ts else MAX_TS
+        self.small = {self.file(next(self.numbers), level): each for each in overlay}
+        self.records = [*bulk, *overlay]
+
+    @staticmethod
+    def file(number, level):
+        bounds = {"smallest_key": b"z", "largest_key": b"zz", "largest_sequence": 0}
+        return LiveFile(number=number, family="write", level=level, size=1, **bounds)
+
+    def record_after_scan(self):
+        newest = {(each.key, each.ts): each for each in self.records}.values()
+        if visible(self.records, self._end_ts)[1]:
+            return None
+        return self.record(max((each.ts for each in newest if each.kind != "X"), default=0))
+
+    def _stored_sizes(self):
+        return {self.file(1, 5): 1 << 30, **dict.fromkeys(reversed(self.small), 1)}
+
+    def _identify(self, files):
+        return repr([each.number for each in files]).encode()
+
+    def _max_ts(self, files):
+        return self.bulk_ts
+
+    def _read(self, files):
+        if records := [(each.number, self.small[each]) for each in files]:
+            yield Columns(
+                keys=ByteStrings.of([versioned_key(e.key, e.ts) for _, e in records]),
+                values=ByteStrings.of([e.stored for _, e in records]),
+                trailers=np.array([n << 8 | (e.kind != "X") for n, e in records], np.uint64),
+            )
+
+
+def random_record(dice, first, last):
+    kind, ts = dice.choice("PPPDLRX"), dice.randint(first, last)
+    value = dice.choice([None, b"", b"1", b"2"]) if kind == "P" else None
+    fence = ts + dice.randint(1, 6) if kind != "X" and dice.random() < 0.08 else 0
+    return Record(dice.choice(KEYS), ts, kind, value, dice.choice([ts - 1, ts]), fence)
+
+
+def next_day(dice, overlay, since):
+    """Add commits, and at times drop, rewrite or import any record, which GC never would."""
+    kept = [each for each in overlay if dice.random() > 0.12]
+    for each in overlay:
+        if dice.random() < 0.12:
+            kept.append(random_record(dice, each.ts, each.ts)._replace(key=each.key))
+    if dice.random() < 0.25:
+        kept.append(random_record(dice, 1, since))
+    return kept + [random_record(dice, since + 1, since + 5) for _ in range(dice.randrange(4))]
+
+
+def test_accepted_changes_always_bring_the_chain_to_the_stores_state():
+    outcomes = Counter()
+    for seed in range(rounds(1000, soak=50_000)):
+        dice, lists = random.Random(seed), Lists()
+        settings = lists, dice.choice([b"", b"secret"]), dice.random() < 0.8
+        bulk = [random_record(dice, 1, dice.choice([2, 4, 4, 5])) for _ in range(4)]
+        overlay = [random_record(dice, 1, 5) for _ in range(dice.randrange(5))]
+        state = Store(bulk, overlay, NIGHT, *settings).record_after_scan()
+        for since in range(NIGHT, 4 * NIGHT, NIGHT):
+            chain, _ = visible([*bulk, *overlay], since)
+            overlay = next_day(dice, overlay, since)
+            if lists and dice.random() < 0.1:
+                lists.update(dict.fromkeys(lists, dice.choice([b"", b"x", *lists.values()])))
+            store = Store(bulk, overlay, since + NIGHT, *settings)
+            found = state and store.find_additions(state, since)
+            outcomes["accepted" if found else "lost list" if store.lacks_list else "refused"] += 1
+            state = found.state if found else store.record_after_scan()
+            if found:
+                by_bytes = {(e.key, e.ts, e.stored): e for e in overlay}
+                for key, stored in zip(*(e.tolist() for e in found.changes or ()), strict=True):
+                    record = by_bytes[(*split_versioned(key), stored)]
+                    chain[record.key] = shown(record) if record.kind == "P" else None
+                restored = {key: value for key, value in chain.items() if value}
+                assert restored == visible(store.records, since + NIGHT)[0], seed
+    assert outcomes["accepted"] > outcomes.total() / 3
+    assert outcomes["lost list"]
+
+
+BULK = [Record(b"a", 1, "P", b"1"), Record(b"b", 3, "P", b"1")]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_proved"),
+    [
+        ([(b"a", 2, "P")], [(b"a", 6, "P")], True),
+        ([(b"a", 2, "P"), (b"a", 3, "P")], [(b"a", 3, "P")], True),
+        ([(b"a", 2, "L")], [(b"a", 2, "X")], True),
+        ([(b"a", 4, "L")], [(b"b", 4, "R")], True),
+        ([(b"a", 2, "P"), (b"c", 2, "P")], [(b"a", 6, "P")], False),
+        ([], [(b"b", 3, "X")], False),
+    ],
+    ids=["replaced", "older", "lock", "above the bulk", "vanished", "tombstone on the bulk"],
+)
+def test_proof_survives_gc_in_the_small_files(before, after, is_proved):
+    lists = Lists()
+    state = Store(BULK, [Record(*each) for each in before], 4, lists).record_after_scan()
+    found = Store(BULK, [Record(*each) for each in after], 8, lists).find_additions(state, 4)
+    assert bool(found) == is_proved
+
+
+def test_small_file_below_the_large_one_fails_the_proof():
+    lists, overlay = Lists(), [Record(b"a", 1, "P", b"imported")]
+    state = Store(BULK, overlay, 4, lists).record_after_scan()
+    assert Store(BULK, overlay, 8, lists, level=4).find_additions(state, 4)
+    assert not Store(BULK, overlay, 8, lists, level=6).find_additions(state, 4)
+
+
+def test_later_version_behind_a_tombstone_prevents_recording():
+    assert Store(BULK, [Record(b"b", 3, "X")], 2, Lists()).record_after_scan() is None
