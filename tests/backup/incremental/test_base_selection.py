@@ -162,7 +162,7 @@ def test_data_is_compared_with_the_base_if_gc_passed_start_ts(store: Path, tmp_p
         BackupDir(storage, "same").delete()
     TikvStore(store).close()  # what went on until then is forgotten
     passed = follow(store, tmp_path / "r", day(5), gc_safe_point=day(3) + 1)
-    assert "collection has passed the base backup's end" in passed.notes[0]
+    assert all(each.is_compared for each in passed.covered)
     assert (passed.start_ts, passed.total_kvs) == (day(3), held.total_kvs)
     with pytest.raises(UsageError, match="there is no base backup to compare with"):
         backup(store, tmp_path / "r", start_ts=day(4), end_ts=day(6), gc_safe_point=day(5))
