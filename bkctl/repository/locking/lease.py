@@ -274,9 +274,12 @@ class RepositoryLock:
                 raise self._lost
 
     def release(self) -> None:
-        """Release the lock if this run still holds it. Raise StorageError on failure."""
-        with self._threads, suppress(LockLostError):
-            if self._lost is None:
+        """Release the lock if this run still holds it. Raise StorageError on failure.
+
+        A concurrent renewal is harmless, because it cannot replace a lock that was removed.
+        """
+        with suppress(LockLostError):
+            if self._content:
                 self._exchange(None)
 
     def _exchange(self, new: bytes | None) -> None:
@@ -290,7 +293,13 @@ class RepositoryLock:
             try:
                 self._replace(seen, new)
             except ChangedError:
-                raise self._lock_lost(self._read()) from None
+                if not self._is_ours(seen := self._read()):
+                    raise self._lock_lost(seen) from None
+                raise StorageError(
+                    f"{self._storage.url}: cannot update the repository lock {self.of.name}: the "
+                    "storage reports a conflict although the lock is unchanged; check that the "
+                    "service and its proxies support conditional writes"
+                ) from None
 
     def _is_ours(self, seen: bytes | None) -> bool:
         if not seen:

@@ -205,10 +205,19 @@ class _HeartbeatThread(threading.Thread):
             # A failed heartbeat may succeed next time; `check` decides whether the lock is lost.
             with suppress(StorageError):
                 self._lock.renew()
+        self._release()
+
+    def _release(self) -> None:
         with suppress(StorageError):
             self._lock.release()
 
     def stop(self) -> None:
         """Release the lock, waiting at most `Timing.release` seconds."""
         self._stopped.set()
-        self.join(self._lock.timing.release)
+        half = self._lock.timing.release / 2
+        self.join(half)
+        if self.is_alive():
+            # A failing renewal is retried for minutes, while a deletion may succeed right away.
+            releasing = threading.Thread(target=self._release, name=self.name, daemon=True)
+            releasing.start()
+            releasing.join(half)

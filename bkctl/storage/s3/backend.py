@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from functools import partial
 from io import BytesIO
 from threading import Lock
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal
@@ -22,6 +23,7 @@ from botocore.exceptions import ClientError
 
 from bkctl.storage.base import (
     TEMPORARY_PREFIX,
+    ChangedError,
     Storage,
     TransientError,
     already_exists,
@@ -300,12 +302,15 @@ class S3Storage(CloudStorage):
         if not (exclusive or version):
             self._put_body(name, data, settings)
             return
-        if self._has_conditions:
-            if exclusive and self.head(name) is not None:
-                raise already_exists(self.url, name)
-            condition = {"IfNoneMatch": "*"} if exclusive else {"IfMatch": version}
+        if version is not None:
+            if self._send_if_match(
+                name, version, lambda etag: self._put_body(name, data, settings | {"IfMatch": etag})
+            ):
+                return
+        elif self._has_conditions:
+            self._check_version(name, None)
             try:
-                self._put_body(name, data, settings | condition, exclusive=exclusive)
+                self._put_body(name, data, settings | {"IfNoneMatch": "*"}, exclusive=True)
                 return
             except _NoConditionsError:
                 self._has_conditions = False
@@ -313,6 +318,23 @@ class S3Storage(CloudStorage):
             self._check_version(name, version)
             check()
             self._put_body(name, data, settings)
+
+    def _send_if_match(self, name: str, version: str, send: Callable[[str], None]) -> bool:
+        """Call `send` with the ETag `version`, and return whether the service supports `If-Match`.
+
+        Ceph reports a mismatch unless the ETag's quotes are removed, and other services need them.
+        Raises ChangedError only if the object has really changed.
+        """
+        if self._has_conditions:
+            for etag in (version, version.strip('"')):
+                try:
+                    send(etag)
+                    return True
+                except ChangedError:
+                    self._check_version(name, version)
+                except _NoConditionsError:
+                    break
+        return False
 
     def _check_version(self, name: str, version: str | None) -> None:
         """Check that no other writer has created, changed or deleted an object.
@@ -412,16 +434,17 @@ class S3Storage(CloudStorage):
             return [keys[error["Key"]] for error in answer.get("Errors", ())]
 
     def _delete_version(self, name: str, version: str) -> None:
-        if not self._has_conditions:
+        if not self._send_if_match(name, version, partial(self._delete_if_match, name)):
             with exclusive_claim(self, name) as check:
                 self._check_version(name, version)
                 check()
                 self.delete(name)
-            return
+
+    def _delete_if_match(self, name: str, etag: str) -> None:
         key = self._key(name)
         with self.reporting(name, "cannot be deleted"):
             try:
-                self.client.delete_object(Bucket=self._bucket, Key=key, IfMatch=version)
+                self.client.delete_object(Bucket=self._bucket, Key=key, IfMatch=etag)
             except ClientError as e:
                 if is_not_implemented(e):
                     # Conditional deletion is newer than the other conditions, so some services
