@@ -70,6 +70,10 @@ _OPTIONS: dict[str, frozenset[str]] = {
         "use-accelerate-endpoint",
     },
 }
+_NOT_IN_BR = _FOR_ALL_CLOUDS - {"endpoint"}
+_PROTECTIONS = ("retain", "sse", "encryption-")
+"""The prefixes of the options that are unsafe to ignore on a storage that does not support them."""
+
 _KNOWN = "a path, local://, gcs:// (gs://), s3://, azblob:// (azure://) and noop://"
 _NEAR = 0.75
 """The similarity above which an unknown option is treated as a typo for a known one."""
@@ -243,15 +247,18 @@ def _options(
     for written, value in pairs:
         name = written.lower().replace("_", "-")
         if name not in _OPTIONS[scheme]:
-            if any(name in known for known in _OPTIONS.values()):
+            is_known = any(name in known for known in _OPTIONS.values())
+            if is_known and (name.startswith(_PROTECTIONS) or scheme not in _LIBRARIES):
                 raise _refusal(url, f"has the option {name}, which {scheme}:// does not support")
-            if near := get_close_matches(name, _OPTIONS[scheme], 1, _NEAR):
+            if not is_known and (near := get_close_matches(name, _OPTIONS[scheme], 1, _NEAR)):
                 raise _refusal(url, f"has an unknown option; did you mean {near[0]}?")
             # Text that does not look like an option name may be the rest of a secret.
             is_name = re.fullmatch(r"[\w-]{1,40}", written, re.ASCII)
             others.append(written if is_name else MASK)
             continue
-        if name in options:
+        if not value and name not in _NOT_IN_BR:
+            continue
+        if options.get(name, value) != value:
             raise _refusal(url, f"sets the option {name} twice")
         if not value.isprintable():
             raise _refusal(url, f"has unprintable characters in the option {name}")
@@ -273,6 +280,8 @@ def _cloud(
     if not _BUCKET.fullmatch(bucket):
         raise _refusal(url, f"does not name a valid bucket; write {scheme}://bucket/prefix")
     prefix = location.strip("/")
+    if scheme != "s3":  # br keeps repeated slashes only there
+        prefix = re.sub("/+", "/", prefix)
     if prefix:
         try:
             check_name(prefix)

@@ -106,8 +106,8 @@ class AzureStorage(CloudStorage):
 
     def __init__(self, spec: StorageSpec) -> None:
         check_options(spec)
-        self._tier, self._put_options = _tier_option(spec), _put_options(spec)
-        self.key_options = _key_options(spec)
+        self._tier, self.key_options = _tier_option(spec), _key_options(spec)
+        self.encryption_options = _put_options(spec) | self.key_options
         super().__init__(spec)
         self._client = open_container(spec, self._take)
         self._open_tree = partial(open_container, spec, self._take, is_tree=True)
@@ -119,7 +119,7 @@ class AzureStorage(CloudStorage):
         """Return the Azure request options for uploading an object whose CRC-32C is `crc`."""
         metadata = {CRC32C_METADATA: encode_crc32c(crc)}
         tier = self._tier if is_file else {}
-        return {"metadata": metadata, **self._put_options, **self.key_options, **tier}
+        return {"metadata": metadata, **self.encryption_options, **tier}
 
     def head(self, name: str) -> ObjectMetadata | None:
         blob = self._client.get_blob_client(self._key(name))
@@ -133,7 +133,7 @@ class AzureStorage(CloudStorage):
             if _is_folder(found):
                 return None
             crc, modified = _read_crc32c(found.metadata), found.last_modified.timestamp()
-            return ObjectMetadata(found.size, modified, found.etag, crc, kept_until(found))
+            return ObjectMetadata(int(found.size), modified, found.etag, crc, kept_until(found))
 
     def _pages(
         self, prefix: str, folder: str, start: str, delimiter: str = ""
@@ -413,14 +413,18 @@ def _put_options(spec: StorageSpec) -> dict[str, Any]:
 
 def _to_listing_page(items: Iterable[Any]) -> ListingPage:
     """Convert one page of an Azure blob listing into a ListingPage of objects and directories."""
-    objects: list[tuple[str, ObjectMetadata]] = []
+    objects: list[tuple[str, ObjectMetadata | None]] = []
     prefixes: list[str] = []
     for item in items:
+        if not item.name:
+            raise ValueError("an entry has no name")
         if isinstance(item, BlobPrefix) or _is_folder(item):
             prefixes.append(item.name)
+        elif item.size is None or item.last_modified is None:
+            objects.append((item.name, None))
         else:
             modified = item.last_modified.timestamp()
-            stored = ObjectMetadata(item.size, modified, item.etag, kept_until=kept_until(item))
+            stored = ObjectMetadata(item.size, modified, "", kept_until=kept_until(item))
             objects.append((item.name, stored))
     return ListingPage(tuple(objects), tuple(prefixes))
 

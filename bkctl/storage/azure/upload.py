@@ -40,8 +40,8 @@ class AzureUploadTarget(Protocol):
         written".
         """
 
-    key_options: dict[str, Any]
-    """The encryption key options for every request that transfers content."""
+    encryption_options: dict[str, Any]
+    """The encryption key or scope, for every request that uploads content."""
 
     def put_options(self, crc: int) -> dict[str, Any]:
         """Return the Azure request options for uploading an object whose CRC-32C is `crc`."""
@@ -69,7 +69,7 @@ class BlockUpload:
         block = f"{self._id}-{len(self._blocks):05}"
         with self._owner.reporting(self._name, _WHAT):
             self._blob.stage_block(
-                block, data, len(data), validate_content=True, **self._owner.key_options
+                block, data, len(data), validate_content=True, **self._owner.encryption_options
             )
         self._blocks.append(block)
         self._crc = crc32c(data, self._crc)

@@ -57,10 +57,11 @@ DELETED_TOGETHER = "cannot be deleted, nor can the other objects in the same bat
 class ListingPage(Struct, frozen=True):
     """One page of results from listing a cloud bucket: the objects and the subdirectories found.
 
-    A subdirectory is a prefix that object keys share, up to the listing's delimiter.
+    A subdirectory is a prefix that object keys share, up to the listing's delimiter. An object's
+    metadata has no version, and is None if the service omitted its size or time.
     """
 
-    objects: tuple[tuple[str, ObjectMetadata], ...]
+    objects: tuple[tuple[str, ObjectMetadata | None], ...]
     prefixes: tuple[str, ...] = ()
 
 
@@ -108,9 +109,9 @@ class CloudStorage(Storage):
         folder = self._folder(prefix)
         start = self._root + after if after else ""
         for page in self._pages(prefix, folder, start):
-            for key, stored in page.objects:
+            for key, listed in page.objects:
                 name = key[len(self._root) :]
-                if is_valid_name(name) and name > after:
+                if is_valid_name(name) and name > after and (stored := listed or self.head(name)):
                     yield _info(name, stored)
 
     def list_folders(self, prefix: str = "") -> tuple[str, ...]:

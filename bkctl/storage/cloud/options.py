@@ -90,7 +90,14 @@ def endpoint_option(spec: StorageSpec) -> str | None:
     endpoint = spec.option("endpoint")
     if endpoint is None:
         return None
-    parts = urlsplit(endpoint)
-    if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
+    if spec.scheme == "gcs":
+        # br's client needs the API's path in the endpoint, and this one appends it.
+        endpoint = endpoint.rstrip("/").removesuffix("/storage/v1")
+    try:
+        parts = urlsplit(endpoint)
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        is_valid = False
+    if not is_valid or "@" in parts.netloc:
         raise UsageError(f"{spec.display}: the endpoint must be http://host or https://host")
     return endpoint.rstrip("/")

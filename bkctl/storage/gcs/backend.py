@@ -66,6 +66,11 @@ _DEFAULT_ENDPOINT = "https://storage.googleapis.com"
 # are allowed to make.
 os.environ.setdefault("DISABLE_GCS_PYTHON_CLIENT_OTEL_BUCKET_METADATA", "true")
 _CONTENT_TYPE = "application/octet-stream"
+_FOLDER_FIELDS = "nextPageToken,prefixes"
+_OBJECT_FIELDS = (
+    "nextPageToken,"
+    "items(name,size,updated,temporaryHold,eventBasedHold,retention,retentionExpirationTime)"
+)
 
 
 def open_storage(spec: StorageSpec) -> Storage:
@@ -135,13 +140,13 @@ class GcsStorage(CloudStorage):
                 prefix=folder or None,
                 start_offset=start or None,
                 delimiter=delimiter or None,
+                fields=_FOLDER_FIELDS if delimiter else _OBJECT_FIELDS,
                 retry=None,
                 timeout=self._timeout,
             )
             for page in listing.pages:
-                objects = tuple((str(blob.name), _stored(blob)) for blob in page)
-                # The client gathers the prefixes of all pages so far.
-                yield ListingPage(objects, tuple(str(key) for key in listing.prefixes))
+                objects = tuple((str(blob.name), _listed(blob)) for blob in page)
+                yield ListingPage(objects, tuple(map(str, page.prefixes)))
 
     def _get(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         with self._reporting(name, "cannot be read"):
@@ -371,7 +376,7 @@ class GcsStorage(CloudStorage):
             OSError,
         ) as e:
             raise self.network_failure(name, what, e) from e
-        except (ValueError, KeyError, RecursionError) as e:
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as e:
             # The response is not JSON, is nested too deeply, or is missing a required field.
             raise damaged(self.url, name, f"{what} (the response is malformed)") from e
 
@@ -388,6 +393,8 @@ class GcsStorage(CloudStorage):
         text = message.lower()
         was_damaged = status == 400 and any(word in text for word in ("crc32c", "checksum", "hash"))
         check = KEPT if status == 403 and "retention policy" in text else ""
+        if status == 401:
+            check = "check the credentials in GOOGLE_APPLICATION_CREDENTIALS or credentials-file"
         return status_failure(
             self.url,
             name,
@@ -404,12 +411,18 @@ class GcsStorage(CloudStorage):
         return network_failure(self.url, name, what, self._endpoint, error)
 
 
+def _listed(blob: Any) -> ObjectMetadata | None:
+    if blob.size is None or blob.updated is None:
+        return None
+    return ObjectMetadata(blob.size, blob.updated.timestamp(), "", kept_until=kept_until(blob))
+
+
 def _stored(blob: Any) -> ObjectMetadata:
     encoded = blob.crc32c
     return ObjectMetadata(
         size=int(blob.size),
-        modified=blob.updated.timestamp(),
-        version=str(blob.generation),
+        modified=(blob.updated or blob.time_created).timestamp(),
+        version=str(int(blob.generation)),
         crc32c=None if encoded is None else decode_crc32c(encoded),
         kept_until=kept_until(blob),
     )

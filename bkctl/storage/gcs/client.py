@@ -81,9 +81,34 @@ def open_session(spec: StorageSpec, endpoint: str) -> requests.Session:
     # Access tokens are requested in a separate session.
     tokens = requests.Session()
     tokens.mount("https://", Adapter(None, ca_option(spec)))
-    return AuthorizedSession(  # type: ignore[no-untyped-call]
-        _credentials(spec, endpoint), auth_request=Request(tokens)
-    )
+    host = urlsplit(endpoint).hostname or ""
+    if spec.option("credentials-file") or f".{host}".endswith(".googleapis.com"):
+        return AuthorizedSession(_credentials(spec), auth_request=Request(tokens))  # type: ignore[no-untyped-call]
+    return _PrivateSession(spec, endpoint, Request(tokens))
+
+
+class _PrivateSession(AuthorizedSession):
+    """A session that is anonymous until the endpoint demands credentials.
+
+    The endpoint may be a private route to GCS, or an emulator, which must not receive them.
+    """
+
+    def __init__(self, spec: StorageSpec, endpoint: str, tokens: Request) -> None:
+        self._spec, self._is_https = spec, urlsplit(endpoint).scheme == "https"
+        self._anonymous = AnonymousCredentials()  # type: ignore[no-untyped-call]
+        super().__init__(self._anonymous, auth_request=tokens)  # type: ignore[no-untyped-call]
+
+    def request(self, *args: Any, **kwargs: Any) -> Any:
+        if self.credentials is self._anonymous:
+            answer = requests.Session.request(self, *args, **kwargs)
+            if answer.status_code not in (401, 403):
+                return answer
+            has_key = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or _sent_key("")
+            if not (has_key or self._is_https):
+                return answer
+            answer.close()
+            self.credentials = _credentials(self._spec)
+        return super().request(*args, **kwargs)  # type: ignore[no-untyped-call]
 
 
 def credentials_for_hosts(specs: Sequence[StorageSpec]) -> dict[str, str]:
@@ -101,19 +126,19 @@ def credentials_for_hosts(specs: Sequence[StorageSpec]) -> dict[str, str]:
     return {_SENT_VARIABLE: json.dumps(documents)}
 
 
-def _credentials(spec: StorageSpec, endpoint: str) -> Any:
+def _sent_key(path: str) -> object:
+    return json.loads(os.environ.get(_SENT_VARIABLE, "{}")).get(path)
+
+
+def _credentials(spec: StorageSpec) -> Any:
     path = spec.option("credentials-file")
     scopes = _SCOPES if spec.option("retain") is None else _RETAIN_SCOPES
     try:
-        sent = json.loads(os.environ.get(_SENT_VARIABLE, "{}")).get(path or "")
+        sent = _sent_key(path or "")
         if path is not None:
             if sent and not os.access(path, os.R_OK):
                 return _load_credentials(sent, scopes)
             return _load_credentials(json.loads(read_small(path, _MAX_CREDENTIALS)), scopes)
-        host = urlsplit(endpoint).hostname or ""
-        if host != "googleapis.com" and not host.endswith(".googleapis.com"):
-            # This is an emulator, which must not receive the real credentials.
-            return AnonymousCredentials()  # type: ignore[no-untyped-call]
         return _load_credentials(sent, scopes) if sent else _default_credentials(scopes)
     except (DefaultCredentialsError, GoogleAuthError, ValueError, RecursionError, OSError) as e:
         # The exception's text quotes paths and, at times, contents.

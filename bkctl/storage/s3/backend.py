@@ -191,18 +191,14 @@ class S3Storage(CloudStorage):
             with self.reporting(prefix, "cannot be listed"):
                 found = self.client.list_objects_v2(**arguments)
                 page = ListingPage(
-                    tuple(
-                        (
-                            entry["Key"],
-                            ObjectMetadata(
-                                entry["Size"], entry["LastModified"].timestamp(), entry["ETag"]
-                            ),
-                        )
-                        for entry in found.get("Contents", ())
-                    ),
+                    tuple((entry["Key"], _listed(entry)) for entry in found.get("Contents", ())),
                     tuple(entry["Prefix"] for entry in found.get("CommonPrefixes", ())),
                 )
-                token = found.get("NextContinuationToken") if found["IsTruncated"] else None
+                token = found.get("NextContinuationToken")
+                if found.get("IsTruncated") is False:
+                    token = None
+                elif not token and (found.get("IsTruncated") or "Name" not in found):
+                    raise ValueError("the listing is incomplete")
             yield page
             if not token:
                 return
@@ -268,7 +264,9 @@ class S3Storage(CloudStorage):
         with self.reporting("", "cannot be written to"):
             try:
                 for _ in range(2):
-                    self.sums.send(b"", self.client.put_object, **place, IfNoneMatch="*")
+                    self.sums.send(
+                        b"", self.client.put_object, **place, **self._put_options, IfNoneMatch="*"
+                    )
             except ClientError as e:
                 if http_status(e) != 412 and not is_not_implemented(e):
                     raise
@@ -383,12 +381,18 @@ class S3Storage(CloudStorage):
     def put_mark(self, name: str) -> None:
         with self.reporting(name, "cannot be written"):
             key = self._root + name
-            self.sums.send(b"", self.client.put_object, Bucket=self._bucket, Key=key)
+            self.sums.send(
+                b"", self.client.put_object, Bucket=self._bucket, Key=key, **self._put_options
+            )
 
     def marks(self, prefix: str) -> list[tuple[str, float]]:
         pages = self._pages(prefix, self._root + prefix, "")
-        found = (each for page in pages for each in page.objects)
-        return [(key[len(self._root) :], stored.modified) for key, stored in found]
+        marks = []
+        for key, stored in (each for page in pages for each in page.objects):
+            if stored is None:
+                raise damaged(self.url, prefix, "cannot be listed (the response is malformed)")
+            marks.append((key[len(self._root) :], stored.modified))
+        return marks
 
     def remove_mark(self, name: str) -> None:
         with self.reporting(name, "cannot be deleted"):
@@ -514,3 +518,9 @@ class S3Storage(CloudStorage):
                 # An external tool may have written a new token to the profile or credentials file.
                 self._renewed_at, self._client = now, self._connected()
         return True
+
+
+def _listed(entry: Mapping[str, Any]) -> ObjectMetadata | None:
+    if "Size" not in entry or "LastModified" not in entry:
+        return None
+    return ObjectMetadata(entry["Size"], entry["LastModified"].timestamp(), "")

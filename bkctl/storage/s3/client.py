@@ -133,9 +133,9 @@ def _addressing_style(
 
 def _is_true(spec: StorageSpec, option: str) -> bool:
     text = (spec.option(option) or "false").lower()
-    if text not in ("true", "false", "1", "0"):
+    if text not in ("true", "false", "t", "f", "1", "0"):
         raise UsageError(f"{spec.display}: the storage URL option {option} must be true or false")
-    return text in ("true", "1")
+    return text in ("true", "t", "1")
 
 
 def is_amazon(endpoint: str) -> bool:
