@@ -64,6 +64,7 @@ from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import key_selector, keys_to_back_up
+from bkctl.repository.retention.base_locks import retain_bases_of
 from bkctl.source.checkpoints import claim_info, keep_finished
 from bkctl.source.gc_check import check_gc
 from bkctl.source.model.base import BaseBackup
@@ -510,6 +511,7 @@ def _publish(
         report = structs.replace(report, notes=(*report.notes, *notes))
     report = structs.replace(report, lineages=claimed.lineages)
     report = with_keyspaces(report, read_keyspaces(job, notify), job.base, meta.api_version)
+    retain_bases_of(job.storage, report)
     report = claimed.backup_dir.publish(meta, report, lock.check)
     if request.gc_hold is not None:
         request.gc_hold.move_on()

@@ -319,7 +319,12 @@ class Storage(ABC):
     @property
     def retains(self) -> bool:
         """Whether the URL sets a retention period during which backup files cannot be deleted."""
-        return False
+        return self.retention_seconds > 0
+
+    @property
+    def retention_seconds(self) -> float:
+        """The retention period that the URL sets, or 0."""
+        return 0.0
 
     @abstractmethod
     def stat(self, name: str) -> ObjectInfo | None:
@@ -391,6 +396,16 @@ class Storage(ABC):
         Does nothing if the storage URL sets no retention period. A longer existing period is kept.
         This cannot be undone.
         """
+
+    def is_retained(self, name: str, until: float) -> bool:
+        """Return whether an object is protected up to a Unix time, in at least the URL's mode.
+
+        A legal hold does not count, because it can end at any time.
+        """
+        return False
+
+    def extend_retention(self, name: str, until: float) -> None:  # noqa: B027 - as for `retain`
+        """Protect an object up to a Unix time, keeping a longer period or a stricter mode."""
 
     @abstractmethod
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:

@@ -42,8 +42,8 @@ class WrappedStorage(Storage):
         return self._inner.discards
 
     @property
-    def retains(self) -> bool:
-        return self._inner.retains
+    def retention_seconds(self) -> float:
+        return self._inner.retention_seconds
 
     def stat(self, name: str) -> ObjectInfo | None:
         return self.call("stat", lambda: self._inner.stat(name))
@@ -75,6 +75,12 @@ class WrappedStorage(Storage):
 
     def retain(self, name: str) -> None:
         self.call("retain", lambda: self._inner.retain(name))
+
+    def is_retained(self, name: str, until: float) -> bool:
+        return self.call("stat", lambda: self._inner.is_retained(name, until))
+
+    def extend_retention(self, name: str, until: float) -> None:
+        self.call("retain", lambda: self._inner.extend_retention(name, until))
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
         self.call("exchange", lambda: self._inner.exchange(name, old, new), sent=len(new or b""))

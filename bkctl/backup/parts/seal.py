@@ -47,6 +47,7 @@ from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.repository.catalog.summary import join_rules
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
+from bkctl.repository.retention.base_locks import retain_bases_of
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.outcome import uncovered_to_errors
 from bkctl.source.planning import (
@@ -536,6 +537,7 @@ class _Sealing:
             )
             report = structs.replace(report, notes=(*report.notes, *notes))
         warnings = list(self._describe_store_problems(quorum))
+        retain_bases_of(self._folder.storage, report)
         report = self._folder.backup_dir.publish(meta, report, check)
         with contextlib.suppress(StorageError):  # the backup is already published
             self._folder.clear(file.name for file in files)

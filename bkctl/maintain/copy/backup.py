@@ -12,7 +12,7 @@ import json
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeGuard
 
@@ -25,6 +25,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME
 from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
+from bkctl.repository.retention.base_locks import retain_bases
 from bkctl.storage.base import NotFoundError, RandomReader, Storage, map_concurrently
 from bkctl.verify.files.file import Finding
 from bkctl.verify.files.metadata import CheckedMetadata, check_metadata
@@ -78,12 +79,12 @@ class BackupCopy:
         self._counting = threading.Lock()
         self.kept = 0
 
-    def run(self, check: Callable[[], None]) -> tuple[Finding, ...]:
+    def run(self, check: Callable[[], None], bases: Iterable[str]) -> tuple[Finding, ...]:
         """Copy the backup's files, and write backupmeta last, which makes the copy usable.
 
         Return the problems found in the source backup; if there are any, backupmeta is not written.
         `check` is called just before it is written, and raises if the copy must not continue, for
-        example because the repository lock was lost.
+        example because the repository lock was lost. `bases` names the backups that it depends on.
 
         Raise UsageError if the target directory belongs to a different backup or copy. StorageError
         and CancelledError propagate.
@@ -107,6 +108,7 @@ class BackupCopy:
             meta = reader.read_at(0, reader.size)
         if hashlib.sha256(meta).digest() != stored.sha256:
             return (Finding(META_NAME, None, "the file changed while the backup was being copied"),)
+        retain_bases(self._target, bases)
         self._target_dir.publish_copy(meta, check)
         return ()
 

@@ -10,7 +10,7 @@ Files are copied as stored, so encrypted files need no key unless br encrypted b
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 
 from msgspec import Struct
@@ -154,6 +154,10 @@ class _Copier:
                 )
         return list(done.values())
 
+    def _bases_of(self, name: str) -> Iterator[str]:
+        while name := self._bases.get(name, ""):
+            yield name
+
     def _copy(
         self, backup: BackupSummary, context: CopyContext, done: Mapping[str, Copied]
     ) -> Copied:
@@ -169,7 +173,7 @@ class _Copier:
             return Copied(backup.name, state, log.files, log.size, log.kept, findings)
         each = BackupCopy(own, theirs, self._target, context)
         try:
-            findings = each.run(self._lock.check)
+            findings = each.run(self._lock.check, self._bases_of(backup.name))
             is_gone = bool(findings) and not own.is_complete()
         except (UsageError, NotFoundError):
             is_gone = not own.is_complete()

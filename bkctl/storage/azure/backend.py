@@ -59,7 +59,7 @@ from bkctl.storage.cloud.failures import (
     status_failure,
 )
 from bkctl.storage.cloud.options import check_options
-from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, Retention
+from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, ObjectLock, Retention, parse_lock
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.spec import StorageSpec
 
@@ -133,7 +133,11 @@ class AzureStorage(CloudStorage):
             if _is_folder(found):
                 return None
             crc, modified = _read_crc32c(found.metadata), found.last_modified.timestamp()
-            return ObjectMetadata(int(found.size), modified, found.etag, crc, kept_until(found))
+            policy = found.immutability_policy
+            lock = parse_lock(policy.expiry_time, policy.policy_mode)
+            return ObjectMetadata(
+                int(found.size), modified, found.etag, crc, kept_until(found), lock
+            )
 
     def _pages(
         self, prefix: str, folder: str, start: str, delimiter: str = ""
@@ -231,11 +235,10 @@ class AzureStorage(CloudStorage):
             if check_container(self.url, self._client, self._retention):
                 self._listing_includes = [_METADATA, *LISTED]
 
-    def _retain(self, name: str, until: datetime) -> None:
-        assert self._retention is not None
+    def _retain(self, name: str, lock: ObjectLock, *, changes_mode: bool = False) -> None:
         blob = self._client.get_blob_client(self._key(name))
         with self.reporting(name, "cannot be protected from deletion"):
-            blob.set_immutability_policy(immutability_policy(self._retention, until))
+            blob.set_immutability_policy(immutability_policy(lock.mode, lock.until))
 
     def _put(
         self,
@@ -252,7 +255,7 @@ class AzureStorage(CloudStorage):
         if version is not None:
             condition |= {"etag": version, "match_condition": MatchConditions.IfNotModified}
         if until is not None and self._retention is not None:
-            condition["immutability_policy"] = immutability_policy(self._retention, until)
+            condition["immutability_policy"] = immutability_policy(self._retention.mode, until)
         with self.reporting(name, "cannot be written"):
             try:
                 blob.upload_blob(
@@ -509,10 +512,10 @@ def check_container(url: str, client: ContainerClient, retention: Retention | No
     return bool(found.immutable_storage_with_versioning_enabled)
 
 
-def immutability_policy(retention: Retention, until: datetime) -> ImmutabilityPolicy:
+def immutability_policy(mode: str, until: datetime) -> ImmutabilityPolicy:
     """Build the Azure immutability policy that protects a blob from deletion until `until`."""
-    mode = "locked" if retention.mode == COMPLIANCE else "unlocked"
-    return ImmutabilityPolicy(expiry_time=until, policy_mode=mode)
+    policy_mode = "locked" if mode == COMPLIANCE else "unlocked"
+    return ImmutabilityPolicy(expiry_time=until, policy_mode=policy_mode)
 
 
 def kept_until(found: Any) -> float:

@@ -9,10 +9,11 @@ after a failed call, so that the next call for the same file resumes it.
 from __future__ import annotations
 
 import base64
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timezone
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, ClassVar
@@ -39,7 +40,7 @@ from bkctl.storage.base import (
 from bkctl.storage.cloud.failures import damaged
 from bkctl.storage.cloud.file_part import FilePart
 from bkctl.storage.cloud.options import chunk_size_option
-from bkctl.storage.cloud.retention import retention_option
+from bkctl.storage.cloud.retention import ObjectLock, retention_option
 from bkctl.storage.cloud.upload import Identity, UnfinishedUpload
 from bkctl.storage.cloud.upload import Upload as Upload
 from bkctl.storage.cloud.upload import UploadLostError as UploadLostError
@@ -94,8 +95,8 @@ class CloudStorage(Storage):
         return self._url
 
     @property
-    def retains(self) -> bool:
-        return self._retention is not None
+    def retention_seconds(self) -> float:
+        return 0.0 if self._retention is None else self._retention.span.total_seconds()
 
     def _key(self, name: str) -> str:
         check_name(name)
@@ -186,7 +187,7 @@ class CloudStorage(Storage):
             return
         until = self._retention.until()
         try:
-            self._retain(name, until)
+            self._retain(name, ObjectLock(until, self._retention.mode))
         except TransientError:
             raise
         except StorageError:
@@ -194,6 +195,22 @@ class CloudStorage(Storage):
             stored = self.head(name)
             if stored is None or stored.kept_until < until.timestamp():
                 raise
+
+    def is_retained(self, name: str, until: float) -> bool:
+        old = self._require(name).lock
+        return self._lock_until(until).at_least(old) == old
+
+    def extend_retention(self, name: str, until: float) -> None:
+        # Azure would shorten a period if asked to, and all services refuse a weaker mode.
+        old = self._require(name).lock
+        new = self._lock_until(until).at_least(old)
+        if new != old:
+            self._retain(name, new, changes_mode=old is not None and old.mode != new.mode)
+
+    def _lock_until(self, until: float) -> ObjectLock:
+        assert self._retention is not None
+        end = datetime.fromtimestamp(math.ceil(until), timezone.utc)
+        return ObjectLock(end, self._retention.mode)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
         self._check_once()
@@ -388,8 +405,8 @@ class CloudStorage(Storage):
         """
 
     @abstractmethod
-    def _retain(self, name: str, until: datetime) -> None:
-        """Protect an object from deletion until `until`."""
+    def _retain(self, name: str, lock: ObjectLock, *, changes_mode: bool = False) -> None:
+        """Protect an object from deletion; `changes_mode` replaces a lock in governance mode."""
 
     @abstractmethod
     def _begin_upload(self, name: str, file: BinaryIO, size: int) -> Upload:
@@ -433,6 +450,7 @@ class ObjectMetadata(Struct, frozen=True):
     crc32c      the checksum that the service reports, if any
     kept_until  the Unix time until which the object is protected from deletion, or 0 if it is
                 not protected
+    lock        the object's own retention, without holds; only `head` sets it
     """
 
     size: int
@@ -440,6 +458,7 @@ class ObjectMetadata(Struct, frozen=True):
     version: str
     crc32c: int | None = None
     kept_until: float = 0.0
+    lock: ObjectLock | None = None
 
 
 class CloudReader(RandomReader):

@@ -38,6 +38,26 @@ class Retention(Struct, frozen=True):
         return datetime.now(timezone.utc) + self.span
 
 
+class ObjectLock(Struct, frozen=True):
+    """The retention of one object."""
+
+    until: datetime
+    mode: str
+
+    def at_least(self, other: ObjectLock | None) -> ObjectLock:
+        """Return the lock with the later end and the stricter mode of the two."""
+        if other is None:
+            return self
+        mode = COMPLIANCE if COMPLIANCE in (self.mode, other.mode) else GOVERNANCE
+        return ObjectLock(max(self.until, other.until), mode)
+
+
+def parse_lock(until: datetime | None, mode: str | None) -> ObjectLock | None:
+    """Return the lock that a service reports with its own name for the mode, or None."""
+    is_final = (mode or "").lower() in (COMPLIANCE, "locked")
+    return None if until is None else ObjectLock(until, COMPLIANCE if is_final else GOVERNANCE)
+
+
 def retention_option(spec: StorageSpec) -> Retention | None:
     """Parse the storage URL options `retain` and `retain-mode` into a Retention.
 

@@ -50,7 +50,7 @@ from bkctl.storage.cloud.failures import (
     status_failure,
 )
 from bkctl.storage.cloud.options import ca_option, check_options, endpoint_option, timeouts_option
-from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, Retention
+from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, ObjectLock, parse_lock
 from bkctl.storage.gcs.client import (
     Adapter,
     emulator_endpoint,
@@ -192,12 +192,11 @@ class GcsStorage(CloudStorage):
             with self._reporting("", "cannot read the bucket's retention settings"):
                 check_bucket(self.url, self._bucket, self._timeout)
 
-    def _retain(self, name: str, until: datetime) -> None:
-        assert self._retention is not None
+    def _retain(self, name: str, lock: ObjectLock, *, changes_mode: bool = False) -> None:
         blob = self._blob(name)
         with self._reporting(name, "cannot be protected from deletion"):
-            retain(blob, self._retention, until)
-            blob.patch(retry=None, timeout=self._timeout)
+            retain(blob, lock.mode, lock.until)
+            blob.patch(override_unlocked_retention=changes_mode, retry=None, timeout=self._timeout)
 
     def _put(
         self,
@@ -217,7 +216,7 @@ class GcsStorage(CloudStorage):
         if is_file:
             blob.storage_class = self._storage_class
         if until is not None and self._retention is not None:
-            retain(blob, self._retention, until)
+            retain(blob, self._retention.mode, until)
         crc = crc32c(data)
         with self._reporting(name, "cannot be written"):
             try:
@@ -425,6 +424,7 @@ def _stored(blob: Any) -> ObjectMetadata:
         version=str(int(blob.generation)),
         crc32c=None if encoded is None else decode_crc32c(encoded),
         kept_until=kept_until(blob),
+        lock=parse_lock(blob.retention.retain_until_time, blob.retention.mode),
     )
 
 
@@ -512,12 +512,12 @@ def retention_blocks_lock_error(url: str) -> StorageError:
     return failure(url, "", what, check)
 
 
-def retain(blob: Any, retention: Retention, until: datetime) -> None:
+def retain(blob: Any, mode: str, until: datetime) -> None:
     """Mark a GCS object to be protected from deletion until `until`.
 
     This sends no request. The setting takes effect with the next request for the object.
     """
-    blob.retention.mode = "Locked" if retention.mode == COMPLIANCE else "Unlocked"
+    blob.retention.mode = "Locked" if mode == COMPLIANCE else "Unlocked"
     blob.retention.retain_until_time = until
 
 

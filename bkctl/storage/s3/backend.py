@@ -40,7 +40,7 @@ from bkctl.storage.cloud.backend import (
 )
 from bkctl.storage.cloud.claims import exclusive_claim
 from bkctl.storage.cloud.failures import damaged
-from bkctl.storage.cloud.retention import COMPLIANCE
+from bkctl.storage.cloud.retention import COMPLIANCE, ObjectLock, parse_lock
 from bkctl.storage.limit import ThrottledBody
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.s3.checksums import (
@@ -146,11 +146,6 @@ class S3Storage(CloudStorage):
             client.meta.events.register("before-send.s3", _Throttle(self._take))
         return client
 
-    @property
-    def _lock_mode(self) -> Literal["COMPLIANCE", "GOVERNANCE"]:
-        is_final = self._retention is not None and self._retention.mode == COMPLIANCE
-        return "COMPLIANCE" if is_final else "GOVERNANCE"
-
     def head(self, name: str) -> ObjectMetadata | None:
         key = self._key(name)
         with self.reporting(name, "cannot be looked up"):
@@ -169,6 +164,9 @@ class S3Storage(CloudStorage):
                 version=found["ETag"],
                 crc32c=object_crc32c(found),
                 kept_until=kept_until(found),
+                lock=parse_lock(
+                    found.get("ObjectLockRetainUntilDate"), found.get("ObjectLockMode")
+                ),
             )
 
     def _raise_detailed_error(self, key: str, error: ClientError) -> None:
@@ -275,13 +273,15 @@ class S3Storage(CloudStorage):
                 self.client.delete_object(**place)
         return False
 
-    def _retain(self, name: str, until: datetime) -> None:
+    def _retain(self, name: str, lock: ObjectLock, *, changes_mode: bool = False) -> None:
+        bypass: dict[str, Any] = {"BypassGovernanceRetention": True} if changes_mode else {}
         key = self._key(name)
         with self.reporting(name, "cannot be protected from deletion"):
             self.client.put_object_retention(
                 Bucket=self._bucket,
                 Key=key,
-                Retention={"Mode": self._lock_mode, "RetainUntilDate": until},
+                Retention={"Mode": _lock_mode(lock.mode), "RetainUntilDate": lock.until},
+                **bypass,
             )
 
     def _put(
@@ -295,8 +295,11 @@ class S3Storage(CloudStorage):
         is_file: bool = False,
     ) -> None:
         settings = dict(self._file_options if is_file else self._put_options)
-        if until is not None:
-            settings |= {"ObjectLockMode": self._lock_mode, "ObjectLockRetainUntilDate": until}
+        if until is not None and self._retention is not None:
+            settings |= {
+                "ObjectLockMode": _lock_mode(self._retention.mode),
+                "ObjectLockRetainUntilDate": until,
+            }
         if not (exclusive or version):
             self._put_body(name, data, settings)
             return
@@ -524,3 +527,7 @@ def _listed(entry: Mapping[str, Any]) -> ObjectMetadata | None:
     if "Size" not in entry or "LastModified" not in entry:
         return None
     return ObjectMetadata(entry["Size"], entry["LastModified"].timestamp(), "")
+
+
+def _lock_mode(mode: str) -> Literal["COMPLIANCE", "GOVERNANCE"]:
+    return "COMPLIANCE" if mode == COMPLIANCE else "GOVERNANCE"
