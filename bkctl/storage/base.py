@@ -67,8 +67,9 @@ class UnavailableError(StorageError):
 
 
 class DeniedError(UnavailableError):
-    """Raised if file permissions deny this user access to an object in local storage.
+    """Raised if an object stays inaccessible until someone acts, while others may be accessible.
 
+    The causes are permissions, an archive storage class, and a disabled encryption key.
     `modified` is the Unix time of the last change to its top-level directory, or 0 if unknown.
     """
 

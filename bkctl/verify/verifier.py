@@ -169,8 +169,13 @@ class Verifier:
         return {e for e in logs if not isinstance(open_backup(self._storage, e), RootBackupDir)}
 
     def all_names(self, store_id: int | None = None) -> list[str]:
-        """Return the sorted names of all complete backups, or of those of `store_id`."""
-        return sorted(name for _, name in self._complete(store_id))
+        """Return the sorted names of all complete backups, or of those of `store_id`.
+
+        Unreadable backups are left out, unless there are no others.
+        """
+        names = sorted(name for _, name in self._complete(store_id))
+        skipped = {e.name for e in self.catalog.backups if e.state is BackupState.UNREADABLE}
+        return [name for name in names if name not in skipped] or names
 
     def _complete(self, store_id: int | None) -> list[tuple[float, str]]:
         """Return the publication time and the name of each complete backup.

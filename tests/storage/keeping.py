@@ -35,6 +35,11 @@ class GcsKeeper(FaultProxy):
 
     bucket: dict[str, Any] = {"objectRetention": {"mode": "Enabled"}}  # noqa: RUF012
 
+    def _send(self, method: str, target: str, headers: dict[str, str], body: bytes) -> Answer:
+        # Unlike GCS, the emulator refuses to extend a locked retention, so hide the mode from it.
+        answer = super()._send(method, target, headers, body.replace(b'"Locked"', b'"Hidden"'))
+        return Answer(answer.status, answer.headers, answer.body.replace(b'"Hidden"', b'"Locked"'))
+
     def forward(self, request: Request) -> Answer:
         place = urlsplit(request.target).path
         if request.method == "GET" and place.endswith("/b/bucket"):
@@ -75,12 +80,15 @@ class AzureKeeper(FaultProxy):
 
     container = ("x-ms-immutable-storage-with-versioning-enabled",)
     kept: dict[str, str] = {}  # noqa: RUF012 - by place, as names are never used twice
+    modes: dict[str, str] = {}  # noqa: RUF012
 
     def forward(self, request: Request) -> Answer:
         parts = urlsplit(request.target)
         if "comp=batch" in parts.query:
             return Answer(501, {}, b"")  # it would look for what is kept in each part
         until = request.headers.get("x-ms-immutability-policy-until-date")
+        if until:
+            self.modes[parts.path] = request.headers["x-ms-immutability-policy-mode"]
         if "comp=immutabilityPolicies" in parts.query and until:
             self.kept[parts.path] = until
             return Answer(200, {}, b"")
@@ -98,6 +106,7 @@ class AzureKeeper(FaultProxy):
             )
         if parts.path in self.kept:
             told = {"x-ms-immutability-policy-until-date": self.kept[parts.path]}
+            told["x-ms-immutability-policy-mode"] = self.modes[parts.path]
             return Answer(answer.status, answer.headers | told, answer.body)
         if "immutabilitypolicy" in unquote(parts.query):
             return Answer(answer.status, answer.headers, self._told(parts.path, answer.body))

@@ -53,6 +53,8 @@ def test_cloud_urls_give_bucket_prefix_and_options() -> None:
         ("s3://b/p?use-accelerate-endpoint=true", {"use-accelerate-endpoint": "true"}, ()),
         ("s3://b/p?bogus=1&wJalr/K7=", {}, ("bogus", "***")),
         ("azure://b/p?encryption-key=x", {"encryption-key": "x"}, ()),
+        ("s3://b/p?sse=&endpoint=&region=a&region=a", {"region": "a"}, ()),
+        ("gcs://b/p//q?region=a", {}, ("region",)),
         ("local:///b?x=1", {}, ("x",)),
     ],
 )
@@ -119,6 +121,7 @@ def test_secrets_are_masked_in_errors(url: str) -> None:
         ("local://", "does not name a directory"),
         ("local:/backups", "two slashes"),
         ("local:///b?retain=30d", "has the option retain, which local:// does not support"),
+        ("gcs://bucket/p?sse=AES256", "has the option sse, which gcs:// does not support"),
         ("s3://bucket/p?retian=30d", "unknown option; did you mean retain?"),
         ("gcs://bucket/p?credential-file=HIDDEN", "did you mean credentials-file?"),
         ("s3://bucket/p?region=a&region=b", "region twice"),

@@ -14,6 +14,7 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backupmeta.names import PART_SETTING
 from bkctl.repository.catalog.summary import parse_claim, settings_in
+from bkctl.storage.base import DeniedError
 from bkctl.store.datadir.store_ident import has_plain_keys
 
 ROUND_SETTING = "open_until"
@@ -102,7 +103,7 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
 def find_round_settings(parts_folder: PartsFolder) -> PartSettings | None:
     """Return the settings of a `--part` backup whose end timestamp the first store chose.
 
-    Return None for any other backup, and if the settings are corrupt.
+    Return None for any other backup, and if the settings are corrupt or unreadable.
     """
     try:
         claim = parts_folder.backup_dir.read_claim()
@@ -111,7 +112,7 @@ def find_round_settings(parts_folder: PartsFolder) -> PartSettings | None:
             return None
         settings = settings_in(claim)
         return _parse(settings) if ROUND_SETTING in settings else None
-    except (ValueError, CorruptionError):
+    except (ValueError, CorruptionError, DeniedError):
         return None
 
 

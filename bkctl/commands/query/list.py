@@ -8,6 +8,7 @@ from bkctl.commands.options import html as page_options
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Backups
+from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
 
 HELP = """\
@@ -47,6 +48,8 @@ def list_(
     page_options.check_page(html)
     with backups.open(encryption.optional_cipher()) as storage:
         catalog = read_catalog(storage, to_show=True)
+    for warning in catalog.access_warnings:
+        log.warning("notice", warning)
     if backups.store_id is not None:
         catalog = catalog.of_store(backups.store_id)
     if output.json:

@@ -187,8 +187,20 @@ class BackupCopy:
             )
         if file.sha256 and digest.digest() != file.sha256:
             return "the file's SHA-256 does not match backupmeta"
-        self._target.save_file(self._target_dir.object_name(file.name), path)
+        self._save(file.name, path)
         return ""
+
+    def _save(self, file_name: str, path: Path) -> None:
+        name = self._target_dir.object_name(file_name)
+        if not file_name.startswith((META_NAME, REPORT_NAME, TAGS_NAME)):
+            self._target.save_file(name, path)
+            return
+        # Metadata must not get the storage class of data files, which can be an archive.
+        try:
+            self._target.write(name, path.read_bytes())
+            path.unlink()
+        except OSError as e:
+            raise temp_file_failure(path, e) from None
 
     def _read_chunks(
         self, reader: RandomReader, digest: Any, take: Callable[[int], None] = lambda nbytes: None

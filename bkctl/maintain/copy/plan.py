@@ -15,7 +15,7 @@ from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
 from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
-from bkctl.storage.base import NotFoundError, Storage, map_concurrently
+from bkctl.storage.base import DeniedError, NotFoundError, Storage, map_concurrently
 from bkctl.storage.url import StorageSpec
 
 _CHUNK = 1 << 20
@@ -94,7 +94,25 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         chosen = tuple(_named(catalog, request))
     else:
         chosen, left_out = _all(catalog, request)
-    in_target = map_concurrently(lambda backup: _is_in_target(source, target, backup.name), chosen)
+    warnings = list(_latest_warnings(catalog, request))
+    # A backup that was copied before it became unreadable is not missing from the target.
+    unreadable = {each.name for each in catalog.backups if catalog.chains.access_problem(each)}
+    left_out = tuple(
+        (name, why)
+        for name, why in left_out
+        if not (name in unreadable and _has_meta(target, name))
+    )
+
+    def is_in_target(backup: BackupSummary) -> bool:
+        try:
+            return _is_in_target(source, target, backup.name)
+        except DeniedError as e:
+            if not _has_meta(target, backup.name):
+                raise
+            warnings.append(f"backup {backup.name} was compared with its copy only by size: {e}")
+            return True
+
+    in_target = map_concurrently(is_in_target, chosen)
     # A log backup grows, so its copy is never finished.
     present = [
         backup
@@ -113,13 +131,13 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
             name: f"the copy in the target is corrupt: {each.remark}"
             for name, each in incomplete.items()
         },
-        _latest_warnings(catalog, request),
+        tuple(warnings),
     )
 
 
 def _latest_warnings(catalog: Catalog, request: CopyRequest) -> tuple[str, ...]:
     if LATEST not in request.names:
-        return ()
+        return catalog.access_warnings
     latest = catalog.chains.find(LATEST, store_id=request.store_id)
     return catalog.choice_warnings(latest, store_id=request.store_id)
 
@@ -156,9 +174,9 @@ def _all(
             "URL"
         )
     left_out = {
-        each.name: "its base backup is missing"
+        each.name: f"its base backup {catalog.chains.access_problem(each) or 'is missing'}"
         for each in finished
-        if catalog.chains.is_orphan(each)
+        if catalog.chains.is_orphan(each) or catalog.chains.access_problem(each)
     } | {
         each.name: each.remark
         for each in finished
@@ -166,6 +184,12 @@ def _all(
     }
     chosen = tuple(backup for backup in finished if backup.name not in left_out)
     return chosen, tuple(sorted(left_out.items()))
+
+
+def _has_meta(storage: Storage, name: str) -> bool:
+    """Return whether a backup is published, from a listing, which needs no encryption key."""
+    meta = f"{name}/{META_NAME}"
+    return any(info.name == meta for info in storage.list(name, after=meta[:-1]))
 
 
 def _is_in_target(source: Storage, target: Storage, name: str) -> bool:

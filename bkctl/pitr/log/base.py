@@ -53,7 +53,7 @@ def open_base(
             chosen = chains.latest_of(e for e in intact if series_key(e) == key) or chosen
         chain = catalog.chains.chain_of(chosen)
         passed_over = catalog.passed_over(chain, at=ts, store_id=store_id)
-        return ChainReader(load_chain(storage, chain), cipher, passed_over)
+        return ChainReader(load_chain(storage, chain), cipher, passed_over, catalog.access_warnings)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 

@@ -249,6 +249,7 @@ def _choose_older(storage: Storage, base: ChainReader, *, is_same: bool) -> list
             and (not cluster_id or facts.cluster_id in (None, cluster_id))
             and backup.name not in own[-1:]
             and not chains.is_orphan(backup)
+            and not chains.access_problem(backup)
         )
 
     scope = base.chain.summary(base.chain.backups[-1]).facts.scope

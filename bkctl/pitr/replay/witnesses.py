@@ -24,7 +24,7 @@ from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.storage.base import Storage
+from bkctl.storage.base import DeniedError, Storage
 
 if TYPE_CHECKING:
     from bkctl.security import Tls
@@ -99,7 +99,7 @@ def later_backup(
                 chain = load_chain(storage, catalog.chains.chain_of(backup))
                 readers.append(ChainReader(chain, base.cipher))
             yield from _backup_commits(readers[0], base, keys, after_ts)
-        except (CorruptionError, DamagedBackupError, UsageError) as e:
+        except (CorruptionError, DamagedBackupError, DeniedError, UsageError) as e:
             failures.append(e)
             warn(
                 f"cannot check the log against the later backup {name}: {e}. Check that backup "

@@ -513,9 +513,9 @@ def list_backups(storage: Storage) -> list[BackupEntry]:
         try:
             backup_dir = BackupDir(storage, name)
             meta = storage.stat(backup_dir.object_name(META_NAME))
+            lock = storage.stat(backup_dir.object_name(LOCK_NAME))
         except (UsageError, DeniedError):
             continue
-        lock = storage.stat(backup_dir.object_name(LOCK_NAME))
         newest = meta or lock
         entries.append(
             BackupEntry(

@@ -29,6 +29,7 @@ from bkctl.repository.catalog.latest import (
     without_br_subsets,
 )
 from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
+from bkctl.storage.base import DeniedError
 
 if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
@@ -56,6 +57,11 @@ class Chains:
         self._bases: dict[str, BackupSummary] = {}
         self._orphans: set[str] = set()
         self._corrupt = {name: each for name, each in self._by_name.items() if each.damage}
+        self._unreadable = {
+            name: each
+            for name, each in self._by_name.items()
+            if each.state is BackupState.UNREADABLE
+        }
         self._ending: dict[int | None, list[BackupSummary]] = {}
         for backup in self._by_name.values():
             self._ending.setdefault(backup.facts.end_ts, []).append(backup)
@@ -66,6 +72,8 @@ class Chains:
 
     def _place(self, backup: BackupSummary) -> None:
         base = self.find_base(backup)
+        if unreadable := self._unreadable.get(base.name if base else backup.facts.base):
+            self._unreadable.setdefault(backup.name, unreadable)
         if base is None:
             self._orphans.add(backup.name)
             return
@@ -108,7 +116,7 @@ class Chains:
         return (
             base.is_complete,
             base.name not in self._orphans,
-            base.name not in self._corrupt,
+            base.name not in self._corrupt and base.name not in self._unreadable,
             not base.facts.is_lacking,
             base.facts.kind != "incr",
             base.created,
@@ -142,10 +150,17 @@ class Chains:
         """Return whether a base backup is missing anywhere in the chain of `backup`."""
         return backup.name in self._orphans
 
+    def access_problem(self, backup: BackupSummary) -> str:
+        """Return which backup in the chain of `backup` cannot be read and why, or ""."""
+        found = self._unreadable.get(backup.name)
+        return "" if found is None else f"{found.name} cannot be read: {found.remark}"
+
     def problem(self, backup: BackupSummary) -> str:
         """Return the known reason why `backup` cannot be restored, or "" if there is none."""
         if (corrupt := self._corrupt.get(backup.name)) is not None:
             return f"{corrupt.name} is corrupt: {corrupt.damage}"
+        if problem := self.access_problem(backup):
+            return problem
         return f"the base backup of {backup.name} is missing" if self.is_orphan(backup) else ""
 
     def series(self, store_id: int | None = None) -> list[list[BackupSummary]]:
@@ -180,8 +195,11 @@ class Chains:
     def chain_of(self, backup: BackupSummary) -> list[BackupSummary]:
         """Return the backup chain that ends with `backup`, in restore order.
 
-        The chain may include corrupt backups. Raise UsageError if a base backup is missing.
+        The chain may include corrupt backups. Raise UsageError if a base backup is missing, and
+        DeniedError if one cannot be read.
         """
+        if unreadable := self._unreadable.get(backup.name):
+            raise DeniedError(unreadable.remark)
         chain = list(self.ancestry(backup))[::-1]
         if backup.name in self._orphans:
             first = chain[0].facts
@@ -189,8 +207,6 @@ class Chains:
             if first.br_tables is not None:
                 wanted = f"of {first.br_tables.describe()} that ends at {first.start_ts}"
             named = self._by_name.get(first.base)
-            if named is not None and named.state is BackupState.UNREADABLE:
-                raise StorageError(named.remark)
             if named is not None and named.is_complete:
                 wanted += " (the backup that now has this name is a different one)"
             raise UsageError(

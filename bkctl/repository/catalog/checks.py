@@ -23,7 +23,7 @@ from bkctl.codec.json_struct import decode, encode
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER, META_NAME
-from bkctl.storage.base import NoSpaceError, NotFoundError, Storage, read_many
+from bkctl.storage.base import DeniedError, NoSpaceError, NotFoundError, Storage, read_many
 from bkctl.storage.stored import open_stored
 
 NOT_RECORDED = "the result cannot be recorded, so backup, prune and status will not know of it"
@@ -89,9 +89,16 @@ class CheckRecords:
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
 
-    def all_findings(self) -> dict[str, tuple[OpenFinding, ...]]:
-        """Return the unresolved problems of each checked backup, log or cluster that has any."""
-        subjects = [n.removesuffix(_FINDINGS) for n in self._names() if n.endswith(_FINDINGS)]
+    def all_findings(self, skipped: Collection[str] = ()) -> dict[str, tuple[OpenFinding, ...]]:
+        """Return the unresolved problems of each checked backup, log or cluster that has any.
+
+        The records of the backups that are named in `skipped` are not read.
+        """
+        subjects = [
+            n.removesuffix(_FINDINGS)
+            for n in self._names()
+            if n.endswith(_FINDINGS) and _backup_name(n) not in skipped
+        ]
         return dict(zip(subjects, read_many(self.findings, subjects), strict=True))
 
     def findings(self, subject: str) -> tuple[OpenFinding, ...]:
@@ -113,11 +120,12 @@ class CheckRecords:
     def verified(self, subject: str) -> dict[str, float]:
         """Map each verification level, such as `sha256`, to the Unix time it was last passed.
 
-        `subject` is the ID of the backup or log that was verified.
+        `subject` is the ID of the backup or log that was verified. An unreadable record, such as
+        an archived one, proves no pass.
         """
         try:
             return decode(self._read(subject + _VERIFIED), dict[str, _UnixTime])
-        except (NotFoundError, ValueError, CorruptionError):
+        except (NotFoundError, DeniedError, ValueError, CorruptionError):
             return {}
 
     def update(
@@ -156,8 +164,7 @@ class CheckRecords:
         self._storage.delete_all(
             f"{CHECKS_FOLDER}/{name}"
             for name in self._names()
-            if name.startswith("backup-")
-            and name.removeprefix("backup-").rpartition("-")[0] not in backup_names
+            if (backup := _backup_name(name)) and backup not in backup_names
         )
 
     def _names(self) -> list[str]:
@@ -171,6 +178,11 @@ class CheckRecords:
 
     def _is_single_backup(self) -> bool:
         return self._storage.stat(META_NAME) is not None
+
+
+def _backup_name(record: str) -> str:
+    """Return the name of the backup that a record is about, or "" for another subject."""
+    return record.removeprefix("backup-").rpartition("-")[0] if record.startswith("backup-") else ""
 
 
 def _bounded(findings: Iterable[OpenFinding]) -> list[OpenFinding]:

@@ -175,7 +175,10 @@ def _problems(
         findings = list(backup.findings)
         if backup.state is BackupState.DAMAGED and not findings:
             findings.append(OpenFinding(FindingKind.FILES, backup.damage))
-        if chains.is_orphan(backup) and chains.base_of(backup) is None:
+        if problem := chains.access_problem(backup):
+            if backup is newest:
+                findings.append(OpenFinding(FindingKind.FILES, f"its base backup {problem}"))
+        elif chains.is_orphan(backup) and chains.base_of(backup) is None:
             findings.append(OpenFinding(FindingKind.FILES, "its base backup is missing"))
         if backup is newest and backup.facts.is_partial:
             findings.append(OpenFinding(FindingKind.STORE, backup.remark))

@@ -35,7 +35,14 @@ from bkctl.repository.catalog.latest import (
     scope_warnings,
     series_key,
 )
-from bkctl.repository.catalog.summary import BackupState, BackupSummary, damaged, summarize
+from bkctl.repository.catalog.summary import (
+    BackupFacts,
+    BackupState,
+    BackupSummary,
+    damaged,
+    summarize,
+    summarize_unreadable,
+)
 from bkctl.storage.base import DeniedError, ObjectInfo, Storage, UnavailableError, read_many
 
 if TYPE_CHECKING:
@@ -148,13 +155,13 @@ class Catalog(Struct, frozen=True):
         store_id: int | None = None,
         tables: TableFilter | None = None,
     ) -> tuple[str, ...]:
-        """Return warnings about `chosen`, if it was selected automatically.
+        """Return warnings about `chosen`; for a named one, only about unreadable backups.
 
         The warnings name its known corruption, backups that cannot be read, backups of other data,
         and later backups with an earlier recovery point.
         """
         if name not in (None, LATEST):
-            return ()
+            return self.access_warnings
         candidates = [
             backup
             for backup in self.chains.oldest_first
@@ -222,9 +229,9 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
     skipped. Raise StorageError if the storage fails or does not exist, and UsageError if the
     repository has more than `MAX_FOLDERS` directories.
 
-    A directory that this user may not read is listed with the reason. With `to_show`, other storage
-    errors are listed in the same way instead of raised, unless no directory can be read. Such a
-    catalog is only suitable for display.
+    A backup that the storage refuses to read is listed with the reason. With `to_show`, other
+    storage errors are listed in the same way instead of raised, unless no directory can be read.
+    Such a catalog is only suitable for display.
     """
     names = storage.list_folders()
     folders = [BackupDir(storage, name) for name in names if is_backup_name(name)]
@@ -245,8 +252,9 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
     )
     if to_show and backups and all(summaries.failures.get(backup.name) for backup in backups):
         raise summaries.failures[backups[0].name]
+    skipped = summaries.failures.keys()
     try:
-        findings = CheckRecords(storage).all_findings() if CHECKS_FOLDER in names else {}
+        findings = CheckRecords(storage).all_findings(skipped) if CHECKS_FOLDER in names else {}
     except UnavailableError as e:
         return replace(Catalog.of(storage.url, backups), checks_error=str(e))
     return Catalog.of(
@@ -274,13 +282,14 @@ class _Summaries:
             summary = summarize(self._storage, folder)
         except DeniedError as e:
             self.failures[folder.name] = e
-            denied = damaged(folder.name, str(e))
-            return replace(denied, state=BackupState.UNREADABLE, created=e.modified)
+            summary = summarize_unreadable(folder, e)
         with self._lock:
             self._bytes_left -= summary.weight
             fits = self._bytes_left >= 0
         if fits:
             return summary
+        if summary.state is BackupState.UNREADABLE:
+            return replace(summary, claim=None, facts=BackupFacts())
         return damaged(
             folder.name,
             (
@@ -302,7 +311,7 @@ class _Summaries:
 
 def open_backup(storage: Storage, name: str) -> BackupDir:
     """Return the directory of the backup called `name`; raise UsageError for an invalid name."""
-    if storage.stat(META_NAME) is not None and name == root_name(storage):
+    if name == root_name(storage) and storage.stat(META_NAME) is not None:
         return RootBackupDir(storage, name)
     return BackupDir(storage, name)
 

@@ -20,6 +20,7 @@ import threading
 from collections.abc import Sequence
 from enum import Enum
 from functools import lru_cache
+from itertools import islice
 from typing import Any
 
 from msgspec import Struct
@@ -51,7 +52,7 @@ from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_r
 from bkctl.repository.catalog.meta_totals import MetaTotals
 from bkctl.repository.catalog.scope import BackupScope
 from bkctl.repository.locking.liveness import is_running
-from bkctl.storage.base import Storage
+from bkctl.storage.base import DeniedError, Storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 
 _LARGE_META = 1 << 20
@@ -652,3 +653,27 @@ def _other_names(report: Report | None, claim: Claim) -> tuple[str, ...]:
     """
     names = [claim.merged, *(() if report is None else (report.name, *report.merged_from[-1:]))]
     return tuple(dict.fromkeys(name for name in names if name))
+
+
+def summarize_unreadable(backup_dir: BackupDir, error: DeniedError) -> BackupSummary:
+    """Summarize a backup from those of its objects that the storage does not refuse.
+
+    Its creation time is the storage's time of a write to it, or 0 if that is unknown.
+    """
+    unusable = contextlib.suppress(DeniedError, CorruptionError, UsageError)
+    claim, report, created = None, None, error.modified
+    with unusable:
+        claim = parse_claim(backup_dir.read_claim())
+    with unusable:
+        report = backup_dir.read_report(figures_only=True)
+    facts = _facts_from_run(report, claim)
+    if not facts.mode:
+        with unusable:
+            facts = _facts_from_meta(MetaTotals(backup_dir), None, None)
+    if not created:
+        with unusable:
+            # A listing needs no encryption key. The names of SST files sort before this one.
+            start = backup_dir.object_name("backup")
+            listed = backup_dir.storage.list(backup_dir.object_name(""), after=start)
+            created = max((info.modified for info in islice(listed, 100)), default=0.0)
+    return BackupSummary(backup_dir.name, BackupState.UNREADABLE, str(error), claim, facts, created)

@@ -73,7 +73,7 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
     backup_dir = open_backup(storage, summary.name)
     chain: tuple[BackupSummary, ...] = ()
     if summary.state is not BackupState.UNFINISHED and not catalog.chains.is_orphan(summary):
-        chain = tuple(catalog.chains.chain_of(summary))
+        chain = tuple(catalog.chains.ancestry(summary))[::-1]
     try:
         report = backup_dir.read_report()
     except CorruptionError:

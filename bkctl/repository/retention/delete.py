@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from bkctl.errors import RepositoryLockedError, UsageError
+from bkctl.errors import RepositoryLockedError, StorageError, UsageError
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.listing import Catalog, read_catalog
@@ -52,8 +52,8 @@ def plan_deletion(
     for name, why in possible_bases(catalog.chains).items():
         if name in chosen:
             raise UsageError(
-                f"{catalog.url}: cannot delete backup {name}: {why}. Run the command as the owner "
-                "of that backup"
+                f"{catalog.url}: cannot delete backup {name}: {why}. Make that backup readable, "
+                "or run the command as its owner"
             )
     dependents = _dependents(catalog, chosen.keys())
     if dependents and not with_dependents:
@@ -70,6 +70,7 @@ def plan_deletion(
     return PrunePlan(
         catalog.url,
         tuple(_decide(storage, backup, chosen[backup.name], now) for backup in to_delete),
+        catalog.access_warnings,
     )
 
 
@@ -145,6 +146,10 @@ def _refusal(chains: Chains, dependents: Sequence[BackupSummary], names: Iterabl
 
 
 def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> PruneDecision:
+    if backup.state is BackupState.UNREADABLE:
+        raise StorageError(
+            f"cannot delete backup {backup.name}, which may be pinned or needed: {backup.remark}"
+        )
     removal = list_removal(storage, backup.name)
     objects = removal.present
     if protected_because := deletion_blocker(storage, objects, now):

@@ -316,10 +316,24 @@ def possible_bases(chains: Chains) -> dict[str, str]:
     return {
         backup.name: f"{other.name} cannot be read, and may depend on it"
         for other in chains.oldest_first
-        if other.state is BackupState.UNREADABLE and not other.name.endswith("Z-full")
-        for backup in chains.oldest_first
-        if backup.is_complete and backup.created <= (other.created or math.inf)
+        if other.state is BackupState.UNREADABLE
+        for backup in _possible_bases_of(chains, other)
     }
+
+
+def _possible_bases_of(chains: Chains, unreadable: BackupSummary) -> Iterable[BackupSummary]:
+    facts, base = unreadable.facts, chains.base_of(unreadable)
+    if base is not None:
+        return chains.ancestry(base)
+    is_full = facts.start_ts == 0 if facts.mode else unreadable.name.endswith("Z-full")
+    if is_full and not facts.base:
+        return ()
+    # A base ends earlier, but may have been merged or copied later.
+    complete = (each for each in chains.oldest_first if each.is_complete)
+    if facts.end_ts:
+        return (each for each in complete if _end_ts(each) <= facts.end_ts)
+    written = (unreadable.created or math.inf) + _MAX_CLOCK_SKEW
+    return (e for e in complete if min(e.created, time_of(e).timestamp()) <= written)
 
 
 def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:
@@ -330,6 +344,8 @@ def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:
         return backup.remark
     if not backup.is_complete:
         return f"corrupt, never pruned: {backup.remark or 'it cannot be read'}"
+    if problem := chains.access_problem(backup):
+        return f"not pruned while its base backup {problem}"
     if chains.is_orphan(backup):
         return "cannot be restored because its base backup is missing; never pruned"
     for base in chains.chain_of(backup):

@@ -53,6 +53,7 @@ from bkctl.storage.cloud.backend import (
     encode_crc32c,
 )
 from bkctl.storage.cloud.failures import (
+    CHECK_KEY,
     TRANSIENT_STATUSES,
     damaged,
     network_failure,
@@ -71,6 +72,8 @@ _TIERS = {tier.value.lower(): tier for tier in StandardBlobTier if tier.value !=
 _TRANSIENT_CODES = frozenset(
     {"InternalError", "OperationTimedOut", "ServerBusy", "ContainerBeingDeleted"}
 )
+_DENIED_CODES = ("AuthorizationPermissionMismatch", "BlobArchived", "BlobBeingRehydrated")
+_KEY_CODES = re.compile("KeyVault|EncryptionScope|CustomerSpecifiedEncryption")
 # The client raises these when a response is missing a required field.
 _DAMAGES = (AzureError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
 _CREDENTIALS = "check the account's name and key, or the SAS token and how long it is valid"
@@ -83,6 +86,7 @@ _CODE_CHECKS = {
         "may read, write, delete and list"
     ),
     "BlobArchived": "the blob is in the Archive tier; rehydrate the blob to the tier Hot or Cool",
+    "BlobBeingRehydrated": "wait until the blob has left the Archive tier",
     "BlobImmutableDueToPolicy": KEPT,
     "ContainerNotFound": "check the container's name and the endpoint",
     "InvalidAuthenticationInfo": _CREDENTIALS,
@@ -367,6 +371,7 @@ class AzureStorage(CloudStorage):
         # The message's other lines contain the signed string and a timestamp.
         message = f"{code} {error.message.splitlines()[0]}" if code else ""
         was_damaged = status == 400 and "md5" in message.lower()
+        is_key_unusable = bool(_KEY_CODES.search(code))
         return status_failure(
             self.url,
             name,
@@ -374,7 +379,8 @@ class AzureStorage(CloudStorage):
             status,
             message,
             transient=was_damaged or code in _TRANSIENT_CODES,
-            check=_CODE_CHECKS.get(code, ""),
+            denied=is_key_unusable or code in _DENIED_CODES,
+            check=_CODE_CHECKS.get(code, CHECK_KEY if is_key_unusable else ""),
             retry_after=getattr(error.response, "headers", {}).get("Retry-After"),
         )
 

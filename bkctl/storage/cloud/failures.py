@@ -14,11 +14,12 @@ from email.utils import parsedate_to_datetime
 from urllib.parse import urlsplit
 
 from bkctl.errors import StorageError
-from bkctl.storage.base import TransientError, UnavailableError, failure
+from bkctl.storage.base import DeniedError, TransientError, UnavailableError, failure
 
 _LONGEST_PAUSE = 120.0
 
 TRANSIENT_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
+CHECK_KEY = "check that the object's encryption key is enabled, and may be used"
 
 _CHECKS = {
     400: "check the options in the storage URL",
@@ -50,6 +51,7 @@ def status_failure(
     message: str = "",
     *,
     transient: bool = False,
+    denied: bool = False,
     check: str = "",
     retry_after: str | None = None,
 ) -> StorageError:
@@ -59,6 +61,7 @@ def status_failure(
     what         a phrase that says which operation failed, such as "cannot be written"
     message      the service's error text
     transient    if true, the error is retryable whatever the HTTP status is
+    denied       if true, the service refuses this object, and may still serve others
     check        advice for the user, which replaces the default advice for the status
     retry_after  the response's Retry-After header
     """
@@ -72,6 +75,8 @@ def status_failure(
     error = failure(url, name, reason, check)
     if transient or status in TRANSIENT_STATUSES:
         return TransientError(str(error), is_answer=status > 0, pause=_seconds(retry_after))
+    if denied:
+        return DeniedError(str(error))
     return UnavailableError(str(error)) if status in (401, 403) else error
 
 

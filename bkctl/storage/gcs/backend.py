@@ -44,6 +44,7 @@ from bkctl.storage.cloud.backend import (
     decode_crc32c,
 )
 from bkctl.storage.cloud.failures import (
+    CHECK_KEY,
     TRANSIENT_STATUSES,
     damaged,
     network_failure,
@@ -392,7 +393,10 @@ class GcsStorage(CloudStorage):
         text = message.lower()
         was_damaged = status == 400 and any(word in text for word in ("crc32c", "checksum", "hash"))
         check = KEPT if status == 403 and "retention policy" in text else ""
-        if status == 401:
+        is_key_unusable = status in (400, 403) and ("kms" in text or "encryption key" in text)
+        if is_key_unusable:
+            check = CHECK_KEY
+        elif status == 401:
             check = "check the credentials in GOOGLE_APPLICATION_CREDENTIALS or credentials-file"
         return status_failure(
             self.url,
@@ -400,7 +404,8 @@ class GcsStorage(CloudStorage):
             what,
             status,
             message,
-            transient=was_damaged,
+            transient=was_damaged and not is_key_unusable,
+            denied=is_key_unusable or status == 403,
             check=check,
             retry_after=retry_after,
         )

@@ -231,5 +231,9 @@ def error_text(response: Any) -> str:
     try:
         body = response.json()["error"]
         return str(body["message"] if isinstance(body, dict) else body)
-    except (AttributeError, ValueError, KeyError, TypeError, RecursionError):
+    except ValueError:
+        # A download is refused in plain text. A proxy's HTML page may quote the URL.
+        is_download = "alt=media" in (response.url or "")
+        return str(response.text) if is_download and "<" not in response.text else ""
+    except (AttributeError, KeyError, TypeError, RecursionError):
         return ""

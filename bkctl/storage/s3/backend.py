@@ -194,7 +194,7 @@ class S3Storage(CloudStorage):
                 )
                 token = found.get("NextContinuationToken")
                 if found.get("IsTruncated") is False:
-                    token = None
+                    token = ""
                 elif not token and (found.get("IsTruncated") or "Name" not in found):
                     raise ValueError("the listing is incomplete")
             yield page

@@ -23,7 +23,7 @@ from botocore.parsers import ResponseParserError
 
 from bkctl.errors import StorageError
 from bkctl.storage.base import TransientError, failure
-from bkctl.storage.cloud.failures import damaged, network_failure, status_failure
+from bkctl.storage.cloud.failures import CHECK_KEY, damaged, network_failure, status_failure
 
 _TRANSIENT_CODES = frozenset(
     {
@@ -31,6 +31,10 @@ _TRANSIENT_CODES = frozenset(
         "ConditionalRequestConflict",
         "IncompleteBody",
         "InternalError",
+        "KMS.DependencyTimeoutException",
+        "KMS.KeyUnavailableException",
+        "KMS.KMSInternalException",
+        "KMS.ThrottlingException",
         "OperationAborted",
         "RequestTimeout",
         "ServiceUnavailable",
@@ -120,6 +124,7 @@ def _answer_failure(url: str, name: str, what: str, error: ClientError, check: s
     details = error.response.get("Error", {})
     code = str(details.get("Code", ""))
     message = str(details.get("Message", ""))
+    is_key_unusable = code.upper().startswith("KMS") and code not in _TRANSIENT_CODES
     storage_error = status_failure(
         url,
         name,
@@ -127,7 +132,8 @@ def _answer_failure(url: str, name: str, what: str, error: ClientError, check: s
         http_status(error),
         f"{code} {message}" if code and not code.isdigit() else message,
         transient=code in _TRANSIENT_CODES,
-        check=check or _CODE_CHECKS.get(code, ""),
+        denied=is_key_unusable or code in ("AccessDenied", "InvalidObjectState"),
+        check=check or _CODE_CHECKS.get(code, CHECK_KEY if is_key_unusable else ""),
         retry_after=error.response.get("ResponseMetadata", {})
         .get("HTTPHeaders", {})
         .get("retry-after"),

@@ -173,7 +173,7 @@ def describe_problems(node: ChainNode) -> Iterator[str]:
             f"a base backup{same} that ends at {backup.facts.start_ts}, or an earlier backup "
             "in its chain"
         )
-        yield f"needs {needed}; that backup is missing"
+        yield f"needs {needed}; that backup is missing or unreadable"
 
 
 def _totals(catalog: Catalog) -> str:

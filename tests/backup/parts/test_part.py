@@ -22,6 +22,7 @@ from bkctl.repository.catalog.loaded_chain import load_backup
 from bkctl.source.locks import AskCluster
 from bkctl.source.plan import tidb_safe_point as stored_safe_point
 from bkctl.source.results import RangeFailure
+from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet, content
 from tests.backup.parts.conftest import ACKED, END_TS, FIRST_ID, SECOND_ID, STALE_ID
@@ -118,6 +119,24 @@ def test_incremental_backup_continues_from_a_sealed_one(stores: list[Path], tmp_
     # A chain as any other: merged, it is the full backup.
     merged = bkctl("merge", "--storage", storage, "--json", "--progress", "none")
     assert figures(merged.document) == figures(last), merged.stderr
+
+
+def test_seal_extends_the_retention_of_the_base(
+    taken: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert taken.seal().code == 0
+    keys = {name: ACKED[name] for name in ("start_key", "end_key")}
+    after = Fleet(
+        taken.stores, taken.storage, name="b", incremental=True, end_ts=END_TS + 1, **keys
+    )
+    after.parts(0, 1, 2, 0)
+    extended: list[str] = []
+    monkeypatch.setattr(LocalStorage, "retention_seconds", 60)
+    monkeypatch.setattr(
+        LocalStorage, "extend_retention", lambda _, name, until: extended.append(name)
+    )
+    assert after.seal().code == 0
+    assert extended[-1] == f"{taken.name}/backupmeta"
 
 
 def test_ranges_that_a_store_read_in_full_replace_the_base(

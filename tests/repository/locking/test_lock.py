@@ -15,7 +15,7 @@ from msgspec import structs
 from bkctl.errors import RepositoryLockedError, StorageError
 from bkctl.repository.locking.lock import LockLostError, RepositoryLock, Timing, repository_lock
 from bkctl.repository.locking.owner import Holder, Life, parse_holder, this_process
-from bkctl.storage.base import Storage
+from bkctl.storage.base import Storage, changed
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.noop import NoopStorage
 from tests.storage.servers import Clock
@@ -272,3 +272,36 @@ def test_the_content_is_plain_json(storage: LocalStorage) -> None:
     with repository_lock(storage, "backup"):
         fields = json.loads(storage.read(NAME))
     assert {"host", "pid", "started_at", "command", "token", "heartbeat"} <= fields.keys()
+
+
+def test_a_refused_renewal_neither_loses_nor_leaves_the_lock(tmp_path: Path) -> None:
+    class Refusing(LocalStorage):
+        def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
+            if new is not None:
+                raise changed(self.url, name)
+            super().exchange(name, old, new)
+
+    storage = Refusing(tmp_path)
+    with repository_lock(storage, "test") as lock:
+        with pytest.raises(StorageError, match="although the lock is unchanged"):
+            lock.renew()
+        lock.check()
+    assert storage.stat(NAME) is None
+
+
+def test_a_stuck_renewal_does_not_prevent_the_release(tmp_path: Path) -> None:
+    renewing, released = threading.Event(), threading.Event()
+
+    class Stuck(LocalStorage):
+        def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
+            if new is not None:
+                renewing.set()
+                released.wait(60)
+            super().exchange(name, old, new)
+            released.set()
+
+    storage = Stuck(tmp_path)
+    with repository_lock(storage, "test", timing=Timing(heartbeat=0, release=0)):
+        assert renewing.wait(30)
+    assert released.wait(30)
+    assert storage.stat(NAME) is None

@@ -179,6 +179,32 @@ def test_gcs_credentials_may_become_available_late_in_kubernetes(
     assert len(slept) == waits
 
 
+@pytest.mark.parametrize("status", [200, 401, 403])
+def test_a_private_gcs_endpoint_gets_the_default_key_only_if_it_asks(
+    endpoints: Endpoints, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: int
+) -> None:
+    sent: list[str | None] = []
+
+    class Private(FaultProxy):
+        def forward(self, request: Request) -> Answer:
+            if request.target == "/token":
+                return Answer(200, {}, b'{"access_token": "t", "expires_in": 3600}')
+            sent.append(request.headers.get("authorization"))
+            return (
+                super().forward(request) if sent[-1] or status == 200 else Answer(status, {}, b"")
+            )
+
+    with Private(endpoints["gcs"]).running() as proxy:
+        key = account(tmp_path, f"{proxy.endpoint}/token")
+        monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", str(key))
+        monkeypatch.setenv("GOOGLE_CLOUD_PROJECT", "tests")
+        storage, _ = retrying(f"gcs://bucket/private{status}?endpoint={proxy.endpoint}/storage/v1/")
+        with storage:
+            storage.create("x", b"1")
+            assert storage.read("x") == b"1"
+    assert set(sent[1:]) == {None if status == 200 else "Bearer t"}
+
+
 def list_of(storage: Storage) -> list[str]:
     return [info.name for info in storage.list("none")]
 

@@ -176,6 +176,7 @@ def test_a_bucket_that_prevents_releasing_repository_locks_is_reported(
     ("options", "match"),
     [
         ("retain=30", "retain: '30' is not a valid duration"),
+        ("retain=", "invalid storage URL option retain"),
         ("retain=0d", "between 1s and 36500d"),
         ("retain=99999d", "between 1s and 36500d"),
         ("retain=30d&retain-mode=strict", "must be governance or compliance"),
