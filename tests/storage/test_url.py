@@ -98,7 +98,7 @@ def test_secrets_are_masked(url: str) -> None:
         "s3://AK:HID#HIDDEN@bucket/p",
         "s3:/AK:HIDDEN@bucket/p",
         "ftp://user:HIDDEN@host/p?token=HIDDEN",
-        "s3://bucket/p?access-key=HIDDEN&access_key=HIDDEN",
+        "s3://bucket/p?access-key=HIDDEN&access_key=HIDDEN2",
         "s3://bucket/p#access-key=HIDDEN",
         "s3://[bucket/p?access-key=HIDDEN",
         "s3://bucket/\n?access-key=HIDDEN",
