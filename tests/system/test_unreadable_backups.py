@@ -118,7 +118,9 @@ def test_backups_after_an_entirely_unreadable_one_are_pruned(gcs, tmp_path):
     tomorrow = time.time() + 86400
     facts = replace(before.facts, end_ts=compose(int(tomorrow * 1000)))
     later = replace(before, name="later", created=tomorrow, facts=facts)
-    merged = replace(before, name="merged", created=tomorrow)
+    merged = replace(
+        before, name="merged", created=tomorrow, facts=replace(before.facts, is_merged=True)
+    )
     assert possible_bases(Chains("", [old, later, merged])).keys() == {"merged"}
 
 

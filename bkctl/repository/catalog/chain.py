@@ -125,6 +125,11 @@ class Chains:
         )
 
     @property
+    def is_local(self) -> bool:
+        """Whether the repository is a directory, and not in an object store."""
+        return self._where.startswith("local://")
+
+    @property
     def oldest_first(self) -> tuple[BackupSummary, ...]:
         """All backups, oldest first; a base backup always precedes its dependents."""
         return tuple(self._by_name.values())

@@ -328,12 +328,19 @@ def _possible_bases_of(chains: Chains, unreadable: BackupSummary) -> Iterable[Ba
     is_full = facts.start_ts == 0 if facts.mode else unreadable.name.endswith("Z-full")
     if is_full and not facts.base:
         return ()
-    # A base ends earlier, but may have been merged or copied later.
     complete = (each for each in chains.oldest_first if each.is_complete)
     if facts.end_ts:
         return (each for each in complete if _end_ts(each) <= facts.end_ts)
-    written = (unreadable.created or math.inf) + _MAX_CLOCK_SKEW
-    return (e for e in complete if min(e.created, time_of(e).timestamp()) <= written)
+    # An object store dates its objects by its own clock.
+    written = (unreadable.created or math.inf) + (0 if chains.is_local else _MAX_CLOCK_SKEW)
+    return (each for each in complete if _taken_at(each) <= written)
+
+
+def _taken_at(backup: BackupSummary) -> float:
+    """Return the Unix time from which other backups can have built on this one's data."""
+    # Without a report, as with br, the creation time is that of a file, which copying changes.
+    is_original = backup.facts.same_as and not backup.facts.is_merged
+    return backup.created if is_original else min(backup.created, time_of(backup).timestamp())
 
 
 def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:

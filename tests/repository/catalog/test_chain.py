@@ -15,6 +15,7 @@ from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.catalog.chain import ChainNode
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary, Claim
+from bkctl.storage.base import DeniedError
 
 WHOLE = KeyRange(b"", b"")
 
@@ -271,6 +272,10 @@ def test_every_backup_is_in_the_tree_once_and_no_chain_has_a_gap(repository: Cat
     assert sorted(names(list(walked(chains.roots)))) == names(list(repository.backups))
     for entry in repository.backups:
         if entry.state is BackupState.UNFINISHED or chains.is_orphan(entry):
+            continue
+        if any(each.state is BackupState.UNREADABLE for each in chains.ancestry(entry)):
+            with pytest.raises(DeniedError):
+                chains.chain_of(entry)
             continue
         line = chains.chain_of(entry)
         assert line[0].facts.start_ts == 0
