@@ -10,7 +10,7 @@ Files are copied as stored, so encrypted files need no key unless br encrypted b
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 
 from msgspec import Struct
@@ -25,7 +25,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
-from bkctl.storage.base import NotFoundError, Storage
+from bkctl.storage.base import DeniedError, NotFoundError, Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import open_storage
 from bkctl.verify.files.file import Finding
@@ -154,6 +154,10 @@ class _Copier:
                 )
         return list(done.values())
 
+    def _bases_of(self, name: str) -> Iterator[str]:
+        while name := self._bases.get(name, ""):
+            yield name
+
     def _copy(
         self, backup: BackupSummary, context: CopyContext, done: Mapping[str, Copied]
     ) -> Copied:
@@ -169,8 +173,12 @@ class _Copier:
             return Copied(backup.name, state, log.files, log.size, log.kept, findings)
         each = BackupCopy(own, theirs, self._target, context)
         try:
-            findings = each.run(self._lock.check)
+            findings = each.run(self._lock.check, self._bases_of(backup.name))
             is_gone = bool(findings) and not own.is_complete()
+        except DeniedError as e:
+            if not str(e).startswith(f"{self._source.url}: "):
+                raise  # The target would refuse the other backups too.
+            return _make_result(backup, CopyState.LEFT_OUT, why=str(e))
         except (UsageError, NotFoundError):
             is_gone = not own.is_complete()
             if not is_gone:

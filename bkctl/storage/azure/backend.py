@@ -53,13 +53,14 @@ from bkctl.storage.cloud.backend import (
     encode_crc32c,
 )
 from bkctl.storage.cloud.failures import (
+    CHECK_KEY,
     TRANSIENT_STATUSES,
     damaged,
     network_failure,
     status_failure,
 )
 from bkctl.storage.cloud.options import check_options
-from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, Retention
+from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, ObjectLock, Retention, parse_lock
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.spec import StorageSpec
 
@@ -71,6 +72,8 @@ _TIERS = {tier.value.lower(): tier for tier in StandardBlobTier if tier.value !=
 _TRANSIENT_CODES = frozenset(
     {"InternalError", "OperationTimedOut", "ServerBusy", "ContainerBeingDeleted"}
 )
+_DENIED_CODES = ("AuthorizationPermissionMismatch", "BlobArchived", "BlobBeingRehydrated")
+_KEY_CODES = re.compile("KeyVault|EncryptionScope|CustomerSpecifiedEncryption")
 # The client raises these when a response is missing a required field.
 _DAMAGES = (AzureError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
 _CREDENTIALS = "check the account's name and key, or the SAS token and how long it is valid"
@@ -83,6 +86,7 @@ _CODE_CHECKS = {
         "may read, write, delete and list"
     ),
     "BlobArchived": "the blob is in the Archive tier; rehydrate the blob to the tier Hot or Cool",
+    "BlobBeingRehydrated": "wait until the blob has left the Archive tier",
     "BlobImmutableDueToPolicy": KEPT,
     "ContainerNotFound": "check the container's name and the endpoint",
     "InvalidAuthenticationInfo": _CREDENTIALS,
@@ -106,8 +110,8 @@ class AzureStorage(CloudStorage):
 
     def __init__(self, spec: StorageSpec) -> None:
         check_options(spec)
-        self._tier, self._put_options = _tier_option(spec), _put_options(spec)
-        self.key_options = _key_options(spec)
+        self._tier, self.key_options = _tier_option(spec), _key_options(spec)
+        self.encryption_options = _put_options(spec) | self.key_options
         super().__init__(spec)
         self._client = open_container(spec, self._take)
         self._open_tree = partial(open_container, spec, self._take, is_tree=True)
@@ -119,7 +123,7 @@ class AzureStorage(CloudStorage):
         """Return the Azure request options for uploading an object whose CRC-32C is `crc`."""
         metadata = {CRC32C_METADATA: encode_crc32c(crc)}
         tier = self._tier if is_file else {}
-        return {"metadata": metadata, **self._put_options, **self.key_options, **tier}
+        return {"metadata": metadata, **self.encryption_options, **tier}
 
     def head(self, name: str) -> ObjectMetadata | None:
         blob = self._client.get_blob_client(self._key(name))
@@ -133,7 +137,11 @@ class AzureStorage(CloudStorage):
             if _is_folder(found):
                 return None
             crc, modified = _read_crc32c(found.metadata), found.last_modified.timestamp()
-            return ObjectMetadata(found.size, modified, found.etag, crc, kept_until(found))
+            policy = found.immutability_policy
+            lock = parse_lock(policy.expiry_time, policy.policy_mode)
+            return ObjectMetadata(
+                int(found.size), modified, found.etag, crc, kept_until(found), lock
+            )
 
     def _pages(
         self, prefix: str, folder: str, start: str, delimiter: str = ""
@@ -231,11 +239,10 @@ class AzureStorage(CloudStorage):
             if check_container(self.url, self._client, self._retention):
                 self._listing_includes = [_METADATA, *LISTED]
 
-    def _retain(self, name: str, until: datetime) -> None:
-        assert self._retention is not None
+    def _retain(self, name: str, lock: ObjectLock, *, changes_mode: bool = False) -> None:
         blob = self._client.get_blob_client(self._key(name))
         with self.reporting(name, "cannot be protected from deletion"):
-            blob.set_immutability_policy(immutability_policy(self._retention, until))
+            blob.set_immutability_policy(immutability_policy(lock.mode, lock.until))
 
     def _put(
         self,
@@ -252,7 +259,7 @@ class AzureStorage(CloudStorage):
         if version is not None:
             condition |= {"etag": version, "match_condition": MatchConditions.IfNotModified}
         if until is not None and self._retention is not None:
-            condition["immutability_policy"] = immutability_policy(self._retention, until)
+            condition["immutability_policy"] = immutability_policy(self._retention.mode, until)
         with self.reporting(name, "cannot be written"):
             try:
                 blob.upload_blob(
@@ -364,6 +371,7 @@ class AzureStorage(CloudStorage):
         # The message's other lines contain the signed string and a timestamp.
         message = f"{code} {error.message.splitlines()[0]}" if code else ""
         was_damaged = status == 400 and "md5" in message.lower()
+        is_key_unusable = bool(_KEY_CODES.search(code))
         return status_failure(
             self.url,
             name,
@@ -371,7 +379,8 @@ class AzureStorage(CloudStorage):
             status,
             message,
             transient=was_damaged or code in _TRANSIENT_CODES,
-            check=_CODE_CHECKS.get(code, ""),
+            denied=is_key_unusable or code in _DENIED_CODES,
+            check=_CODE_CHECKS.get(code, CHECK_KEY if is_key_unusable else ""),
             retry_after=getattr(error.response, "headers", {}).get("Retry-After"),
         )
 
@@ -413,14 +422,18 @@ def _put_options(spec: StorageSpec) -> dict[str, Any]:
 
 def _to_listing_page(items: Iterable[Any]) -> ListingPage:
     """Convert one page of an Azure blob listing into a ListingPage of objects and directories."""
-    objects: list[tuple[str, ObjectMetadata]] = []
+    objects: list[tuple[str, ObjectMetadata | None]] = []
     prefixes: list[str] = []
     for item in items:
+        if not item.name:
+            raise ValueError("an entry has no name")
         if isinstance(item, BlobPrefix) or _is_folder(item):
             prefixes.append(item.name)
+        elif item.size is None or item.last_modified is None:
+            objects.append((item.name, None))
         else:
             modified = item.last_modified.timestamp()
-            stored = ObjectMetadata(item.size, modified, item.etag, kept_until=kept_until(item))
+            stored = ObjectMetadata(item.size, modified, "", kept_until=kept_until(item))
             objects.append((item.name, stored))
     return ListingPage(tuple(objects), tuple(prefixes))
 
@@ -505,10 +518,10 @@ def check_container(url: str, client: ContainerClient, retention: Retention | No
     return bool(found.immutable_storage_with_versioning_enabled)
 
 
-def immutability_policy(retention: Retention, until: datetime) -> ImmutabilityPolicy:
+def immutability_policy(mode: str, until: datetime) -> ImmutabilityPolicy:
     """Build the Azure immutability policy that protects a blob from deletion until `until`."""
-    mode = "locked" if retention.mode == COMPLIANCE else "unlocked"
-    return ImmutabilityPolicy(expiry_time=until, policy_mode=mode)
+    policy_mode = "locked" if mode == COMPLIANCE else "unlocked"
+    return ImmutabilityPolicy(expiry_time=until, policy_mode=policy_mode)
 
 
 def kept_until(found: Any) -> float:

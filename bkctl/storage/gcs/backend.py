@@ -44,13 +44,14 @@ from bkctl.storage.cloud.backend import (
     decode_crc32c,
 )
 from bkctl.storage.cloud.failures import (
+    CHECK_KEY,
     TRANSIENT_STATUSES,
     damaged,
     network_failure,
     status_failure,
 )
 from bkctl.storage.cloud.options import ca_option, check_options, endpoint_option, timeouts_option
-from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, Retention
+from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, ObjectLock, parse_lock
 from bkctl.storage.gcs.client import (
     Adapter,
     emulator_endpoint,
@@ -66,6 +67,11 @@ _DEFAULT_ENDPOINT = "https://storage.googleapis.com"
 # are allowed to make.
 os.environ.setdefault("DISABLE_GCS_PYTHON_CLIENT_OTEL_BUCKET_METADATA", "true")
 _CONTENT_TYPE = "application/octet-stream"
+_FOLDER_FIELDS = "nextPageToken,prefixes"
+_OBJECT_FIELDS = (
+    "nextPageToken,"
+    "items(name,size,updated,temporaryHold,eventBasedHold,retention,retentionExpirationTime)"
+)
 
 
 def open_storage(spec: StorageSpec) -> Storage:
@@ -135,13 +141,13 @@ class GcsStorage(CloudStorage):
                 prefix=folder or None,
                 start_offset=start or None,
                 delimiter=delimiter or None,
+                fields=_FOLDER_FIELDS if delimiter else _OBJECT_FIELDS,
                 retry=None,
                 timeout=self._timeout,
             )
             for page in listing.pages:
-                objects = tuple((str(blob.name), _stored(blob)) for blob in page)
-                # The client gathers the prefixes of all pages so far.
-                yield ListingPage(objects, tuple(str(key) for key in listing.prefixes))
+                objects = tuple((str(blob.name), _listed(blob)) for blob in page)
+                yield ListingPage(objects, tuple(map(str, page.prefixes)))
 
     def _get(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         with self._reporting(name, "cannot be read"):
@@ -187,12 +193,11 @@ class GcsStorage(CloudStorage):
             with self._reporting("", "cannot read the bucket's retention settings"):
                 check_bucket(self.url, self._bucket, self._timeout)
 
-    def _retain(self, name: str, until: datetime) -> None:
-        assert self._retention is not None
+    def _retain(self, name: str, lock: ObjectLock, *, changes_mode: bool = False) -> None:
         blob = self._blob(name)
         with self._reporting(name, "cannot be protected from deletion"):
-            retain(blob, self._retention, until)
-            blob.patch(retry=None, timeout=self._timeout)
+            retain(blob, lock.mode, lock.until)
+            blob.patch(override_unlocked_retention=changes_mode, retry=None, timeout=self._timeout)
 
     def _put(
         self,
@@ -212,7 +217,7 @@ class GcsStorage(CloudStorage):
         if is_file:
             blob.storage_class = self._storage_class
         if until is not None and self._retention is not None:
-            retain(blob, self._retention, until)
+            retain(blob, self._retention.mode, until)
         crc = crc32c(data)
         with self._reporting(name, "cannot be written"):
             try:
@@ -371,7 +376,7 @@ class GcsStorage(CloudStorage):
             OSError,
         ) as e:
             raise self.network_failure(name, what, e) from e
-        except (ValueError, KeyError, RecursionError) as e:
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as e:
             # The response is not JSON, is nested too deeply, or is missing a required field.
             raise damaged(self.url, name, f"{what} (the response is malformed)") from e
 
@@ -388,13 +393,19 @@ class GcsStorage(CloudStorage):
         text = message.lower()
         was_damaged = status == 400 and any(word in text for word in ("crc32c", "checksum", "hash"))
         check = KEPT if status == 403 and "retention policy" in text else ""
+        is_key_unusable = status in (400, 403) and ("kms" in text or "encryption key" in text)
+        if is_key_unusable:
+            check = CHECK_KEY
+        elif status == 401:
+            check = "check the credentials in GOOGLE_APPLICATION_CREDENTIALS or credentials-file"
         return status_failure(
             self.url,
             name,
             what,
             status,
             message,
-            transient=was_damaged,
+            transient=was_damaged and not is_key_unusable,
+            denied=is_key_unusable or status == 403,
             check=check,
             retry_after=retry_after,
         )
@@ -404,14 +415,21 @@ class GcsStorage(CloudStorage):
         return network_failure(self.url, name, what, self._endpoint, error)
 
 
+def _listed(blob: Any) -> ObjectMetadata | None:
+    if blob.size is None or blob.updated is None:
+        return None
+    return ObjectMetadata(blob.size, blob.updated.timestamp(), "", kept_until=kept_until(blob))
+
+
 def _stored(blob: Any) -> ObjectMetadata:
     encoded = blob.crc32c
     return ObjectMetadata(
         size=int(blob.size),
-        modified=blob.updated.timestamp(),
-        version=str(blob.generation),
+        modified=(blob.updated or blob.time_created).timestamp(),
+        version=str(int(blob.generation)),
         crc32c=None if encoded is None else decode_crc32c(encoded),
         kept_until=kept_until(blob),
+        lock=parse_lock(blob.retention.retain_until_time, blob.retention.mode),
     )
 
 
@@ -499,12 +517,12 @@ def retention_blocks_lock_error(url: str) -> StorageError:
     return failure(url, "", what, check)
 
 
-def retain(blob: Any, retention: Retention, until: datetime) -> None:
+def retain(blob: Any, mode: str, until: datetime) -> None:
     """Mark a GCS object to be protected from deletion until `until`.
 
     This sends no request. The setting takes effect with the next request for the object.
     """
-    blob.retention.mode = "Locked" if retention.mode == COMPLIANCE else "Unlocked"
+    blob.retention.mode = "Locked" if mode == COMPLIANCE else "Unlocked"
     blob.retention.retain_until_time = until
 
 

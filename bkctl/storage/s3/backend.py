@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from functools import partial
 from io import BytesIO
 from threading import Lock
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal
@@ -22,6 +23,7 @@ from botocore.exceptions import ClientError
 
 from bkctl.storage.base import (
     TEMPORARY_PREFIX,
+    ChangedError,
     Storage,
     TransientError,
     already_exists,
@@ -38,7 +40,7 @@ from bkctl.storage.cloud.backend import (
 )
 from bkctl.storage.cloud.claims import exclusive_claim
 from bkctl.storage.cloud.failures import damaged
-from bkctl.storage.cloud.retention import COMPLIANCE
+from bkctl.storage.cloud.retention import COMPLIANCE, ObjectLock, parse_lock
 from bkctl.storage.limit import ThrottledBody
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.s3.checksums import (
@@ -144,11 +146,6 @@ class S3Storage(CloudStorage):
             client.meta.events.register("before-send.s3", _Throttle(self._take))
         return client
 
-    @property
-    def _lock_mode(self) -> Literal["COMPLIANCE", "GOVERNANCE"]:
-        is_final = self._retention is not None and self._retention.mode == COMPLIANCE
-        return "COMPLIANCE" if is_final else "GOVERNANCE"
-
     def head(self, name: str) -> ObjectMetadata | None:
         key = self._key(name)
         with self.reporting(name, "cannot be looked up"):
@@ -167,6 +164,9 @@ class S3Storage(CloudStorage):
                 version=found["ETag"],
                 crc32c=object_crc32c(found),
                 kept_until=kept_until(found),
+                lock=parse_lock(
+                    found.get("ObjectLockRetainUntilDate"), found.get("ObjectLockMode")
+                ),
             )
 
     def _raise_detailed_error(self, key: str, error: ClientError) -> None:
@@ -189,18 +189,14 @@ class S3Storage(CloudStorage):
             with self.reporting(prefix, "cannot be listed"):
                 found = self.client.list_objects_v2(**arguments)
                 page = ListingPage(
-                    tuple(
-                        (
-                            entry["Key"],
-                            ObjectMetadata(
-                                entry["Size"], entry["LastModified"].timestamp(), entry["ETag"]
-                            ),
-                        )
-                        for entry in found.get("Contents", ())
-                    ),
+                    tuple((entry["Key"], _listed(entry)) for entry in found.get("Contents", ())),
                     tuple(entry["Prefix"] for entry in found.get("CommonPrefixes", ())),
                 )
-                token = found.get("NextContinuationToken") if found["IsTruncated"] else None
+                token = found.get("NextContinuationToken")
+                if found.get("IsTruncated") is False:
+                    token = ""
+                elif not token and (found.get("IsTruncated") or "Name" not in found):
+                    raise ValueError("the listing is incomplete")
             yield page
             if not token:
                 return
@@ -266,7 +262,9 @@ class S3Storage(CloudStorage):
         with self.reporting("", "cannot be written to"):
             try:
                 for _ in range(2):
-                    self.sums.send(b"", self.client.put_object, **place, IfNoneMatch="*")
+                    self.sums.send(
+                        b"", self.client.put_object, **place, **self._put_options, IfNoneMatch="*"
+                    )
             except ClientError as e:
                 if http_status(e) != 412 and not is_not_implemented(e):
                     raise
@@ -275,13 +273,15 @@ class S3Storage(CloudStorage):
                 self.client.delete_object(**place)
         return False
 
-    def _retain(self, name: str, until: datetime) -> None:
+    def _retain(self, name: str, lock: ObjectLock, *, changes_mode: bool = False) -> None:
+        bypass: dict[str, Any] = {"BypassGovernanceRetention": True} if changes_mode else {}
         key = self._key(name)
         with self.reporting(name, "cannot be protected from deletion"):
             self.client.put_object_retention(
                 Bucket=self._bucket,
                 Key=key,
-                Retention={"Mode": self._lock_mode, "RetainUntilDate": until},
+                Retention={"Mode": _lock_mode(lock.mode), "RetainUntilDate": lock.until},
+                **bypass,
             )
 
     def _put(
@@ -295,17 +295,23 @@ class S3Storage(CloudStorage):
         is_file: bool = False,
     ) -> None:
         settings = dict(self._file_options if is_file else self._put_options)
-        if until is not None:
-            settings |= {"ObjectLockMode": self._lock_mode, "ObjectLockRetainUntilDate": until}
+        if until is not None and self._retention is not None:
+            settings |= {
+                "ObjectLockMode": _lock_mode(self._retention.mode),
+                "ObjectLockRetainUntilDate": until,
+            }
         if not (exclusive or version):
             self._put_body(name, data, settings)
             return
-        if self._has_conditions:
-            if exclusive and self.head(name) is not None:
-                raise already_exists(self.url, name)
-            condition = {"IfNoneMatch": "*"} if exclusive else {"IfMatch": version}
+        if version is not None:
+            if self._send_if_match(
+                name, version, lambda etag: self._put_body(name, data, settings | {"IfMatch": etag})
+            ):
+                return
+        elif self._has_conditions:
+            self._check_version(name, None)
             try:
-                self._put_body(name, data, settings | condition, exclusive=exclusive)
+                self._put_body(name, data, settings | {"IfNoneMatch": "*"}, exclusive=True)
                 return
             except _NoConditionsError:
                 self._has_conditions = False
@@ -313,6 +319,23 @@ class S3Storage(CloudStorage):
             self._check_version(name, version)
             check()
             self._put_body(name, data, settings)
+
+    def _send_if_match(self, name: str, version: str, send: Callable[[str], None]) -> bool:
+        """Call `send` with the ETag `version`, and return whether the service supports `If-Match`.
+
+        Ceph reports a mismatch unless the ETag's quotes are removed, and other services need them.
+        Raises ChangedError only if the object has really changed.
+        """
+        if self._has_conditions:
+            for etag in (version, version.strip('"')):
+                try:
+                    send(etag)
+                    return True
+                except ChangedError:
+                    self._check_version(name, version)
+                except _NoConditionsError:
+                    break
+        return False
 
     def _check_version(self, name: str, version: str | None) -> None:
         """Check that no other writer has created, changed or deleted an object.
@@ -361,12 +384,18 @@ class S3Storage(CloudStorage):
     def put_mark(self, name: str) -> None:
         with self.reporting(name, "cannot be written"):
             key = self._root + name
-            self.sums.send(b"", self.client.put_object, Bucket=self._bucket, Key=key)
+            self.sums.send(
+                b"", self.client.put_object, Bucket=self._bucket, Key=key, **self._put_options
+            )
 
     def marks(self, prefix: str) -> list[tuple[str, float]]:
         pages = self._pages(prefix, self._root + prefix, "")
-        found = (each for page in pages for each in page.objects)
-        return [(key[len(self._root) :], stored.modified) for key, stored in found]
+        marks = []
+        for key, stored in (each for page in pages for each in page.objects):
+            if stored is None:
+                raise damaged(self.url, prefix, "cannot be listed (the response is malformed)")
+            marks.append((key[len(self._root) :], stored.modified))
+        return marks
 
     def remove_mark(self, name: str) -> None:
         with self.reporting(name, "cannot be deleted"):
@@ -412,16 +441,17 @@ class S3Storage(CloudStorage):
             return [keys[error["Key"]] for error in answer.get("Errors", ())]
 
     def _delete_version(self, name: str, version: str) -> None:
-        if not self._has_conditions:
+        if not self._send_if_match(name, version, partial(self._delete_if_match, name)):
             with exclusive_claim(self, name) as check:
                 self._check_version(name, version)
                 check()
                 self.delete(name)
-            return
+
+    def _delete_if_match(self, name: str, etag: str) -> None:
         key = self._key(name)
         with self.reporting(name, "cannot be deleted"):
             try:
-                self.client.delete_object(Bucket=self._bucket, Key=key, IfMatch=version)
+                self.client.delete_object(Bucket=self._bucket, Key=key, IfMatch=etag)
             except ClientError as e:
                 if is_not_implemented(e):
                     # Conditional deletion is newer than the other conditions, so some services
@@ -491,3 +521,13 @@ class S3Storage(CloudStorage):
                 # An external tool may have written a new token to the profile or credentials file.
                 self._renewed_at, self._client = now, self._connected()
         return True
+
+
+def _listed(entry: Mapping[str, Any]) -> ObjectMetadata | None:
+    if "Size" not in entry or "LastModified" not in entry:
+        return None
+    return ObjectMetadata(entry["Size"], entry["LastModified"].timestamp(), "")
+
+
+def _lock_mode(mode: str) -> Literal["COMPLIANCE", "GOVERNANCE"]:
+    return "COMPLIANCE" if mode == COMPLIANCE else "GOVERNANCE"
