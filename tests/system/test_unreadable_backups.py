@@ -164,3 +164,14 @@ def test_a_copy_into_an_archive_class_stays_listable(
     url = url_of("s3", endpoints["s3"], uuid4().hex, "&storage-class=GLACIER")
     assert bkctl("copy", tmp_path, url).code == 0
     assert [each.is_complete for each in read_catalog(retrying(url)[0]).backups] == [True]
+
+
+@pytest.mark.parametrize("file", ["backupmeta", "report"])
+def test_start_ts_of_an_unreadable_backup_gives_a_full_one(gcs, sample_store, monkeypatch, file):
+    monkeypatch.setattr("bkctl.repository.catalog.cache._MIN_METADATA_BYTES", 0)
+    url = url_of("gcs", gcs.endpoint, uuid4().hex)
+    backup(sample_store.path, url, name="old", end_ts=MID_TS, load_regions=whole)
+    gcs.pattern = f"/old/{file}.*alt=media"
+    report = backup(sample_store.path, url, start_ts=MID_TS, end_ts=END_TS, load_regions=whole)
+    assert (report.status, report.start_ts) == ("ok", 0)
+    assert "old cannot be read" in report.note

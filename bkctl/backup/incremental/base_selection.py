@@ -316,9 +316,21 @@ def find_base_of_window(
                     base = base if has_same_key else structs.replace(base, sums=())
             except CorruptionError as e:
                 problem = str(e)
-        if problem and not base.name:
-            base = BaseBackup(0, "", f"a full backup, because {problem}")
+    if not (base.name or problem):
+        problem = _unreadable_base(catalog, start_ts, by_clock=by_clock)
+    if problem and not base.name:
+        base = BaseBackup(0, "", f"a full backup, because {problem}")
     return _with_warnings(base, *catalog.access_warnings, *_damage_warning(problem, base))
+
+
+def _unreadable_base(catalog: Catalog, start_ts: int, *, by_clock: bool) -> str:
+    """Describe an unreadable backup that may be the base at `start_ts`, or return ""."""
+    for backup in catalog.backups:
+        end_ts = backup.facts.end_ts or start_ts
+        may_fit = end_ts <= start_ts if by_clock else end_ts == start_ts
+        if backup.state is BackupState.UNREADABLE and may_fit:
+            return catalog.chains.access_problem(backup)
+    return ""
 
 
 def find_unfinished(

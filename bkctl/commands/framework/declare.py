@@ -166,7 +166,7 @@ ReadAll = Annotated[
         "--read-all",
         help=(
             "Make an incremental backup read all of the store's SST files. By default, it skips "
-            "files whose commit timestamps show that they contain no changes."
+            "files that it knows to contain no changes."
         ),
     ),
 ]

@@ -27,8 +27,8 @@ class GarbageCollection(OptionGroup, frozen=True):
             metavar="SPAN",
             help=(
                 "With --pd, set a service GC safe point during the backup and keep it for "
-                "this long afterwards, so that the next incremental backup is faster. 0s "
-                "disables it."
+                "this long afterwards, so that the next incremental backup downloads no data. "
+                "0s disables it."
             ),
         ),
     ] = "5m"

@@ -39,6 +39,7 @@ def build_task(job: Reading, read: ReadPlan, output: ScanOutput, staging: Path) 
         staging_cipher=_staging_cipher(job.stores, output),
         base=() if job.base.chain is None else job.base.chain.backups,
         oldest_history_ts=_oldest_history_ts(job),
+        reads_all=job.reads_all,
         base_mark=job.base.mark,
         has_free_core=request.jobs < cores(),
         bypassed=bypassed_transactions(job),

@@ -157,6 +157,7 @@ class ScanTask(Struct, frozen=True):
     - `base`: the backups with which the stores are compared, oldest first.
     - `lists_folder`: the directory for key lists; without one, no state of SST files is recorded.
     - `oldest_history_ts`: see `bkctl.mvcc.scan.changed_scan.Recorder`.
+    - `reads_all`: whether the recorded states of SST files are ignored, so that all are read.
     - `base_mark`: if the base backup read one local store, its ID and its position then.
     - `has_free_core`: whether there are fewer workers than CPU cores.
     - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
@@ -189,6 +190,7 @@ class ScanTask(Struct, frozen=True):
     base: tuple[BackupRef, ...] = ()
     lists_folder: str = ""
     oldest_history_ts: int = 0
+    reads_all: bool = False
     base_mark: tuple[int, StoreMark] | None = None
     has_free_core: bool = True
     bypassed: tuple[int, ...] = ()

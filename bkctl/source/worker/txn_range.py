@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from bkctl.errors import (
     BkctlError,
     CancelledError,
@@ -212,7 +214,7 @@ class Ranges:
             scanner: EntryScanner = ChangedScanner(
                 recorder,
                 base.chain,
-                earlier.segments,
+                tuple(replace(e, files=None) if task.reads_all else e for e in earlier.segments),
                 brange.data_end_key,
                 lambda: advance(files.total_kvs, files.total_bytes),
                 base.mark(earlier, task.store_id(brange.view)),

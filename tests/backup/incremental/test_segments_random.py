@@ -349,3 +349,9 @@ def test_backup_after_a_merge_still_reads_only_the_small_files(nights, ways):
     assert nights.back_up("three", 30).base == name
     assert ways.keys() == {"same", "added"}
     assert nights.shown() == nights.there
+
+
+def test_read_all_ignores_the_recorded_files(nights, ways):
+    nights.put(b"k06", 15)
+    assert nights.back_up("two", 20, read_all=True).total_kvs == 1
+    assert ways.keys() == {"digest"}
