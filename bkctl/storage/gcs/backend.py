@@ -70,7 +70,8 @@ _CONTENT_TYPE = "application/octet-stream"
 _FOLDER_FIELDS = "nextPageToken,prefixes"
 _OBJECT_FIELDS = (
     "nextPageToken,"
-    "items(name,size,updated,temporaryHold,eventBasedHold,retention,retentionExpirationTime)"
+    "items(name,size,updated,timeCreated,"
+    "temporaryHold,eventBasedHold,retention,retentionExpirationTime)"
 )
 
 
@@ -415,17 +416,22 @@ class GcsStorage(CloudStorage):
         return network_failure(self.url, name, what, self._endpoint, error)
 
 
+def _written_at(blob: Any) -> float:
+    """Return when the content was written. A new retention or class changes only `updated`."""
+    return float((blob.time_created or blob.updated).timestamp())
+
+
 def _listed(blob: Any) -> ObjectMetadata | None:
     if blob.size is None or blob.updated is None:
         return None
-    return ObjectMetadata(blob.size, blob.updated.timestamp(), "", kept_until=kept_until(blob))
+    return ObjectMetadata(blob.size, _written_at(blob), "", kept_until=kept_until(blob))
 
 
 def _stored(blob: Any) -> ObjectMetadata:
     encoded = blob.crc32c
     return ObjectMetadata(
         size=int(blob.size),
-        modified=(blob.updated or blob.time_created).timestamp(),
+        modified=_written_at(blob),
         version=str(int(blob.generation)),
         crc32c=None if encoded is None else decode_crc32c(encoded),
         kept_until=kept_until(blob),

@@ -14,10 +14,13 @@ from bkctl.codec.cipher import random_cipher
 from bkctl.mvcc.scan import changed_files
 from bkctl.repository.catalog import cache
 from bkctl.repository.read import file_index
+from bkctl.source.scan.rescan import Rescan
 from bkctl.storage.base import UnavailableError
 from bkctl.storage.local import LocalStorage
 from tests.support.backup_schedule import Nights, at
 from tests.support.console import bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.records import Lock
 
 pytestmark = pytest.mark.usefixtures("one_process")
 KEYS = [b"k%03d" % number for number in range(120)]
@@ -108,6 +111,22 @@ def test_held_gc_downloads_no_data_although_the_large_files_are_rewritten(site, 
         site.night(gc_lag=1, rewrites=rewrites)
     assert data_bytes(reads) == 0
     assert site.shown() == site.there
+
+
+def test_retry_after_a_lock_keeps_the_digest_of_a_split_region(tmp_path, reads, monkeypatch):
+    retried, attempt = [], Rescan._attempt
+    monkeypatch.setattr(Rescan, "_attempt", lambda *e: retried.append(len(e[1])) or attempt(*e))
+    with Cluster(tmp_path, stores=1, bounds=[b"g"], has_raft=True) as cluster:
+        command = ["backup", "--db", cluster.store_path(1), "--pd", cluster.pd_address, "--jobs", 1]
+        command += ["--storage", tmp_path / "to", "--incremental", "--gc-ttl", "25h"]
+        for key in (b"a", b"k"):
+            cluster.commit(key, cluster.now(), cluster.now(), b"old")
+        assert bkctl(*command, "--region-map", "none").code == 0
+        start_ts = cluster.now()
+        cluster.lock(b"k", Lock("P", b"k", start_ts, 600_000, b"v", min_commit_ts=start_ts + 1))
+        done = bkctl(*command)
+    assert "builds on" in done.stdout, done.stderr
+    assert (done.code, retried, data_bytes(reads)) == (0, [2], 0)
 
 
 def test_download_of_the_chain_is_counted_and_explained(site, reads):
