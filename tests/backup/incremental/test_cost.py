@@ -17,6 +17,7 @@ from bkctl.repository.read import file_index
 from bkctl.source.scan.rescan import Rescan
 from bkctl.storage.base import UnavailableError
 from bkctl.storage.local import LocalStorage
+from tests.source.test_prover import write_raft_logs
 from tests.support.backup_schedule import Nights, at
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
@@ -121,10 +122,13 @@ def test_retry_after_a_lock_keeps_the_digest_of_a_split_region(tmp_path, reads, 
         command += ["--storage", tmp_path / "to", "--incremental", "--gc-ttl", "25h"]
         for key in (b"a", b"k"):
             cluster.commit(key, cluster.now(), cluster.now(), b"old")
-        assert bkctl(*command, "--region-map", "none").code == 0
+        write_raft_logs(cluster)
+        full = bkctl(*command, "--region-map", "none")
+        assert full.code == 0, full.stderr
         start_ts = cluster.now()
         cluster.lock(b"k", Lock("P", b"k", start_ts, 600_000, b"v", min_commit_ts=start_ts + 1))
-        done = bkctl(*command)
+        write_raft_logs(cluster)
+        done = bkctl(*command, "--region-map", "store")
     assert "builds on" in done.stdout, done.stderr
     assert (done.code, retried, data_bytes(reads)) == (0, [2], 0)
 
