@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_size
@@ -12,24 +14,13 @@ from bkctl.ui.terminal.human import format_size
 _WARNED_BYTES = 1 << 20
 
 
-def cost_fields(report: Report, bytes_read: int) -> dict[str, object]:
-    """Return the fields that `backup --json` adds to the report."""
-    notes = [note for _, note in _high_costs(report, bytes_read)]
-    return {"repository_bytes_read": bytes_read, **({"cost_notes": notes} if notes else {})}
-
-
-def cost_line(report: Report, bytes_read: int) -> str:
-    """Return the summary's line about the bytes that were read from the repository."""
-    line = f"  read    {format_size(bytes_read)} from the repository"
-    if report.cost is not None and report.cost.full_size:
-        line += f" (the full backup has {format_size(report.cost.full_size)})"
-    return line
-
-
-def log_high_costs(report: Report, bytes_read: int) -> None:
-    """Explain downloads or uploads of more than half of a full backup."""
+def with_cost(report: Report, bytes_read: int) -> Report:
+    """Return the report with the bytes read and the causes of a high cost, which are logged."""
+    notes = []
     for size, note in _high_costs(report, bytes_read):
         (log.warning if size >= _WARNED_BYTES else log.info)("cost", note)
+        notes.append(note)
+    return replace(report, repository_bytes_read=bytes_read, cost_notes=tuple(notes))
 
 
 def _high_costs(report: Report, bytes_read: int) -> Iterator[tuple[int, str]]:

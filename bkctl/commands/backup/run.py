@@ -14,7 +14,7 @@ from bkctl.backup.incremental.early_hold import holding_gc
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.publish.report import failed_report
 from bkctl.backup.request import BackupRequest
-from bkctl.commands.backup.cost import cost_fields, cost_line, log_high_costs
+from bkctl.commands.backup.cost import with_cost
 from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.backup.seal import (
@@ -50,14 +50,13 @@ def run_backup(
     """Take a backup, print its report, and exit with a nonzero code if it is incomplete."""
     with _running("backup", request, options, watch) as (listener, stop):
         report = take_backup(request, listener, stop.is_asked, executor, notify)
-        watch.report = report
+        report = watch.report = with_cost(report, watch.downloads.size)
     if (report.errors or report.uncovered or report.is_damaged) and not request.scope.is_raw:
         load_report_table_names(report, request.storage, request.cipher)
     if options.output.json:
-        print_json(report_document(report) | cost_fields(report, watch.downloads.size))
+        print_json(report_document(report))
     else:
-        _print_summary(report, watch.downloads.size)
-    log_high_costs(report, watch.downloads.size)
+        _print_summary(report)
     log_ending(report, salvages=request.skips_damaged)
     log_resumable(report)
     _end_if_unfinished(report, stop)
@@ -105,13 +104,11 @@ def _run_share(
 
     with _running("part of a backup", request, options, watch) as (listener, stop):
         outcome = take_store_backup(request, listener, stop.is_asked, notify, timeout)
-        report = watch.report = outcome.report
+        report = watch.report = with_cost(outcome.report, watch.downloads.size)
     if options.output.json:
-        cost = cost_fields(report, watch.downloads.size)
-        print_json({**report.to_json_dict(), **cost, "left": list(outcome.left)})
+        print_json({**report.to_json_dict(), "left": list(outcome.left)})
     else:
-        _print_part_summary(report, watch.downloads.size)
-    log_high_costs(report, watch.downloads.size)
+        _print_part_summary(report)
     for line in outcome.left:
         log.info("left", line)
     log_ending(report, is_part=True)
@@ -141,25 +138,24 @@ def _run_round(
         outcome = take_round(request, listener, timeout, stop.is_asked, notify)
         if outcome.sealing is not None:
             watch.report = outcome.sealing.report
-    bytes_read = watch.downloads.size
-    if outcome.own is not None:
-        log_high_costs(outcome.own.report, bytes_read)
     if outcome.sealing is not None:
-        report = outcome.sealing.report
-        report_outcome(outcome.sealing, bytes_read, as_json=options.output.json)
+        cost = None if outcome.own is None else outcome.own.report.cost
+        report = replace(outcome.sealing.report, cost=cost)
+        report = watch.report = with_cost(report, watch.downloads.size)
+        report_outcome(replace(outcome.sealing, report=report), as_json=options.output.json)
     else:
         assert outcome.sealed is not None
         report = outcome.sealed
         own = report if outcome.is_late or outcome.own is None else outcome.own.report
         # Other stores have taken over whatever this store failed to back up.
         own = watch.report = own if own.status == "ok" else report
+        if own is not report:
+            own = watch.report = with_cost(own, watch.downloads.size)
         watch.is_skipped = outcome.is_late
         if options.output.json:
-            print_json(
-                {**own.to_json_dict(), **cost_fields(own, bytes_read), "left": [], "sealed": True}
-            )
+            print_json({**own.to_json_dict(), "left": [], "sealed": True})
         elif own is not report:
-            _print_part_summary(own, bytes_read, "and another store has sealed the backup")
+            _print_part_summary(own, "and another store has sealed the backup")
         if own is not report:
             log_ending(own, is_part=True)
         if outcome.is_late:
@@ -221,7 +217,7 @@ def _end_if_unfinished(report: Report, stop: Stop) -> None:
         raise typer.Exit(exit_code_of_errors(report))
 
 
-def _print_summary(report: Report, bytes_read: int) -> None:
+def _print_summary(report: Report) -> None:
 
     page = Page.of_stdout()
     counts = report.ranges
@@ -234,7 +230,6 @@ def _print_summary(report: Report, bytes_read: int) -> None:
         f"{counts.skipped} skipped"
     )
     print_figures(page, report)
-    page.line(cost_line(report, bytes_read))
     if report.is_damaged:
         page.line(
             f"  damage  {format_count(len(report.lost), 'key range')} lost, "
@@ -251,9 +246,7 @@ def _print_summary(report: Report, bytes_read: int) -> None:
 
 
 def _print_part_summary(
-    report: Report,
-    bytes_read: int,
-    sealing: str = "not sealed yet (bkctl seal publishes the backup)",
+    report: Report, sealing: str = "not sealed yet (bkctl seal publishes the backup)"
 ) -> None:
 
     page, counts = Page.of_stdout(), report.ranges
@@ -267,4 +260,3 @@ def _print_part_summary(
         f"  ranges  {counts.done} of this store's {counts.total} done, {counts.failed} failed"
     )
     print_figures(page, report)
-    page.line(cost_line(report, bytes_read))

@@ -100,23 +100,16 @@ def exit_code_of_seal(report: Report) -> int:
     return _MINORITY if report.minority else 0
 
 
-def report_outcome(outcome: SealOutcome, bytes_read: int | None = None, *, as_json: bool) -> None:
-    """Print and log the result of an attempt to publish a `--part` backup.
-
-    A store that seals the backup itself passes the bytes that it has read from the repository.
-    """
-    from bkctl.commands.backup.cost import cost_fields, cost_line
+def report_outcome(outcome: SealOutcome, *, as_json: bool) -> None:
+    """Print and log the result of an attempt to publish a `--part` backup."""
     from bkctl.commands.backup.part_advice import describe_run
 
     report = outcome.report
     remedies = [describe_run(run, report.storage, report.name) for run in outcome.remedies]
     if as_json:
-        cost = {} if bytes_read is None else cost_fields(report, bytes_read)
-        print_json({**report.to_json_dict(), **cost, "remedies": remedies})
+        print_json({**report.to_json_dict(), "remedies": remedies})
     else:
         _print(report)
-        if bytes_read is not None:
-            Page.of_stdout().line(cost_line(report, bytes_read))
     log_ending(report)
     for line in remedies:
         log.info("remedy", f"run {line}", run=line)

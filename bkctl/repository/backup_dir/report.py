@@ -56,6 +56,9 @@ optional:
                        store snapshots kept open; the total of all stores, omitted if 0
     keyspaces          all keyspaces of an API V2 cluster; omitted if they are unknown
     backupmeta_sha256  64 hex digits, set on publishing; the only checksum of backupmeta
+
+`--json` and the hooks also get `repository_bytes_read` and `cost_notes`, which are known only after
+the report is stored.
 """
 
 from __future__ import annotations
@@ -229,6 +232,8 @@ class Report(Struct, frozen=True):
     filter: tuple[str, ...] = ()
     keyspaces: tuple[Keyspace, ...] = ()
     cost: Cost | None = None
+    repository_bytes_read: Count | None = None
+    cost_notes: tuple[str, ...] = ()
 
     @property
     def is_damaged(self) -> bool:
@@ -289,7 +294,10 @@ class Report(Struct, frozen=True):
             "base": self.base,
             "decided_locks": list(map(written, self.decided_locks)),
         }
+        if self.repository_bytes_read is not None:
+            document["repository_bytes_read"] = self.repository_bytes_read
         return document | _without_empty(
+            cost_notes=list(self.cost_notes),
             base_end_ts=self.base_end_ts,
             base_sha256=self.base_sha256.hex(),
             merged_from=list(self.merged_from),

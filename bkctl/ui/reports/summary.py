@@ -37,6 +37,11 @@ def print_figures(page: Page, report: Report) -> None:
         f"  files   {format_count(report.files)}, {format_size(report.size)} ({report.codec}), "
         f"crc64xor {report.crc64xor:016x}"
     )
+    if report.repository_bytes_read is not None:
+        full = f" (the full backup has {format_size(report.cost.full_size)})" if report.cost else ""
+        page.line(
+            f"  read    {format_size(report.repository_bytes_read)} from the repository{full}"
+        )
     if report.held_back_bytes:
         page.line(
             f"  disk    up to {format_size(report.held_back_bytes)} of files that TiKV had deleted "

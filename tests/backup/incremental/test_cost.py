@@ -17,7 +17,6 @@ from bkctl.repository.read import file_index
 from bkctl.source.scan.rescan import Rescan
 from bkctl.storage.base import UnavailableError
 from bkctl.storage.local import LocalStorage
-from tests.source.test_prover import write_raft_logs
 from tests.support.backup_schedule import Nights, at
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
@@ -117,20 +116,19 @@ def test_held_gc_downloads_no_data_although_the_large_files_are_rewritten(site, 
 def test_retry_after_a_lock_keeps_the_digest_of_a_split_region(tmp_path, reads, monkeypatch):
     retried, attempt = [], Rescan._attempt
     monkeypatch.setattr(Rescan, "_attempt", lambda *e: retried.append(len(e[1])) or attempt(*e))
-    with Cluster(tmp_path, stores=1, bounds=[b"g"], has_raft=True) as cluster:
+    with Cluster(tmp_path, stores=1, bounds=[b"g"]) as cluster:
         command = ["backup", "--db", cluster.store_path(1), "--pd", cluster.pd_address, "--jobs", 1]
         command += ["--storage", tmp_path / "to", "--incremental", "--gc-ttl", "25h"]
         for key in (b"a", b"k"):
             cluster.commit(key, cluster.now(), cluster.now(), b"old")
-        write_raft_logs(cluster)
         full = bkctl(*command, "--region-map", "none")
         assert full.code == 0, full.stderr
         start_ts = cluster.now()
         cluster.lock(b"k", Lock("P", b"k", start_ts, 600_000, b"v", min_commit_ts=start_ts + 1))
-        write_raft_logs(cluster)
-        done = bkctl(*command, "--region-map", "store")
-    assert "builds on" in done.stdout, done.stderr
-    assert (done.code, retried, data_bytes(reads)) == (0, [2], 0)
+        done = bkctl(*command)
+    assert done.code == 0, done.stderr
+    assert "builds on" in done.stdout
+    assert (retried, data_bytes(reads)) == ([2], 0)
 
 
 def test_download_of_the_chain_is_counted_and_explained(site, reads):

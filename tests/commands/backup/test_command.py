@@ -56,6 +56,7 @@ def test_a_backup_by_the_stores_own_regions(store: TikvStore) -> None:
     assert report["ranges"] == {"total": 1, "done": 1, "failed": 0, "skipped": 0}
     assert len(report["crc64xor"]) == 16
     folder = store.path.parent / "repo" / report["name"]
+    assert report.pop("repository_bytes_read") > 0
     assert exact(json.loads((folder / "report.json").read_text())) == report
     assert not (folder / "checkpoint").exists()
 

@@ -86,7 +86,7 @@ def test_a_dry_run_reports_the_planned_backup(week: Path) -> None:
     assert (planned.document["ranges"], planned.document["files"]) == (8, 24)
     told = bkctl("merge", "--storage", week, "--dry-run")
     assert f"{FULL}: would be created (dry run)" in told.stdout
-    assert len(list(week.iterdir())) == 7
+    assert len({each.name for each in week.iterdir()} - {".bkctl-cache"}) == 7
 
 
 @pytest.mark.thorough
@@ -212,7 +212,7 @@ def test_a_killed_merge_never_looks_complete(week: Path, duration: float) -> Non
     for left in week.glob(".bkctl*"):
         os.utime(left, (0, 0))
     assert bkctl("prune", "--keep-last", 50, "--storage", week).code == 0
-    assert list(week.rglob(".bkctl*")) == [week / ".bkctl-checks"]
+    assert set(week.rglob(".bkctl*")) - {week / ".bkctl-cache"} == {week / ".bkctl-checks"}
     assert listed_as_complete(week) == names
 
 

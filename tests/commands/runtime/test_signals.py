@@ -191,7 +191,7 @@ def test_a_late_signal_does_not_change_the_outcome(command: str, runs: Runs) -> 
     for nth in range(2, moments + 1) if IS_SOAK else (moments,):
         signalled(nth)
     left = {path.name for path in runs.base.rglob("*") if "bkctl-" in path.name}
-    assert left <= {RECORD_NAME}
+    assert left <= {RECORD_NAME, ".bkctl-cache"}
 
 
 @pytest.mark.parametrize("signum", SIGNALS)

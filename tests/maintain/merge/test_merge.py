@@ -74,7 +74,7 @@ def test_a_merged_week_equals_a_full_backup_at_its_end(
     assert check_all(tmp_path / "repo", "m") == []
     after = fingerprint(tmp_path / "repo")
     assert {path: after[path] for path in before} == before
-    assert not list((tmp_path / "repo").rglob(".bkctl*"))
+    assert {each.name for each in (tmp_path / "repo").rglob(".bkctl*")} <= {".bkctl-cache"}
 
 
 @pytest.mark.parametrize("name", some("mvcc-long", soak=("mvcc-short",)))

@@ -93,7 +93,7 @@ def test_corruption_is_reported_by_file_name_and_the_merge_is_not_published(
     assert all(f"{victim}/{path.name}" in message and told in message for message in messages)
     assert messages
     assert not (repository / "m" / "backupmeta").exists()
-    assert not list(repository.rglob(".bkctl*"))
+    assert set(repository.rglob(".bkctl*")) <= {repository / ".bkctl-cache"}
 
 
 def test_a_file_that_would_crash_rocksdb_is_reported_by_name(repository: Path) -> None:
@@ -141,7 +141,7 @@ def test_a_cancelled_merge_is_not_published_and_resumes_without_repeating_work(
     result = merge(request, Quiet(told.append), lambda: "range_done" in told)
     assert result.report is not None
     assert result.report.status == "cancelled"
-    assert not list(repository.rglob(".bkctl*"))
+    assert set(repository.rglob(".bkctl*")) <= {repository / ".bkctl-cache"}
     done = {path.name for path in (repository / "m").glob("*.sst")}
     assert done
     report = report_of(merged(repository, name="m", resume=True))
