@@ -44,7 +44,6 @@ TIKV = """
     gc.ratio-threshold = 1.1
 """
 _TRANSACTIONS_PER_DAY = 480 * WAREHOUSES
-_BATCH = 10_000
 _GC_POLL_SECONDS = 10
 
 
@@ -81,19 +80,27 @@ def metered(endpoint, counts):
             proxy.shutdown()
 
 
-def load(cluster):
+def load_tpcc(cluster):
     with cluster.sql() as sql:
         sql.run("SET GLOBAL tidb_enable_auto_analyze = OFF")
         command = [cluster.release.program("go-tpc"), "tpcc", "prepare", "--no-check", "-D", "tpcc"]
         command += ["-H", "127.0.0.1", "-P", cluster.tidb.split(":")[1], "-T", "3"]
         subprocess.run([*command, f"--warehouses={WAREHOUSES}"], check=True, capture_output=True)
-        sql.run("CREATE DATABASE skewed")
+
+
+def load_skewed(cluster):
+    dice, rows = random.Random(0), cluster.home / "skewed.csv"
+    with rows.open("w") as file:
+        file.writelines(
+            f"{n},{dice.randrange(10**9)},{dice.randbytes(48).hex()}\n" for n in range(ROWS)
+        )
+    with cluster.sql() as sql:
+        sql.run("CREATE DATABASE IF NOT EXISTS skewed")
         sql.run("CREATE TABLE skewed.t (id BIGINT PRIMARY KEY, k BIGINT, c CHAR(96), KEY (k))")
-        for first in range(0, ROWS, _BATCH):
-            sql.run(
-                f"INSERT INTO skewed.t SELECT i_id + {first - 1}, RAND() * 1e9,"
-                f" HEX(RANDOM_BYTES(48)) FROM tpcc.item WHERE i_id <= {_BATCH}"
-            )
+        sql.run("IMPORT INTO skewed.t FROM %s WITH checksum_table = 'off'", str(rows))
+    # A restart empties the WALs, which every backup would otherwise read.
+    cluster.kill(cluster.store_names)
+    cluster.start()
 
 
 def live_a_day(cluster, dice):
@@ -193,7 +200,8 @@ def measure_week(cluster, week, dice):
 def main(directory, output):
     with Cluster(directory, Release(), Settings(stores=3, tikv=TIKV)) as cluster:
         cluster.start()
-        load(cluster)
+        load_tpcc(cluster)
+        load_skewed(cluster)
         dice = random.Random(1)
         results = measure_week(cluster, "held", dice) | measure_week(cluster, "default", dice)
     output.write_text(json.dumps(results, indent=1) + "\n")
