@@ -15,6 +15,7 @@ from tests.clients.fake_pd import answering, fake_pd
 from tests.conftest import SampleStore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.data import Change
 from tests.support.fake_cluster.placement import CLUSTER_ID
 from tests.support.fake_cluster.read_back import backup_of
 from tests.support.fake_cluster.records import Lock
@@ -116,6 +117,10 @@ def test_advice_fits_an_application_that_runs_its_own_gc(tmp_path: Path) -> None
         for name in "ab":
             done = backup_of(cluster, name, *pd, "--incremental", "--gc-ttl", "25h")
             cluster.placement.safe_point = cluster.now()
+            data = cluster.state.stores[1].data
+            cluster._write(
+                b"m", [Change("write", key, None) for key, _ in data.scan("write", b"z", b"{")]
+            )
         assert "the application ignores it" in done.stderr
         assert "--gc-ttl" not in done.stderr
         for stores in ((), ("--db", cluster.store_path(1))):

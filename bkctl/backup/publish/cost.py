@@ -29,8 +29,8 @@ _CAUSES = {
     ),
 }
 _DESPITE_HOLD = (
-    f"{_REWRITTEN}, although GC is held. If this repeats, check that --gc-ttl exceeds the time "
-    "between backups, and that the application's GC honors service safe points"
+    f"{_REWRITTEN}, although a service safe point is set. If this repeats, check whether it "
+    "expires before the next backup, or the application ignores it"
 )
 _METADATA = (
     "the repository's metadata is large compared with the data. If this repeats, check that bkctl "

@@ -37,7 +37,7 @@ _BACKUPS, _LISTS = f"{CACHE_FOLDER}/backups", f"{CACHE_FOLDER}/lists"
 # A change of what any entry means needs a new value, so that each release ignores the other's.
 _FORMAT = b"bkctl cache 1"
 # Smaller metadata is as quick to read as its cache entries.
-_MIN_METADATA_BYTES = 8 << 10
+_MIN_METADATA_BYTES = 10 << 10
 _MAX_ENTRY_BYTES = 64 << 20
 _CHECKSUM_SIZE = 16
 # The end of a report has the SHA-256 of backupmeta.

@@ -141,7 +141,7 @@ def test_relative_start_ts_continues_from_the_previous_backup(
     put(store, b"second", clock.ts(-600))
     clock.ahead = 1
     done = back_up(store, "night", "--start-ts", "-24h", "--end-ts", "-5m")
-    assert "1 range is compared with full" in done.stderr
+    assert "builds on full" in done.stdout
     assert shown(store, "night") == store_shows(store.path)
     target = store.path.with_name("restored")
     restored = bkctl("restore", "night", "--storage", store.path.with_name("repo"), "--to", target)

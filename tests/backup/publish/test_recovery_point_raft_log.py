@@ -15,7 +15,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
 from bkctl.regions import region as regions
 from tests.cluster.commands import Region, Write
-from tests.support.backup_schedule import at, by_timestamps, chain_shows
+from tests.support.backup_schedule import at, chain_shows
 from tests.support.console import Outcome, bkctl, write_map
 from tests.support.crashed_stores import Log, made, region, write
 from tests.support.soak import some
@@ -39,12 +39,6 @@ def map_of(path: Path, *known: Region) -> Path:
 @pytest.fixture
 def map_file(tmp_path: Path) -> Path:
     return map_of(tmp_path / "pd.json", region())
-
-
-@pytest.fixture(autouse=True)
-def trust(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Find changes by timestamp, except for keys for which the base is known to be incomplete."""
-    monkeypatch.setattr("bkctl.source.plan.build_plan.since_base", by_timestamps)
 
 
 def night(

@@ -77,16 +77,16 @@ def test_a_dry_run_says_why_and_changes_nothing(repository: Path) -> None:
 def test_the_printed_plan_is_executed(repository: Path) -> None:
     told = prune(repository, "--keep-last", 1, "--dry-run", "--json").document
     assert (told["dry_run"], told["freed"]["backups"]) == (True, 4)
-    size = sum(path.stat().st_size for path in repository.rglob("*") if path.is_file())
+    size = sum(path.stat().st_size for path in repository.glob("[!.]*/**/*") if path.is_file())
     done = prune(repository, "--keep-last", 1, "--json")
     assert done.code == 0
     document = done.document
     assert document["freed"] == told["freed"]
     assert all(entry["done"] for entry in document["backups"])
     assert {e["name"] for e in document["backups"] if e["action"] == "keep"} == {"full3", "incr3"}
-    left = sum(path.stat().st_size for path in repository.rglob("*") if path.is_file())
+    left = sum(path.stat().st_size for path in repository.glob("[!.]*/**/*") if path.is_file())
     assert size - left == document["freed"]["size"]
-    assert {path.name for path in repository.iterdir()} == {"full3", "incr3"}
+    assert {path.name for path in repository.iterdir()} - {".bkctl-cache"} == {"full3", "incr3"}
     again = prune(repository, "--keep-last", 1)
     assert "removed: 0 backups, 0 objects, 0 B" in again.stdout
 
