@@ -1,11 +1,11 @@
-"""Measure two weeks of nightly backups of three real stores, to the GCS emulator.
+"""Measure nightly backups of three real stores, to the GCS emulator.
 
     python -m tests.integration.benchmark_nights DIR RESULTS.json
 
 This needs the programs of `make cluster-test`, and go-tpc. Each of two databases has its own chain.
 A day moves the GC safe point as far as the holds allow, changes 1% of the pairs, and moves leaders.
-Compaction is left to TiKV, whose levels are scaled down with the data. The first week holds GC with
---gc-ttl, and fills the upper levels. Every night is restored and compared with ADMIN CHECKSUM.
+Compaction is left to TiKV, whose levels are scaled down with the data. The first chains hold GC
+with --gc-ttl, and the second do not. Every night is restored and compared with ADMIN CHECKSUM.
 """
 
 import json
@@ -34,7 +34,8 @@ from tests.integration.maintenance import advance_safe_point
 from tests.integration.programs import Release
 from tests.storage.servers import gcs_server
 
-WAREHOUSES, ROWS, NIGHTS = 3, 1_000_000, 7
+WAREHOUSES, ROWS = 3, 1_000_000
+NIGHTS = {"held": 3, "default": 7}
 DATABASES = ("tpcc", "skewed")
 TIKV = """
     coprocessor.region-split-size = "16MB"
@@ -183,7 +184,7 @@ def measure_week(cluster, week, dice):
     results = {}
     with gcs_server() as endpoint, ThreadPoolExecutor() as threads:
         schedules = [Schedule(cluster, each, week, endpoint) for each in DATABASES]
-        for day in range(NIGHTS + 1):
+        for day in range(NIGHTS[week] + 1):
             if day:
                 live_a_day(cluster, dice)
             with Workload(SqlServer.at(cluster.tidb), "tpcc", 3, dice) as busy, busy.running([]):

@@ -121,6 +121,7 @@ def test_advice_fits_an_application_that_runs_its_own_gc(tmp_path: Path) -> None
             cluster._write(
                 b"m", [Change("write", key, None) for key, _ in data.scan("write", b"z", b"{")]
             )
+        cluster.commit(b"myjfs\xfdk", cluster.now(), cluster.now(), b"v")
         assert "the application ignores it" in done.stderr
         assert "--gc-ttl" not in done.stderr
         for stores in ((), ("--db", cluster.store_path(1))):
