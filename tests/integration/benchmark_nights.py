@@ -153,10 +153,10 @@ class Schedule:
         names = "end_ts", "size", "total_kvs", "repository_bytes_read"
         return {**counts, "cpu": round(done.cpu, 2), **{name: report[name] for name in names}}
 
-    def night(self):
+    def night(self, day):
         tables = "--filter", f"{self.database}.*"
         night = self.back_up(self.name, *tables, "--incremental", *self.hold)
-        if not self.hold:
+        if not self.hold and day % 3 == 1:
             nothing = "--start-key", "t1_r1", "--end-key", "t1_r2"
             night["opening_cpu"] = self.back_up(f"{self.name}-opening", *nothing)["cpu"]
             night["full_cpu"] = self.back_up(f"{self.name}-full", *tables)["cpu"]
@@ -188,7 +188,7 @@ def measure_week(cluster, week, dice):
             if day:
                 live_a_day(cluster, dice)
             with Workload(SqlServer.at(cluster.tidb), "tpcc", 3, dice) as busy, busy.running([]):
-                nights = list(threads.map(Schedule.night, schedules))
+                nights = list(threads.map(Schedule.night, schedules, [day] * len(schedules)))
             list(threads.map(Schedule.assert_restores, schedules, nights))
             oldest = min(each.pop("end_ts") for each in nights)
             expire_holds(cluster, oldest - 1 if week == "held" else 1 << 63)
