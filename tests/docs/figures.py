@@ -6,12 +6,13 @@
 import json
 import re
 from pathlib import Path
+from statistics import mean
 
 from bkctl.bench.results import BKCTL, FULL, OPENING, parse_findings
 
 ROOT = Path(__file__).parents[2]
 _MARKED = re.compile(r"(?s)(?<=<!-- figures: begin -->\n).*(?=<!-- figures: end -->)")
-_NIGHTS = {"changed": "Unchanged", "collected": "All rewritten, with GC"}
+_WORKLOADS = {"tpcc": "TPC-C", "skewed": "Skewed updates"}
 
 
 def pages():
@@ -44,9 +45,11 @@ def _headline_table(findings, nights):
             *(_speed(findings, each) for each in (alone[-1], alone[0])),
         ),
         (
-            "Incremental backup of a 1% change",
-            f"{_share(nights['changed'])} of a full backup's CPU time",
-            f"{_share(nights['collected'])}, after GC has rewritten all files",
+            "Traffic of a night that changes 1%",
+            f"{max(_traffic(nights[f'{each}-held']) for each in _WORKLOADS):.0%} of a full "
+            "backup's, with `--gc-ttl 25h`",
+            f"{max(_traffic(nights[f'{each}-default']) for each in _WORKLOADS):.0%}, "
+            "with GC running",
         ),
         (
             "[Opening a store](docs/large-stores.md), in every command",
@@ -74,18 +77,37 @@ def _speed(findings, result):
 
 
 def _incremental_table(nights):
+    rows = (
+        ("Traffic both ways", "default", _traffic),
+        ("Of that, downloaded data", "default", _data),
+        ("CPU time, without opening the stores", "default", _cpu),
+        ("Traffic with `--gc-ttl 25h`", "held", _traffic),
+        ("Of that, downloaded data", "held", _data),
+    )
     return [
-        ("The large SST files since the base", "Full backup, CPU s", "Incremental, CPU s", "Share"),
-        ("---", "---:", "---:", "---:"),
+        ("Mean night, relative to a full backup", *_WORKLOADS.values()),
+        ("---", "---:", "---:"),
         *(
-            (_NIGHTS[store], f"{cpu['full']:.1f}", f"{cpu['incremental']:.1f}", _share(cpu))
-            for store, cpu in nights.items()
+            (label, *(f"{share(nights[f'{each}-{week}']):.0%}" for each in _WORKLOADS))
+            for label, week, share in rows
         ),
     ]
 
 
-def _share(cpu):
-    return f"{cpu['incremental'] / cpu['full']:.0%}"
+def _traffic(chain):
+    return mean(each["up"] + each["down"] for each in chain[1:]) / chain[0]["size"]
+
+
+def _data(chain):
+    return mean(each["data"] for each in chain[1:]) / chain[0]["size"]
+
+
+def _cpu(chain):
+    night, full, opening = (
+        mean(each[name] for each in chain[1:] if name in each)
+        for name in ("cpu", "full_cpu", "opening_cpu")
+    )
+    return (night - opening) / (full - opening)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Workers get the files of a backup chain with their jobs, and never load its metadata."""
+"""Workers get the files of a backup chain from their jobs or the cache, not from its metadata."""
 
 from __future__ import annotations
 
@@ -32,12 +32,13 @@ def files_of_jobs(monkeypatch):
             patch.delattr(BackupDir, "read_report")
             run(self)
 
+    monkeypatch.setattr("bkctl.repository.catalog.cache._MIN_METADATA_BYTES", 0)
     monkeypatch.setattr(JobRun, "__init__", noting)
     monkeypatch.setattr(JobRun, "run", without_metadata)
     return found
 
 
-def test_a_comparison_with_the_base_and_a_merge_need_only_their_jobs(tmp_path, files_of_jobs):
+def test_a_comparison_with_the_base_and_a_merge_load_no_metadata(tmp_path, files_of_jobs):
     nights = Nights(tmp_path, gc_safe_point=None)
     nights.put(b"a", 1, LONG)
     nights.put(b"b", 2)
@@ -47,5 +48,5 @@ def test_a_comparison_with_the_base_and_a_merge_need_only_their_jobs(tmp_path, f
     nights.back_up("next", 20)
     nights.store.close()
     assert bkctl("merge", "--storage", nights.repository, "--name", "merged").code == 0
-    assert files_of_jobs == [set(), {"full"}, {"full", "next"}]
+    assert files_of_jobs == [set(), set(), {"full", "next"}]
     assert nights.shown("next") == nights.shown("merged") == {b"a": LONG, b"c": LONG}
