@@ -174,6 +174,8 @@ class RangeFileReader:
             if not sizes or sum(sizes.values()) < _MIN_DESCRIBED_BYTES:
                 return None
             state = _choose_bulk(sizes)
+            if min(newest_ts, self._max_ts(_divide(sizes, state)[0])) > self._end_ts:
+                state = _choose_bulk(sizes, 1)  # The last level alone may have no later version.
             bulk, overlay = _divide(sizes, state)
             if not _is_above(overlay, bulk):
                 return None
@@ -304,13 +306,13 @@ def file_records(
         tables.open(file).forget()
 
 
-def _choose_bulk(sizes: dict[LiveFile, int]) -> FileState:
+def _choose_bulk(sizes: dict[LiveFile, int], overlay_share: float = _OVERLAY_SHARE) -> FileState:
     """Select the SST files that hold most of a key range's data and are unlikely to change soon.
 
     `sizes` has each file's bytes within the range.
     """
     files = sorted(sizes, key=lambda file: (-file.level, file.number))
-    room = sum(sizes.values()) * _OVERLAY_SHARE
+    room = sum(sizes.values()) * overlay_share
     while len(files) > 1 and not 0 < files[-1].level == files[0].level:
         room -= sizes[files[-1]]
         # Level 0 does not last until the next backup, however large it is.

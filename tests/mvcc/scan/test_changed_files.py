@@ -184,3 +184,12 @@ def test_small_file_below_the_large_one_fails_the_proof():
 
 def test_later_version_behind_a_tombstone_prevents_recording():
     assert Store(BULK, [Record(b"b", 3, "X")], 2, Lists()).record_after_scan() is None
+
+
+@pytest.mark.parametrize(("ts", "level"), [(4, 4), (5, 5)])
+def test_large_file_with_later_versions_is_left_out_of_the_bulk(ts, level):
+    store = Store(BULK, [Record(b"a", ts, "P")], 4, Lists(), level=4)
+    sizes = dict.fromkeys(store._stored_sizes(), 1 << 30)
+    store._stored_sizes = lambda: sizes
+    store._max_ts = lambda files: ts if len(files) > 1 else 3
+    assert store.record_after_scan().level == level
