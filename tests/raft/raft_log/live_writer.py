@@ -1,4 +1,4 @@
-"""Writes a raft log as raft-engine does, as fast as it can, until its standard input ends.
+"""Writes a raft log as raft-engine does, in one burst for each line of its standard input.
 
     python -m tests.raft.raft_log.live_writer FOLDER
 
@@ -10,7 +10,6 @@ oldest first. `FOLDER/acked` holds the newest index written.
 from __future__ import annotations
 
 import os
-import select
 import sys
 from collections import deque
 from pathlib import Path
@@ -22,6 +21,8 @@ REGIONS = (1, 2, 3)
 _FILE_SIZE = 64 << 10
 _KEPT_ENTRIES = 600
 _SPARE_FILES = 30
+# Fewer than a reader's attempts, so that it succeeds however little CPU time it gets.
+_BURST_FILES = 15
 
 
 class LiveWriter:
@@ -89,8 +90,11 @@ def main() -> None:
     while len(writer.recyclable) < _SPARE_FILES:
         writer.step()
     print("ready", flush=True)
-    while not select.select([sys.stdin], [], [], 0)[0]:
-        writer.step()
+    for _ in sys.stdin:
+        last = writer.number + _BURST_FILES
+        while writer.number < last:
+            writer.step()
+        print("ready", flush=True)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -21,18 +20,18 @@ READS = rounds(6, soak=15)
 
 
 @pytest.fixture
-def live_log(tmp_path: Path) -> Iterator[Path]:
+def writer(tmp_path: Path):
     folder = tmp_path / "live"
     folder.mkdir()
     command = [sys.executable, "-m", "tests.raft.raft_log.live_writer", str(folder)]
     with subprocess.Popen(
-        command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
     ) as process:
         assert process.stdin is not None
         assert process.stdout is not None
         try:
             assert process.stdout.readline() == b"ready\n"
-            yield folder
+            yield process
             assert process.poll() is None
             process.stdin.close()
             assert process.wait() == 0
@@ -44,12 +43,12 @@ def acked(folder: Path) -> int:
     return int.from_bytes((folder / "acked").read_bytes()[:8], "big")
 
 
-def test_earlier_writes_are_read_while_the_store_keeps_writing(
-    tmp_path: Path, live_log: Path
-) -> None:
+def test_earlier_writes_are_read_while_the_store_keeps_writing(tmp_path: Path, writer) -> None:
+    live_log = tmp_path / "live"
     read: list[int] = []
     for number in range(READS):
         before = acked(live_log)
+        writer.stdin.write(b"\n")
         with PinnedRaftEngine([live_log], copy_to=tmp_path) as pinned:
             keep = dict.fromkeys(REGIONS, before - 100) if number % 2 else {}
             log = pinned.read(keep)
@@ -64,5 +63,6 @@ def test_earlier_writes_are_read_while_the_store_keeps_writing(
                 if keep and acked(live_log) < before + 400:
                     assert first <= before - 100
                 read.append(last)
+        assert writer.stdout.readline() == b"ready\n"
     assert read == sorted(read)
     assert read[-1] > read[0]
