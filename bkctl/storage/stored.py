@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 
 from bkctl.codec.crc32c import crc32c
 from bkctl.codec.stream import CHUNK, ByteStream, ReadAt, read_bytes
@@ -26,10 +27,10 @@ class StoredObject:
     """
 
     def __init__(self, read_at: ReadAt, size: int) -> None:
-        self._read_at, self.size = read_at, size
+        # The stream must not refer back to this object, or its bytes would wait for the collector.
+        self._read_at, self.size = read_at if size > CHUNK else _fetched_once(read_at, size), size
         self._hash = hashlib.sha256()
-        self._stream = ByteStream(self.read_at, 0, size, self._hash.update)
-        self._kept: bytes | None = None
+        self._stream = ByteStream(self._read_at, 0, size, self._hash.update)
 
     @classmethod
     def of_bytes(cls, data: bytes) -> StoredObject:
@@ -53,16 +54,17 @@ class StoredObject:
 
     def read_at(self, offset: int, length: int) -> bytes:
         """Read `length` bytes of the object at `offset`, or fewer if the object ends first."""
-        if self.size > CHUNK:
-            return self._read_at(offset, length)
-        if self._kept is None:
-            self._kept = self._read_at(0, self.size)
-        return self._kept[offset : offset + length]
+        return self._read_at(offset, length)
 
     def sha256(self) -> bytes:
         """Return the SHA-256 of the entire object, first reading any bytes not yet hashed."""
         self._stream.read_to_end()
         return self._hash.digest()
+
+
+def _fetched_once(read_at: ReadAt, size: int) -> ReadAt:
+    content = cache(lambda: read_at(0, size))
+    return lambda offset, length: content()[offset : offset + length]
 
 
 @contextmanager
