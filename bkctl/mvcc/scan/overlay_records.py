@@ -116,13 +116,14 @@ class OverlayRecords:
     @cached_property
     def _sorted(self) -> U64:
         """The records that count, by user key and newest first, without their trailers."""
-        table: U64 = np.concatenate(self._batches, axis=1)
+        table = np.concatenate(self._batches, axis=1)
         self._batches.clear()
         users, timestamps, _, roles, trailers = table
         order = np.lexsort((~trailers, ~timestamps, users))
         order = order[_is_first(users[order]) | _is_first(timestamps[order])]
         order = order[(roles[order] != _HIDER) | (timestamps[order] <= self._bulk_ts)]
-        return table[:4].take(order, axis=1)
+        ordered: U64 = table[:4].take(order, axis=1)
+        return ordered
 
     def _describe(self, values: ByteStrings) -> tuple[U64, U64]:
         """Return a hash of what each write record shows to a reader, and the record's role."""
