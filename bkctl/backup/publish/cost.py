@@ -32,17 +32,13 @@ _DESPITE_HOLD = (
     f"{_REWRITTEN}, although a service safe point is set. If this repeats, check whether it "
     "expires before the next backup, or the application ignores it"
 )
-_METADATA = (
-    "the repository's metadata is large compared with the data. If this repeats, check that bkctl "
-    "may write to .bkctl-cache, and use --full-every and bkctl prune"
-)
 
 
 def explain_cost(job: Job, result: RunResult) -> Cost | None:
     """Return why an incremental backup has read the chain or saved ranges in full."""
     if job.base.chain is None:
         return None
-    downloads = _METADATA
+    downloads = ""
     if job.scope.is_raw and not job.scope.has_plain_keys:
         downloads = "RawKV data is always compared with the chain. Full backups download nothing"
     for cause, _ in Counter(result.chain_reads).most_common(1):

@@ -10,8 +10,12 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_size
 
-# Less traffic than this is explained, but does not need a person's attention.
+# Less traffic than this does not need a person's attention.
 _WARNED_BYTES = 1 << 20
+_METADATA = (
+    "the repository's metadata is large compared with the data. If this repeats, check that bkctl "
+    "may write to .bkctl-cache, and use --full-every and bkctl prune"
+)
 
 
 def with_cost(report: Report, bytes_read: int) -> Report:
@@ -27,8 +31,9 @@ def _high_costs(report: Report, bytes_read: int) -> Iterator[tuple[int, str]]:
     cost = report.cost
     if cost is None or not cost.full_size or report.status != "ok":
         return
+    metadata = _METADATA if bytes_read >= _WARNED_BYTES else ""
     for size, action, cause in (
-        (bytes_read, "read {} from the repository", cost.download_cause),
+        (bytes_read, "read {} from the repository", cost.download_cause or metadata),
         (report.size, "saved key ranges in full, and has {}", cost.upload_cause),
     ):
         if cause and 2 * size > cost.full_size:
