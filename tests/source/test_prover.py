@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -10,6 +10,7 @@ from bkctl.codec.proto import raft_serverpb_pb2
 from tests.raft.raft_log.writer import Batch, FileWriter
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.data import Change, StoreData
+from tests.support.fake_cluster.debugging import DebugService
 from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.read_back import pairs_in
 from tests.support.fake_cluster.records import Lock, encode_key, versioned
@@ -56,8 +57,9 @@ def write_raft_logs(cluster):
 def run(cluster, *words, stores=(1, 2, 3), patch=""):
     write_raft_logs(cluster)
     dbs = [word for each in stores for word in ("--db", cluster.store_path(each))]
-    how = "--pd", cluster.pd_address, "--priority", "normal", "--jobs", 1, "--json"
-    return beside(*words, *dbs, *how, script=f"{WITHOUT_PAUSES}{patch}\nmain()")
+    how = "--pd", cluster.pd_address, "--priority", "normal", "--json"
+    jobs = () if words[0] == "changes" else ("--jobs", 1)
+    return beside(*words, *dbs, *how, *jobs, script=f"{WITHOUT_PAUSES}{patch}\nmain()")
 
 
 def back_up(cluster, *options, **how):
@@ -195,21 +197,68 @@ def test_a_new_snapshot_gets_a_new_proof(before_retry, cluster, tmp_path):
     assert pairs_in(tmp_path / "r") == PAIRS
 
 
-@pytest.mark.parametrize("how", ["held", "not held", "start passed", "export"])
-def test_gc_between_two_snapshots_fails_the_command(before_retry, cluster, tmp_path, how):
-    start_ts, commit_ts = cluster.now(), put(cluster, b"s", b"before")
+def garbage_collection(cluster, *, only_to_commit=False):
+    """Write a key, and return a step in which GC removes that version despite every hold."""
+    commit_ts = put(cluster, b"s", b"before")
 
     def collect():
         put(cluster, b"s", b"after")
-        cluster.placement.safe_point = commit_ts if how == "start passed" else cluster.now()
+        cluster.placement.safe_point = commit_ts if only_to_commit else cluster.now()
         cluster.state.write(cluster.regions[2], [Change("write", versioned(b"s", commit_ts), None)])
 
-    before_retry(cluster, collect)
+    return collect
+
+
+def assert_failed_on_gc(done, cluster, tmp_path):
+    assert done.returncode != 0
+    assert "GC safe point" in done.stderr + done.stdout
+    assert cluster.placement.safe_point
+    assert not list(tmp_path.rglob("backupmeta"))
+
+
+@pytest.mark.parametrize("how", ["held", "not held", "start passed", "one store", "export"])
+def test_gc_between_two_snapshots_fails_the_command(before_retry, cluster, tmp_path, how):
+    start_ts = cluster.now()
+    before_retry(cluster, garbage_collection(cluster, only_to_commit=how == "start passed"))
     if how == "export":
         done = run(cluster, "export", "--to", tmp_path / "out", "--format", "csv")
     else:
         options = {"not held": ("--gc-ttl", "0s"), "start passed": ("--start-ts", start_ts)}
-        done = back_up(cluster, *options.get(how, ()))
-    assert done.returncode != 0
+        stores = (1,) if how == "one store" else (1, 2, 3)
+        done = back_up(cluster, *options.get(how, ()), stores=stores)
+    assert_failed_on_gc(done, cluster, tmp_path)
     assert f"the GC safe point {cluster.placement.safe_point}" in done.stderr + done.stdout
-    assert not list(tmp_path.rglob("backupmeta"))
+
+
+def test_gc_fails_a_retry_that_reopens_one_of_three_stores(before_retry, tmp_path):
+    # No file can have TiDB's meta keys, so the other stores are not opened to look for them.
+    with Cluster(tmp_path, bounds=[b"g", b"p", b"w"], has_raft=True) as cluster:
+        before_retry(cluster, garbage_collection(cluster))
+        assert_failed_on_gc(back_up(cluster), cluster, tmp_path)
+
+
+@pytest.fixture
+def before_snapshot(monkeypatch):
+    """Return a list of steps that run during the proof, which precedes the first snapshot."""
+    steps, answer = [], DebugService.GetStoreInfo
+
+    def answering(self, request, context):
+        with suppress(IndexError):
+            steps.pop()()
+        return answer(self, request, context)
+
+    monkeypatch.setattr(DebugService, "GetStoreInfo", answering)
+    return steps
+
+
+@pytest.mark.parametrize("command", ["backup", "export", "changes"])
+def test_gc_before_the_first_snapshot_fails_the_command(
+    before_snapshot, cluster, tmp_path, command
+):
+    options = {
+        "backup": ("--storage", tmp_path / "r"),
+        "export": ("--to", tmp_path / "out", "--format", "csv"),
+        "changes": ("--start-ts", cluster.now()),
+    }
+    before_snapshot.append(garbage_collection(cluster))
+    assert_failed_on_gc(run(cluster, command, *options[command]), cluster, tmp_path)
