@@ -60,8 +60,11 @@ class KeyList(Struct, frozen=True, eq=False):
         return cls(np.cumsum(differences), records)
 
     def equals(self, other: KeyList, ignored_keys: U64) -> bool:
-        """Return whether both lists have the same entries, apart from those of `ignored_keys`."""
-        own, others = (~np.isin(each.keys, ignored_keys) for each in (self, other))
+        """Return whether both lists have the same entries, except for the sorted `ignored_keys`."""
+        own, others = (
+            ignored_keys.searchsorted(each.keys) == ignored_keys.searchsorted(each.keys, "right")
+            for each in (self, other)
+        )
         return np.array_equal(self.keys[own], other.keys[others]) and np.array_equal(
             self.records[own], other.records[others]
         )
@@ -107,7 +110,7 @@ class OverlayRecords:
         return KeyList(users[starts] >> _UNUSED_BITS, sums >> _UNUSED_BITS)
 
     def changed_keys(self, since: int, end_ts: int) -> U64:
-        """Return the hashes of the user keys with a put or a delete in `(since, end_ts]`."""
+        """Return the sorted hashes of the user keys with a put or a delete in `(since, end_ts]`."""
         users, timestamps, _, roles = self._sorted
         is_new = (timestamps > np.uint64(since)) & (timestamps <= np.uint64(end_ts))
         changed: U64 = users[is_new & (roles == _VERSION)] >> _UNUSED_BITS
