@@ -10,7 +10,7 @@ every second round.
     backups   Each round takes a full backup of the idle cluster. It then runs a workload at a fixed
               rate: alone, and during each tool's repeated full backups. Last, it takes an
               incremental backup of those changes. With --wal, the stores' WALs are filled before
-              the idle backups, and again before the workloads.
+              each tool's turn, because a flush empties them.
     restores  Each round drops and restores the database, and then one table, from each tool's last
               full backup. The tables must then have as many pairs and bytes as at that time.
 
@@ -138,7 +138,6 @@ class Comparison:
             with workload.running([]):
                 time.sleep(_WARM_UP_SECONDS)
             for tools in self._rounds():
-                self._fill_wals()
                 self._full_backups(tools)
                 self._fill_wals()
                 with workload.running(self._new_latencies(_NO_BACKUP)):
@@ -172,6 +171,7 @@ class Comparison:
 
     def _full_backups(self, tools: Sequence[Tool]) -> None:
         """Replace each tool's backups with a full one of the idle cluster."""
+        self._fill_wals()
         self._backed_up = self._count_pairs(None)
         self._cluster.measure_idle_load()
         for tool in tools:
@@ -207,11 +207,13 @@ class Comparison:
         return self.results.latencies[name][-1]
 
     def _back_up(self, operation: str, tool: Tool, path: Path, base: Path | None = None) -> None:
+        self._fill_wals()
         self._measure(operation, tool, partial(tool.back_up, path, base), _AFTER_BACKUP_SECONDS)
         size = sum(each.stat().st_size for each in path.rglob("*") if each.is_file())
         self.results.sizes[operation, tool.name].append(size)
 
     def _back_up_under_load(self, tool: Tool, workload: Workload) -> None:
+        self._fill_wals()
         path = self._options.storage / "under-load" / "full"
         latencies, walls = self._new_latencies(tool.name), []
         while sum(walls) < self._options.seconds:
