@@ -79,6 +79,7 @@ bench: $(STAMP)  ## run the benchmark; add options with BENCH="--codec all --run
 	PYTHONDONTWRITEBYTECODE= PATH="$(abspath $(dir $(BASELINE))):$$PATH" $(BIN)/bkctl bench $(BENCH)
 
 # STORES is the directory of the benchmark's real stores. BKCTL_CLUSTER_BIN names the programs.
+# The production-shaped store has 98% of its full size, so that 20,000 open files are enough.
 STORES ?= dist/stores
 MEASURE := PYTHONDONTWRITEBYTECODE= REFSCAN="$(BASELINE)" $(BIN)/bkctl bench --output docs/benchmark.json --update
 
@@ -88,7 +89,7 @@ bench-stores: $(STAMP)  ## write the benchmark's real stores
 bench-publish: $(STAMP) $(BASELINE)  ## measure the data of docs/benchmark.md, on a quiet machine
 	$(MEASURE) --db "real tables=$(STORES)/imported" --db "real tables in LZ4=$(STORES)/compacted" \
 		--store own,versions --rows 3000000 --measure incremental,restore,verify,export,scan $(BENCH)
-	$(MEASURE) --store production --rows 2000000 --runs 1
+	$(MEASURE) --store production --rows 19600000 --runs 1
 	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.integration.benchmark_nights "$(STORES)/nights" docs/benchmark-incremental.json
 
 bench-docs: $(STAMP)  ## generate the figures of the benchmark page and the README from that data

@@ -60,7 +60,7 @@ def _headline_table(findings, nights):
         (
             "Memory per process of a backup",
             f"{min(peaks)} to {max(peaks)} MiB",
-            f"{opening.peak / 2**20:.0f} MiB with {shape.regions:,} Regions",
+            f"{max(each.peak for each in steps) / 2**20:.0f} MiB with {shape.regions:,} Regions",
         ),
     ]
 

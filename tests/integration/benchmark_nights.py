@@ -4,8 +4,9 @@
 
 This needs the programs of `make cluster-test`, and go-tpc. Each of two databases has its own chain.
 A day moves the GC safe point as far as the holds allow, changes 1% of the pairs, and moves leaders.
-Compaction is left to TiKV, whose levels are scaled down with the data. The first chains hold GC
-with --gc-ttl, and the second do not. Every night is restored and compared with ADMIN CHECKSUM.
+Compaction is left to TiKV, whose levels and WAL are scaled down with the data. The first chains
+hold GC with --gc-ttl, and the second do not. Every night is restored and compared with ADMIN
+CHECKSUM.
 """
 
 import json
@@ -35,7 +36,7 @@ from tests.integration.programs import Release
 from tests.storage.servers import gcs_server
 
 WAREHOUSES, ROWS = 3, 1_000_000
-NIGHTS = {"held": 3, "default": 7}
+NIGHTS = 7
 DATABASES = ("tpcc", "skewed")
 TIKV = """
     coprocessor.region-split-size = "16MB"
@@ -43,6 +44,7 @@ TIKV = """
     raftstore.region-split-check-diff = "4MB"
     raftstore.pd-heartbeat-tick-interval = "10s"
     gc.ratio-threshold = 1.1
+    rocksdb.max-total-wal-size = "16MB"
 """
 _TRANSACTIONS_PER_DAY = 480 * WAREHOUSES
 _GC_POLL_SECONDS = 10
@@ -99,9 +101,6 @@ def load_skewed(cluster):
         sql.run("CREATE DATABASE IF NOT EXISTS skewed")
         sql.run("CREATE TABLE skewed.t (id BIGINT PRIMARY KEY, k BIGINT, c CHAR(96), KEY (k))")
         sql.run("IMPORT INTO skewed.t FROM %s WITH checksum_table = 'off'", str(rows))
-    # A restart empties the WALs, which every backup would otherwise read.
-    cluster.kill(cluster.store_names)
-    cluster.start()
 
 
 def live_a_day(cluster, dice):
@@ -156,7 +155,7 @@ class Schedule:
     def night(self, day):
         tables = "--filter", f"{self.database}.*"
         night = self.back_up(self.name, *tables, "--incremental", *self.hold)
-        if not self.hold and day % 3 == 1:
+        if day and not self.hold:
             nothing = "--start-key", "t1_r1", "--end-key", "t1_r2"
             night["opening_cpu"] = self.back_up(f"{self.name}-opening", *nothing)["cpu"]
             night["full_cpu"] = self.back_up(f"{self.name}-full", *tables)["cpu"]
@@ -184,7 +183,7 @@ def measure_week(cluster, week, dice):
     results = {}
     with gcs_server() as endpoint, ThreadPoolExecutor() as threads:
         schedules = [Schedule(cluster, each, week, endpoint) for each in DATABASES]
-        for day in range(NIGHTS[week] + 1):
+        for day in range(NIGHTS + 1):
             if day:
                 live_a_day(cluster, dice)
             with Workload(SqlServer.at(cluster.tidb), "tpcc", 3, dice) as busy, busy.running([]):
