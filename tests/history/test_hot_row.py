@@ -109,6 +109,7 @@ def test_undo_sums_up_later_writes(tmp_path: Path) -> None:
 
     history = SimpleNamespace(
         start_ts=100,
+        end_ts=1 << 40,
         is_net=False,
         schemas=lambda *_: ([database], [table]),
         changed=changed,

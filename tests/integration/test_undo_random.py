@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from bkctl.commands.history.undo import _apply_in_rounds
 from bkctl.history.undo.apply import UndoApplier
 from tests.history.random import model
 from tests.history.random.rounds import Round
@@ -73,7 +74,9 @@ class RealDatabase:
             race()
             run(applier)
 
-        with mock.patch.object(UndoApplier, "run", run_after_race):
+        # The model is of one round. The caller repeats the undo after a race.
+        one_round = mock.patch.dict(_apply_in_rounds.__kwdefaults__, rounds=1)
+        with one_round, mock.patch.object(UndoApplier, "run", run_after_race):
             done = self._bkctl("undo", *options, "--tidb", self._cluster.tidb, "--apply", "--json")
         assert done.code in (0, 8), done.stderr
         remaining = [each for each in done.document["conflicts"] if not each["overwritten"]]

@@ -317,3 +317,63 @@ def test_altered_columns_that_prevent_an_exact_undo_are_reported(cluster, sql, w
         assert words in said
     rows = [b" ".join(row) for row in sql.run("SELECT * FROM t ORDER BY id")]
     assert rows == [b"1 1.5 1 0", b"2 2.3 2 2", b"3 0.0 0 3"]
+
+
+MANY_TYPES = {
+    "BIGINT": ("-9223372036854775808", "9223372036854775807", "9007199254740993", "-1"),
+    "BIGINT UNSIGNED": ("18446744073709551615", "9223372036854775807", "9007199254740993", "0"),
+    "DECIMAL(65,30)": ("1e-30", "-12345678901234567890123456789012345.5", "0.1", "7"),
+    "DECIMAL(30,0)": ("-5", "123456789012345678901234567890", "9007199254740993", "0"),
+    "FLOAT": ("0.1", "3.4e38", "-1e-38", "16777217"),
+    "DOUBLE": ("0.1", "1.7976931348623157e308", "5e-324", "-2"),
+    "YEAR": ("0", "1901", "2155", "2000"),
+    "DATETIME(6)": ("'2025-01-01 00:00:00.000001'", "'0000-00-00'", "'9999-12-31'", "'2025-02-00'"),
+    "TIMESTAMP(3) NULL": ("'2025-01-01 00:00:00.5'", "'2038-01-19'", "'1970-01-02'", "0"),
+    "TIME(2)": ("'-838:59:59'", "'00:00:00.01'", "'100:00:00'", "'0'"),
+    "CHAR(5) COLLATE utf8mb4_general_ci": ("'a'", "'A'", "''", "'ä\\n'"),
+    "VARCHAR(9) CHARSET gbk": ("'中'", "'a '", "'a'", "'it''s'"),
+    "VARCHAR(9) CHARSET latin1": ("'a'", "'1e0'", "'01'", "'1'"),
+    "BINARY(3)": ("x'00'", "x'ff0001'", "''", "'1'"),
+    "VARBINARY(9)": ("x'00'", "x'ff0001'", "''", "x'0000'"),
+    "ENUM('2','1','x')": ("'1'", "'2'", "'x'", "'1'"),
+    "SET('2','1','x')": ("'1'", "'2,x'", "''", "'2'"),
+    "BIT(64)": ("0", "1", "18446744073709551615", "49"),
+    "JSON": ("'null'", """'"1"'""", "'1'", """'{"a": [1.0, 18446744073709551615]}'"""),
+}
+
+
+@pytest.mark.parametrize("key", ["INT PRIMARY KEY", "VARCHAR(9) PRIMARY KEY CLUSTERED", "INT"])
+def test_multi_row_statements_restore_each_type_byte_for_byte(cluster, sql, key):
+    sql.run("SET sql_mode = ''")
+    sql.run(
+        f"CREATE TABLE t (id {key}, {', '.join(f'c{n} {t}' for n, t in enumerate(MANY_TYPES))})"
+    )
+    for id in range(10):
+        row = [(*values, "NULL")[id % 5] for values in MANY_TYPES.values()]
+        sql.run(f"INSERT INTO t VALUES ({id}, {', '.join(row)})")
+    before = checksum(sql)
+    shift = "UPDATE t JOIN t AS o ON o.id = (t.id + 1) % 10 SET t.c{0} = o.c{0}"
+    for accident in (*map(shift.format, range(len(MANY_TYPES))), "DELETE FROM t"):
+        txn = commit(sql, accident)
+        assert checksum(sql) != before
+        undo(cluster, txn, "apply")
+        assert checksum(sql) == before, accident
+
+
+@pytest.mark.parametrize("unique", ["INT", "BIGINT UNSIGNED", "VARCHAR(9)"])
+def test_stored_locks_show_a_second_delete_and_an_update_without_effect(cluster, sql, unique):
+    if cluster.release.version < (7, 1):
+        pytest.skip("needs foreign keys")
+    sql.run(f"CREATE TABLE t (id INT PRIMARY KEY, name {unique} UNIQUE, active INT)")
+    sql.run("CREATE TABLE audit (id INT PRIMARY KEY, who INT, FOREIGN KEY (who) REFERENCES t (id))")
+    sql.run("INSERT INTO t VALUES (1, 71, 1), (2, 72, 1), (3, 73, 1)")
+    txn = commit(sql, "DELETE FROM t WHERE id = 3", "UPDATE t SET active = 0")
+    commit(sql, "INSERT INTO audit VALUES (1, 1)")
+    commit(sql, "UPDATE t SET active = 0 WHERE id = 2", "INSERT INTO audit VALUES (2, 2)")
+    commit(sql, "DELETE FROM t WHERE id = 3")
+    printed = undo(cluster, txn, "apply", exit_code=8)
+    assert sql.run("SELECT id, active FROM t") == [(b"1", b"1"), (b"2", b"0")]
+    assert f"assumed in {TABLE} where `id` = 1: a later transaction locked" in printed
+    options = "--pd", cluster.pd, "--tidb", cluster.tidb, "--apply", "--ignore-locks"
+    assert bkctl("undo", "--txn", txn, *options).code == 0
+    assert sql.number("SELECT SUM(active) FROM t") == 3

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from bkctl.clients.sql import SqlClient, SqlError
 from bkctl.codec.tso import fit_end, format_ts, parse_timestamp
@@ -24,12 +25,13 @@ from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.errors import ClusterError, GcPassedError, UsageError
 from bkctl.ui.progress.periodic import PERIOD_SECONDS
 from bkctl.ui.terminal import log
-from bkctl.ui.terminal.human import format_count
+from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page
 
 if TYPE_CHECKING:
     from bkctl.history.model import History
     from bkctl.history.undo.steps import UndoPlan
+    from bkctl.history.undo.survey import UndoRequest
     from bkctl.tidb.table_filter import TableFilter
 
 HELP = """\
@@ -86,6 +88,14 @@ SameKeys = Annotated[
         help="State that no row's primary key has changed, so rows are matched by it alone.",
     ),
 ]
+IgnoreLocks = Annotated[
+    bool,
+    typer.Option(
+        "--ignore-locks",
+        help="Revert the rows that were only locked later, as by SELECT ... FOR UPDATE or a "
+        "statement without effect. Real writes stay.",
+    ),
+]
 AllOrNothing = Annotated[
     bool,
     typer.Option(
@@ -104,6 +114,7 @@ def undo(
     apply: Apply = False,
     overwrite: Overwrite = False,
     same_keys: SameKeys = False,
+    ignore_locks: IgnoreLocks = False,
     all_or_nothing: AllOrNothing = False,
     login: TidbLogin,
     sources: HistorySources,
@@ -113,6 +124,7 @@ def undo(
     from bkctl.history.scratch import scratch_database
     from bkctl.history.undo.locks import LOCK_SETTINGS
     from bkctl.history.undo.steps import SESSION_SETTINGS, UndoPlan
+    from bkctl.history.undo.survey import UndoRequest
 
     selection.checked_start()
     _check_options(ctx, selection, tidb, apply=apply)
@@ -123,14 +135,23 @@ def undo(
             settings = *SESSION_SETTINGS, LOCK_SETTINGS
             sql = stack.enter_context(SqlClient(login.server(tidb), settings))
         hold, work_dir = UndoHold(selection, stack), sources.access.work_dir
-        fill = partial(_fill_plan, selection, wanted, sql, overwrite=overwrite, same_keys=same_keys)
-        plan, is_uncertain = UndoPlan(stack.enter_context(scratch_database(work_dir))), False
+        request = UndoRequest(selection.txns, 0, overwrite, same_keys, ignore_locks)
+        fill = partial(_fill_plan, selection, wanted, sql, request)
+
+        def new_plan() -> UndoPlan:
+            return UndoPlan(stack.enter_context(scratch_database(work_dir)))
+
+        def plan_again() -> UndoPlan:
+            _plan_exactly(again := new_plan(), sources, selection, fill, hold)
+            return again
+
+        plan, is_uncertain = new_plan(), False
         try:
             title = _plan_exactly(plan, sources, selection, fill, hold)
         except GcPassedError as e:
             if apply or e.safe_point is None or not reads_stores(sources):
                 raise
-            plan, is_uncertain = UndoPlan(stack.enter_context(scratch_database(work_dir))), True
+            plan, is_uncertain = new_plan(), True
             title = plan_remains(plan, sources, selection, fill, hold, e.safe_point)
         for note in plan.notes:
             log.warning("note", note)
@@ -140,7 +161,7 @@ def undo(
             plan.withdraw()
         elif apply and sql is not None:
             try:
-                _apply(sql, plan, is_atomic=all_or_nothing)
+                plan = _apply_in_rounds(sql, plan, plan_again, is_atomic=all_or_nothing)
             except (ClusterError, KeyboardInterrupt):
                 hold.announce()
                 raise
@@ -200,7 +221,7 @@ def _report(
 def _check_options(
     ctx: typer.Context, selection: Selection, tidb: str | None, *, apply: bool
 ) -> None:
-    for name in ("apply", "overwrite", "same_keys"):
+    for name in ("apply", "overwrite", "same_keys", "ignore_locks"):
         if ctx.params[name] and not is_typed(ctx, name):
             option = name.replace("_", "-")
             raise UsageError(f"{option} is accepted only on the command line, as --{option}")
@@ -254,16 +275,13 @@ def _fill_plan(
     selection: Selection,
     wanted: TableFilter | None,
     sql: SqlClient | None,
+    request: UndoRequest,
     plan: UndoPlan,
     history: History,
-    *,
-    overwrite: bool,
-    same_keys: bool,
 ) -> str:
     """Fill `plan` from the history, and return a sentence that says what it reverts."""
     from bkctl.history.undo.live_table import LiveTables
     from bkctl.history.undo.plan import plan_undo
-    from bkctl.history.undo.survey import UndoRequest
 
     end_ts = (
         history.end_ts if selection.end_ts is None else fit_end(selection.end_ts, history.end_ts)
@@ -273,7 +291,7 @@ def _fill_plan(
             f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "
             f"{history.end_ts} ({format_ts(history.end_ts)}); specify an earlier --end-ts"
         )
-    request = UndoRequest(selection.txns, end_ts, overwrite, same_keys)
+    request = replace(request, end_ts=end_ts)
     plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)
     plan.notes += history.notes
     if selection.txns:
@@ -283,12 +301,37 @@ def _fill_plan(
     return f"Undo of the commits after {format_ts(history.start_ts)} up to {format_ts(last)}"
 
 
+def _apply_in_rounds(
+    sql: SqlClient,
+    plan: UndoPlan,
+    plan_again: Callable[[], UndoPlan],
+    *,
+    is_atomic: bool,
+    rounds: int = 3,
+) -> UndoPlan:
+    """Apply a plan, and return it with its results.
+
+    A row that is written during the undo fails its statement's check. The history then shows
+    whether that write is a conflict, so it is read again.
+    """
+    planned = plan.total("conflicts")
+    _apply(sql, plan, is_atomic=is_atomic)
+    if is_atomic or rounds == 1 or plan.total("conflicts") == planned:
+        return plan
+    log.info("progress", "some rows were written during the undo; reading their history again")
+    again = plan_again()
+    if again.total("conflicts") >= plan.total("conflicts"):
+        return plan
+    again = _apply_in_rounds(sql, again, plan_again, is_atomic=False, rounds=rounds - 1)
+    again.add_results_of(plan)
+    return again
+
+
 def _apply(sql: SqlClient, plan: UndoPlan, *, is_atomic: bool) -> None:
     from bkctl.history.undo.apply import UndoApplier
 
-    total = sum(map(plan.total, ("delete", "update", "insert")))
     try:
-        applier = UndoApplier(sql, plan, _progress(total))
+        applier = UndoApplier(sql, plan, _progress(plan.size))
         if is_atomic:
             applier.run_atomically()
         else:
@@ -305,13 +348,17 @@ def _apply(sql: SqlClient, plan: UndoPlan, *, is_atomic: bool) -> None:
 
 def _progress(total: int) -> Callable[[int], None]:
     """Return a function that counts finished rows, and reports them every few seconds."""
-    done, shown_at = 0, time.monotonic()
+    done, started = 0, time.monotonic()
+    shown_at = started
 
     def advance(rows: int) -> None:
         nonlocal done, shown_at
         done += rows
         if time.monotonic() - shown_at >= PERIOD_SECONDS:
             shown_at = time.monotonic()
-            log.info("progress", f"{done:,} of {format_count(total, 'row')} done")
+            left = format_duration((shown_at - started) * (total - done) / max(done, 1))
+            log.info(
+                "progress", f"{done:,} of {format_count(total, 'row')} done, about {left} left"
+            )
 
     return advance

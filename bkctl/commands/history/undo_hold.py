@@ -34,7 +34,7 @@ class UndoHold:
 
     def take_over(self, history: History) -> None:
         """Extend the service GC safe point of `history`, if it has one, beyond its closing."""
-        if not isinstance(history, Collected):
+        if self._hold is not None or not isinstance(history, Collected):
             return
         self._is_needed = history.gc.has_tidb
         if (own := history.gc.hold) and own.is_set:

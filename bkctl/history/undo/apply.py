@@ -1,7 +1,8 @@
 """Runs the statements of an undo in short transactions, while other clients keep writing.
 
-Statements that must commit together form a group. A transaction runs groups until its time limit.
-If it meets another client's lock, it is rolled back, and a smaller transaction waits for that lock.
+Statements that must commit together form a group. A transaction runs up to 200 statements, merged
+into multi-row statements; if one of those fails, the transaction is repeated row by row. If it
+meets another client's lock, it is rolled back, and a small transaction waits for that lock.
 If a statement finds unexpected values, that is a conflict, and its entire group is skipped. A group
 that meets a long-held lock or a duplicate unique value is retried after the remaining groups, which
 may free the value.
@@ -9,31 +10,33 @@ may free the value.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, count, groupby, islice
+from functools import partial
+from itertools import accumulate, chain, count, groupby, islice
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.clients.sql import SqlClient, SqlTransaction, StatementRejectedError
+from bkctl.history.undo.constraints import HAS_CHILDREN, PARENT_GONE
 from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_CHANGED, ROW_DELETED
 from bkctl.history.undo.dependencies import DEPENDENT
 from bkctl.history.undo.literals import NULL, bytes_literal
 from bkctl.history.undo.locks import LockedError, UndoLocks, lock_of, running
 from bkctl.history.undo.marks import MARK
+from bkctl.history.undo.multi_row import merged, merged_check, similar_steps
 from bkctl.history.undo.steps import Action, Conflict, StatementGroup, Step, UndoPlan
 from bkctl.tidb.schema.ddl import quoted
 
-# The time for a transaction's statements is that of a few commits, within these bounds. Where
-# commits are slow, the application's are too, and one for each row would only add load.
-_COMMITS, _LEAST_SECONDS, _MOST_SECONDS = 3, 0.05, 0.25
-_SORTED_GROUPS, _BATCH_GROUPS = 16_384, 200
-# A parent stays locked during the other guards and the commit, which grows with the rows.
-_MOST_GUARDS, _MOST_GUARDED_ROWS = 6, 12
-# The groups that are locked in one statement, and so run before the clock is read again.
-_MOST_AT_ONCE = 16
-_GROUPS_AFTER_LOCK = 4
+_SORTED_GROUPS = 16_384
+# A transaction has twice as many rows as the previous one, up to a limit.
+_FIRST_ROWS, _MOST_ROWS = 12, 200
+# The undo cannot see that a client waits for it. So its transactions are short if the history shows
+# that clients use these tables, and for a while after it has met a lock. They then lock few rows,
+# or without foreign keys a thousandth of the plan's rows.
+_ROWS_AFTER_LOCK, _MOST_CAREFUL_ROWS, _CAREFUL_SHARE, _CAREFUL_SECONDS = 4, 12, 1000, 30.0
 _MOST_PAUSE_SECONDS = 1.0
 # The undo fails once locks have cost this much time without any progress.
 _PATIENCE_SECONDS, _LEAST_LOSS_SECONDS = 250.0, 0.25
@@ -75,7 +78,8 @@ class UndoApplier:
         self._sql, self._plan, self._advance = sql, plan, advance
         self._finished = 0
         self._is_last_pass = False
-        self._most_groups, self._most_seconds = _MOST_AT_ONCE, _LEAST_SECONDS
+        self._most_rows, self._careful_until = _FIRST_ROWS, -math.inf
+        self._careful_rows = min(max(plan.size // _CAREFUL_SHARE, _MOST_CAREFUL_ROWS), _MOST_ROWS)
         self._lasting_locks: set[str] = set()
         self._setbacks, self._lost_seconds = 0, 0.0
 
@@ -139,8 +143,8 @@ class UndoApplier:
                 continue
             groups = chain.from_iterable(batches)
             while some := sorted(islice(groups, _SORTED_GROUPS), key=self._guards_of):
-                for first in range(0, len(some), _BATCH_GROUPS):
-                    yield some[first : first + _BATCH_GROUPS]
+                for first in range(0, len(some), _MOST_ROWS):
+                    yield some[first : first + _MOST_ROWS]
 
     def _action_of(self, batch: Sequence[StatementGroup]) -> Action | None:
         """Return a batch's statement kind if it can be sorted by foreign key checks, or None.
@@ -158,7 +162,8 @@ class UndoApplier:
         """Commit statement groups with retries, leaving blocked groups for a later pass."""
         attempt, awaited = 1, None
         while groups:
-            offered = groups[: self._most_groups]
+            sizes = accumulate(each.size for each in groups)
+            offered = groups[: max(1, sum(size <= self._most_rows for size in sizes))]
             started, finished = time.monotonic(), self._finished
             try:
                 failures = self._try_transaction(offered, awaited)
@@ -169,7 +174,7 @@ class UndoApplier:
                 if e.code not in _TRANSIENT | _TOO_LARGE | _INCONSISTENT or attempt == _ATTEMPTS:
                     raise
                 if len(offered) > 1:
-                    self._most_groups = len(offered) // 2
+                    self._most_rows = sum(each.size for each in offered) // 2
                     continue
                 if e.code in _TRANSIENT:
                     attempt += 1
@@ -178,8 +183,10 @@ class UndoApplier:
                 reason = _LARGE_GROUP if e.code in _TOO_LARGE else _WRONG_ENTRIES
                 self._leave_alone(groups[0], f"{reason} ({e})")
             done = self._finished - finished
-            if done == self._most_groups and awaited is None:
-                self._most_groups *= 2
+            if done and awaited is None:
+                careful = _MOST_CAREFUL_ROWS if offered[0].has_checks else self._careful_rows
+                most = careful if self._is_careful else _MOST_ROWS
+                self._most_rows = min(2 * self._most_rows, most)
             attempt, awaited = 1, None
             groups = [each for each in groups[done:] if each not in failures]
             for group, failure in failures.items():
@@ -202,55 +209,66 @@ class UndoApplier:
         if error.is_lasting:
             self._lasting_locks.add(lock)
             return others, None
-        self._most_groups = min(self._most_groups, _GROUPS_AFTER_LOCK)
         return [*blocked, *others], error.step
 
     def _give_way(self, error: LockedError, seconds: float) -> None:
         """Back off after a lock conflict. Raise `error` if conflicts have cost too much time."""
         self._setbacks += 1
+        self._slow_down()
         self._lost_seconds += max(seconds + _pause(seconds), _LEAST_LOSS_SECONDS)
         if self._lost_seconds > _PATIENCE_SECONDS and self._setbacks >= _ATTEMPTS:
             raise error
 
-    def _try_transaction(
-        self, offered: Sequence[StatementGroup] | None, awaited: Step | None
-    ) -> dict[StatementGroup, _Failure]:
-        """Run as many `offered` statement groups as time allows in one transaction.
+    def _slow_down(self) -> None:
+        self._most_rows = min(self._most_rows, _ROWS_AFTER_LOCK)
+        self._careful_until = time.monotonic() + _CAREFUL_SECONDS
 
-        If `offered` is None, run the entire plan. Wait for the lock of the step `awaited` first.
+    @property
+    def _is_careful(self) -> bool:
+        return self._plan.is_busy or time.monotonic() < self._careful_until
+
+    def _try_transaction(
+        self, groups: Sequence[StatementGroup] | None, awaited: Step | None, *, merges: bool = True
+    ) -> dict[StatementGroup, _Failure]:
+        """Run statement groups in one transaction, or the entire plan if `groups` is None.
+
+        Wait for the lock of the step `awaited` first.
 
         If any groups fail, commit nothing, and return the failure of each. A commit would leave
         Lock records on unchanged rows, which a later undo could mistake for writes.
         """
-        taken, rows = list[StatementGroup](), 0
+        rows, pages = 0, partial(self._pages, groups)
+        if len(groups or ()) > 1:  # several groups are small, so they are decoded only once
+            pages = partial(iter, list(pages()))
         with self._sql.transaction() as transaction:
             locks = UndoLocks(transaction, self._plan.database)
             if awaited is not None:
                 locks.wait_for(awaited)
-            for part in [None] if offered is None else _in_time(offered, locks, self._most_seconds):
-                taken += part or ()
-                for page in self._pages(part):
-                    locks.add([step for _, step in page])
-                    rows += sum(bool(step.outcome) for _, step in page)
-                if self._setbacks > 2 and len(taken) <= 1:
-                    # A large group would otherwise lose its work again and again at the very end.
-                    locks.check_guards()
-                for page in self._pages(part):
+            for page in pages():
+                locks.add([step for _, step in page])
+                rows += sum(bool(step.outcome) for _, step in page)
+            if self._setbacks > 2 and len(groups or ()) <= 1:
+                # A large group would otherwise lose its work again and again at the very end.
+                locks.check_guards()
+            if not merges:
+                for page in pages():
                     if failures := _run_page(transaction, page):
                         return failures
-            transaction.run(MARK)
-            if not locks.check_guards():
-                steps = (each for page in self._pages(taken) for each in page)
-                failed = ((group, step) for group, step in steps if locks.has_failed(step))
-                return {group: _Failure(step, is_inexact=True) for group, step in failed}
-            uncommitted = locks.seconds
-            transaction.commit()
-        wanted = _COMMITS * (locks.seconds - uncommitted)
-        self._most_seconds = min(max(wanted, _LEAST_SECONDS), _MOST_SECONDS)
-        for batch in [taken] if taken else self._plan.batches():
+            if not merges or all(_run_merged(transaction, page) for page in pages()):
+                transaction.run(MARK)
+                if not locks.check_guards():
+                    steps = (each for page in pages() for each in page)
+                    failed = ((group, step) for group, step in steps if locks.has_failed(step))
+                    return {group: _Failure(step, is_inexact=True) for group, step in failed}
+                transaction.commit()
+        if not transaction.is_committed:
+            return self._try_transaction(groups, awaited, merges=False)
+        for batch in [groups] if groups else self._plan.batches():
             self._finish(batch, 0)
         self._advance(rows)
-        if taken and locks.guards:  # the next transaction can need the same parents
+        if locks.has_met_lock:
+            self._slow_down()
+        if groups and locks.guards and self._is_careful:  # the next one can need the same parents
             _pause(locks.seconds)
         return {}
 
@@ -277,8 +295,10 @@ class UndoApplier:
             counts["already_reverted"] += 1
             self._finish([group], 1)
             return
-        if failure.is_inexact:
-            reason = step.problem or _OTHER_VALUES
+        if step.guard:
+            reason = PARENT_GONE if step.guard.needs_parent else HAS_CHILDREN
+        elif failure.is_inexact:
+            reason = _OTHER_VALUES
         elif found and step.action is Action.INSERT and group.size == 1:
             reason = _SET_BACK if is_reverted else INSERTED_AGAIN
         elif error is not None:
@@ -326,31 +346,27 @@ class UndoApplier:
         self._advance(rows)
 
 
-def _in_time(
-    groups: Sequence[StatementGroup], locks: UndoLocks, seconds: float
-) -> Iterator[Sequence[StatementGroup]]:
-    """Yield slices of `groups` until the transaction would hold its locks for over `seconds`.
-
-    The first group is always yielded.
-    """
-    start, stop, size = 0, 1, groups[0].size
-    while start < stop:
-        yield groups[start:stop]
-        used = locks.seconds / seconds
-        if locks.guards:
-            used = max(used, locks.guards / _MOST_GUARDS, size / _MOST_GUARDED_ROWS)
-        start, done = stop, size
-        for group in groups[start : start + min(start, _MOST_AT_ONCE)]:
-            if used * (size + group.size) > done:
-                break
-            stop, size = stop + 1, size + group.size
-
-
 def _pause(seconds: float) -> float:
     """Sleep for `seconds`, up to a limit, so other clients get the locks. Return the time slept."""
     seconds = min(seconds, _MOST_PAUSE_SECONDS)
     time.sleep(seconds)
     return seconds
+
+
+def _run_merged(transaction: SqlTransaction, page: Iterable[tuple[StatementGroup, Step]]) -> bool:
+    """Run a page as multi-row statements. Return False if any fails, without finding out why."""
+    for steps in similar_steps(step for _, step in page if step.action is not Action.GUARD):
+        try:
+            with running(transaction, steps[0]):
+                if transaction.run(merged(steps)) != len(steps):
+                    return False
+                if steps[0].check and len(transaction.rows(merged_check(steps))) != len(steps):
+                    return False
+        except LockedError:
+            raise
+        except StatementRejectedError:
+            return False
+    return True
 
 
 def _run_page(

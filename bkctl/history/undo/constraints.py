@@ -12,6 +12,7 @@ from msgspec import Struct
 from bkctl.history.undo.decide import Row
 from bkctl.history.undo.literals import NULL
 from bkctl.history.undo.statements import TableStatements, key_of
+from bkctl.history.undo.steps import Guard
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values.decode_column import TEXTS
@@ -93,6 +94,19 @@ class Constraints:
                         _Constraint(role, (each.parent, each.parent_columns), parts, each)
                     )
         self._all += self._foreign
+        referenced = {
+            one for each in self._foreign if each.role is Role.PARENT for one in each.parts
+        }
+        self.unreferenced_index = next(
+            (
+                index
+                for index in sql.model.index_info or ()
+                if index.is_unique and not (index.is_primary and sql.is_clustered)
+                if (sql.places.get(index.columns[0].name.folded), -1) not in referenced
+            ),
+            None,
+        )
+        """A unique index whose entries no foreign key check locks."""
 
     def tokens(self, rows: Sequence[Row | None], *, is_moved: bool) -> list[set[Token]]:
         """Return the unique values and foreign key values of each version of a row, as tokens.
@@ -115,10 +129,10 @@ class Constraints:
         kept = self._tokens(self._foreign, after) if after else set()
         return self._tokens(self._foreign, before) - kept
 
-    def guards(self, current: Row | None, wanted: Row | None) -> Iterator[tuple[str, str]]:
+    def guards(self, current: Row | None, wanted: Row | None) -> Iterator[tuple[str, Guard]]:
         """Yield the foreign key checks for changing a row from `current` to `wanted`.
 
-        Each check is a query that must return a row, and the message to report if it does not.
+        Each check comes with a query that returns a row if the check passes.
         """
         for each in self._foreign:
             row, other = (wanted, current) if each.role is Role.CHILD else (current, wanted)
@@ -126,13 +140,13 @@ class Constraints:
             if not row or not self._tokens([each], row) - kept or not (key := each.reference):
                 continue
             values = [row[n] for n, _ in each.parts]
-            parent = _finding(key.parent_source, key.parent_columns, values)
+            parent = Guard(key.parent_source, _equal(key.parent_columns, values), needs_parent=True)
             if each.role is Role.CHILD:
-                yield f"{parent} FOR UPDATE", PARENT_GONE
+                yield f"{_finding(parent)} FOR UPDATE", parent
             else:
-                child = _finding(key.child_source, key.columns, values)
-                condition = f"EXISTS ({parent}) OR NOT EXISTS ({child} FOR UPDATE)"
-                yield f"SELECT 1 FROM DUAL WHERE {condition}", HAS_CHILDREN
+                child = Guard(key.child_source, _equal(key.columns, values), needs_parent=False)
+                test = f"EXISTS ({_finding(parent)}) OR NOT EXISTS ({_finding(child)} FOR UPDATE)"
+                yield f"SELECT 1 FROM DUAL WHERE {test}", child
 
     def _tokens(self, constraints: Sequence[_Constraint], row: Row) -> set[Token]:
         found = set()
@@ -144,9 +158,13 @@ class Constraints:
         return found
 
 
-def _finding(source: str, columns: Sequence[str], values: Sequence[str]) -> str:
-    equal = (f"{quoted(name)} = {value}" for name, value in zip(columns, values, strict=True))
-    return f"SELECT 1 FROM {source} WHERE {' AND '.join(equal)} LIMIT 1"
+def _equal(columns: Sequence[str], values: Sequence[str]) -> str:
+    pairs = zip(columns, values, strict=True)
+    return " AND ".join(f"{quoted(name)} = {value}" for name, value in pairs)
+
+
+def _finding(guard: Guard) -> str:
+    return f"SELECT 1 FROM {guard.source} WHERE {guard.row} LIMIT 1"
 
 
 def _fold(column: Column, literal: str, length: int) -> str:

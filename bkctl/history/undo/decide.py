@@ -24,6 +24,7 @@ Row = tuple[str, ...]
 
 WRITTEN_AGAIN = "the column was written again"
 MAYBE_WRITTEN = "the row was locked or written with the same values"
+LOCKED_WHILE_ABSENT = "the missing row was locked, as by a second DELETE"
 ROW_CHANGED = "the row was changed"
 ROW_DELETED = "the row was deleted"
 INSERTED_AGAIN = "the key was inserted again"
@@ -92,6 +93,7 @@ class RowHistory:
 
     `before` is the row before the first write to revert, and `after` the row after the last such
     write. `since` is the commit time of the first write to revert, or 0 if there is none.
+    `assumptions` has the interpretations of later writes that the stored data does not prove.
     """
 
     def __init__(self, automatic: Set[int]) -> None:
@@ -104,6 +106,7 @@ class RowHistory:
         self.after: Row | None = None
         self.current: Row | None = None
         self.since = 0
+        self.assumptions: set[str] = set()
         self._automatic = automatic
         self._columns: dict[int, list[_StackEntry]] = defaultdict(list)
         self._whole: list[_StackEntry] = []
@@ -137,9 +140,11 @@ class RowHistory:
         """Record a lock on the row at `ts`, which may be an UPDATE that changed no value."""
         self._locked_at = ts
 
-    def decide(self, *, overwrites: bool) -> RowDecision:
+    def decide(self, *, overwrites: bool, ignores_locks: bool = False) -> RowDecision:
         """Decide how to revert the row. With `overwrites`, conflicting values are reset too."""
         self._drop_void()
+        if ignores_locks:
+            self._locked_at = 0
         current = self.current
         if self._doubt:
             return RowDecision(current, self._doubt, self._everything())
@@ -251,18 +256,18 @@ class RowHistory:
         is_uncertain = any(each.is_uncertain for each in self._whole if each.ts >= first.ts)
         stacks = (self._whole, *self._columns.values())
         is_written = any(_has_other_after(stack, first.ts) for stack in stacks)
-        if not is_written and (self._locked_at < first.ts or current is None):
+        if not is_written and (self._locked_at < first.ts or not (current or reverted.wanted)):
             return RowDecision(
                 reverted.wanted, reverted.reason, reverted.conflicting, is_uncertain=is_uncertain
             )
-        if is_uncertain:
-            reason = MAYBE_MOVED if is_written else MAYBE_WRITTEN
+        if not is_written:
+            reason = MAYBE_WRITTEN if current else LOCKED_WHILE_ABSENT
+        elif is_uncertain:
+            reason = MAYBE_MOVED
         elif current is None and reverted.wanted is None and not reverted.reason:
             return RowDecision(current, is_settled=True)
-        elif first.is_delete:
-            reason = INSERTED_AGAIN
         else:
-            reason = ROW_CHANGED if is_written else MAYBE_WRITTEN
+            reason = INSERTED_AGAIN if first.is_delete else ROW_CHANGED
         return RowDecision(reverted.wanted if overwrites else current, reason, self._everything())
 
     def _decide_columns(self, row: Row | None, until: int, overwrites: bool) -> RowDecision:

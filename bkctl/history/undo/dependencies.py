@@ -144,6 +144,7 @@ class DecidedRow(Struct, frozen=True, array_like=True):
     decision: RowDecision
     is_overwritten: bool = False
     time_zone: str = UTC
+    assumptions: Sequence[str] = ()
 
 
 class DependencyResult(Struct, frozen=True):

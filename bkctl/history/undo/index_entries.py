@@ -11,17 +11,21 @@ Source: TiDB's tablecodec package.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
+from bkctl.codec.memcomparable import encode
 from bkctl.history.model import History, KeyHistory
+from bkctl.history.undo.literals import NULL
 from bkctl.tidb.row.datums import read_datum
-from bkctl.tidb.schema.table_info import Index, Table
+from bkctl.tidb.schema.table_info import UNSIGNED, Index, Table
 from bkctl.tidb.tablecodec import INDEX_SIZE, RECORD_SIZE, TablePart, table_of
+from bkctl.tidb.values.decode_column import INTEGER_TYPES
 
 NOW = (1 << 63) - 2
 """A timestamp after all versions of a history."""
 
 _VERSION, _HANDLE, _PARTITION = 0x7D, 0x7F, 0x7E
+_BYTES, _SIGNED, _UNSIGNED = b"\x01", b"\x03", b"\x04"
 _PLAIN_VALUE, _ID_SIZE = 9, 8
 
 
@@ -65,6 +69,25 @@ class ChangedIndexEntries:
                 if rest:
                     handle = rest if table.is_common_handle else rest[-_ID_SIZE:]
                 yield part.prefix, handle, since, until, partition_id, entry.key
+
+
+def unique_entry(table: Table, index: Index, row_key: bytes, row: Mapping[str, str]) -> bytes:
+    """Return the key of a row's entry in a unique index, from the SQL literals of its columns.
+
+    Return b"" unless the values are integers or plain text in a binary collation.
+    """
+    key = TablePart(table.id if index.is_global else table_of(row_key) or 0, index.id).prefix
+    types = {each.name.folded: each for each in table.columns}
+    for name in (each.name.folded for each in index.columns):
+        column, literal = types[name], row.get(name, NULL)
+        if column.type.kind in INTEGER_TYPES and literal.lstrip("-").isdigit():
+            flag, offset = (_UNSIGNED, 0) if column.has(UNSIGNED) else (_SIGNED, 1 << 63)
+            key += flag + (int(literal) + offset).to_bytes(_ID_SIZE, "big")
+        elif column.type.collation.endswith("_bin") and literal.startswith("'"):
+            key += _BYTES + encode(literal[1:-1].rstrip(" ").encode())
+        else:
+            return b""
+    return key
 
 
 def _lifetimes(entry: KeyHistory) -> Iterator[tuple[int, int, bytes]]:

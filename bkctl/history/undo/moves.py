@@ -17,6 +17,7 @@ reverted only together and only if nobody has written them since, in these cases
 - They include deletes and inserts, and do not all keep their contents. A statement may have changed
   keys and other columns at once, so the entire transaction is uncertain, including the chains
   that `evidence` does not confirm. Its pairs depend on each other, and so do all other writes.
+  In a later transaction, an update is assumed to keep its row unless its values show otherwise.
 - They are linked without forming such a chain, as when two rows swap their keys. A change of one
   number in each row, as by `SET n = n + 1`, is taken for an update unless the links form a cycle.
 - They pass a content or a single value from row to row, in a transaction that also frees a key,
@@ -29,6 +30,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from bkctl.history.undo import evidence
+from bkctl.history.undo.decide import Author
 from bkctl.history.undo.evidence import MANY, digest
 from bkctl.history.undo.table_writes import TableWrites
 
@@ -105,6 +107,16 @@ _LINK = """
     DELETE FROM contents
     WHERE id IN (SELECT source FROM moves) OR id IN (SELECT target FROM moves);
 
+    INSERT INTO assumed SELECT id FROM contents JOIN remainders USING (txn) JOIN writes USING (id)
+    WHERE is_uncertain AND author = {other} AND old NOT NULL AND new NOT NULL
+        AND old NOT IN (SELECT digest FROM digests) AND new NOT IN (SELECT digest FROM digests)
+    EXCEPT SELECT id FROM (
+        SELECT source AS id, source = target AS is_kept FROM distinctive
+        UNION ALL SELECT target, 0 FROM distinctive WHERE source != target
+    ) GROUP BY id HAVING 2 * sum(is_kept) < count(is_kept);
+
+    DELETE FROM contents WHERE id IN assumed;
+
     INSERT INTO uncertain SELECT id, CAST({scope} AS BLOB) FROM contents JOIN remainders USING (txn)
     WHERE is_uncertain AND (
         old NOT NULL AND id NOT IN (SELECT source FROM pairs WHERE identifies)
@@ -179,7 +191,9 @@ def find_moves(writes: TableWrites, *, is_net: bool, has_opaque_index: bool) -> 
     # A row with a row ID gets a new one only in another partition.
     is_possible = "1" if sql.is_clustered else "substr(first.key, 1, 9) != substr(last.key, 1, 9)"
     scope = "'row ' || id" if is_net else "txn"
-    database.executescript(_LINK.format(is_possible=is_possible, scope=scope))
+    database.executescript(
+        _LINK.format(is_possible=is_possible, scope=scope, other=int(Author.OTHER))
+    )
     database.executemany("INSERT INTO cells VALUES (?, ?, ?, 0)", _cells(writes))
     database.execute(_TIE_CELLS)
 

@@ -26,7 +26,16 @@ from bkctl.history.undo.aftereffects import RELOADS
 from bkctl.history.undo.column_changes import CONVERTED, NOT_FILLED, ColumnChanges
 from bkctl.history.undo.constraints import Constraints, Reference, Token
 from bkctl.history.undo.counters import Counters
-from bkctl.history.undo.decide import MAYBE_MOVED, ROW_DELETED, Author, Row, RowDecision, RowHistory
+from bkctl.history.undo.decide import (
+    LOCKED_WHILE_ABSENT,
+    MAYBE_MOVED,
+    MAYBE_WRITTEN,
+    ROW_DELETED,
+    Author,
+    Row,
+    RowDecision,
+    RowHistory,
+)
 from bkctl.history.undo.dependencies import DecidedRow, Dependencies, DependencyResult
 from bkctl.history.undo.index_entries import ChangedIndexEntries
 from bkctl.history.undo.live_table import LiveTables
@@ -35,7 +44,7 @@ from bkctl.history.undo.parent_locks import ParentLocks
 from bkctl.history.undo.row_ids import has_substitutes
 from bkctl.history.undo.safeguards import CandidateRow, Safeguards
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
-from bkctl.history.undo.steps import Action, Conflict, LaterWrite, Step, UndoPlan
+from bkctl.history.undo.steps import Action, Assumption, Conflict, LaterWrite, Step, UndoPlan
 from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
 from bkctl.history.undo.table_writes import RowWrite, TableWrites
 from bkctl.history.undo.whereabouts import Whereabouts
@@ -47,6 +56,17 @@ _TWO_READINGS = (
     "rows to other primary keys, or each key has kept its row. If no primary key was changed, "
     "add --same-keys"
 )
+_ONLY_LOCKED = (
+    "--ignore-locks reverts the rows that were only locked later; add it if no client meant to "
+    "keep their values, as after SELECT ... FOR UPDATE"
+)
+_ASSUMED = 'the stored data cannot prove all of the undo; check the lines that start with "assumed"'
+_NOT_REPEATED = (
+    "no later statement would have changed or used the rows that are {}, had it seen their old "
+    "values; such statements are not repeated"
+)
+_ONLY_A_CHECK = "a later transaction locked the row for a new child row, and did not also set it"
+_SAME_ROW = "a later transaction updated this row, and did not move another row to its key"
 _FORMER_KEY = "the row that had this key has moved, and is listed under its new key"
 
 
@@ -108,7 +128,7 @@ class _Planner:
             plan.database.executescript(schema)
         self._parent_locks = ParentLocks(plan.database)
         self._column_changes: dict[str, ColumnChanges] = {}
-        self._ambiguous: set[str] = set()
+        self._hints: dict[str, set[str]] = defaultdict(set)
         self._dependencies = Dependencies(plan.database)
         self._whereabouts = Whereabouts(plan.database)
         self._statements: dict[str, TableStatements] = {}
@@ -136,15 +156,18 @@ class _Planner:
             self._explain(name)
 
     def _explain(self, name: str) -> None:
-        """Add warnings about a table's ambiguous rows and added or dropped columns to the plan."""
+        """Add a table's assumptions, and warnings about its rows and columns, to the plan."""
         plan, sql = self._plan, self._statements[name]
-        if name in self._ambiguous and sql.primary:
-            plan.notes.append(f"table {name}: {_TWO_READINGS}")
+        labels = {"update": "updated", "insert": "inserted again"}
+        if kinds := " or ".join(label for kind, label in labels.items() if plan.counts[name][kind]):
+            plan.add_remark(Assumption(name, None, _NOT_REPEATED.format(kinds)))
         if plan.counts[name]["insert"] and (added := sql.column_history.added):
             plan.notes.append(
                 f"table {name}: deleted rows are restored with the default in the columns that "
                 f"were added since ({', '.join(each.name.text for each in added)})"
             )
+        hints = (_TWO_READINGS, _ONLY_LOCKED, _ASSUMED)
+        plan.notes += (f"table {name}: {each}" for each in hints if each in self._hints[name])
         if dropped := self._column_changes[name].describe_dropped():
             if plan.counts[name].total():
                 plan.remaining.append((name, dropped))
@@ -180,11 +203,13 @@ class _Planner:
         writes = TableWrites(self._plan.database, sql)
         for part in live:
             writes.read(self._history, part, self._author)
+        self._plan.is_busy |= writes.is_busy(self._history.end_ts)
         constraints = Constraints(sql, self._references[sql.name.lower()])
         self._constraints[sql.name] = constraints
         self._column_changes[sql.name] = ColumnChanges(writes)
         if is_reverted and writes.has_later_locks():
             self._read_checks(sql.name.lower())
+            self._parent_locks.find_updates(self._history, writes, constraints)
         if self._request.has_same_keys and sql.primary:
             moves.match_primary_keys(writes)
         else:
@@ -257,14 +282,18 @@ class _Planner:
         for each in own:
             write = each.write
             if each.is_lock:
-                is_later = row.since and write.author == Author.OTHER
+                if not row.since or write.author != Author.OTHER:
+                    continue
                 # The new child of a row that may have moved can belong to another key.
-                if is_later and (
-                    is_exchanged
-                    or not self._parent_locks.is_check(each.txn, constraints, row.current)
+                if not is_exchanged and self._parent_locks.is_check(
+                    each.txn, constraints, row.current
                 ):
+                    row.assumptions.add(_ONLY_A_CHECK)
+                else:
                     row.add_lock(write.ts)
                 continue
+            if row.since and each.is_assumed:
+                row.assumptions.add(_SAME_ROW)
             row.add(write)
             is_selected = write.author == Author.SELECTED
             is_same_row = not write.is_uncertain or write.author == Author.UNDO
@@ -293,13 +322,14 @@ class _Planner:
         if keys and writes.is_reverted(keys):
             decision = RowDecision(row.current)
         else:
-            decision = row.decide(overwrites=overwrites)
+            decision = row.decide(overwrites=overwrites, ignores_locks=self._request.ignores_locks)
         if decision.wanted and writes.sql.generated:
             wanted = writes.sql.with_generated(decision.wanted, row.before, row.current)
             decision = replace(decision, wanted=wanted)
         decision = self._column_changes[writes.sql.name].checked(decision, row.current)
         overwrites &= decision.reason not in ("", CONVERTED)
-        return DecidedRow(writes.sql.name, row.before, row.after, row.current, decision, overwrites)
+        states, assumed = (row.before, row.after, row.current), sorted(row.assumptions)
+        return DecidedRow(writes.sql.name, *states, decision, overwrites, assumptions=assumed)
 
     def _add_outcomes(
         self, writes: TableWrites, constraints: Constraints, rows: Iterable[CandidateRow]
@@ -344,9 +374,7 @@ class _Planner:
         wanted, reason = decision.wanted, decision.reason
         # An uncertain row that looks unchanged can be another row with the same values.
         is_open = reason or decision.is_settled or decision.is_uncertain or wanted != current
-        is_left = verdict.blocked is not None or (reason and not outcome.is_overwritten)
-        if is_left and (decision.is_uncertain or reason == MAYBE_MOVED):
-            self._ambiguous.add(sql.name)
+        self._add_hints(verdict)
         if verdict.blocked is not None and is_open:
             changed = range(len(sql.columns))
             columns = [n for n in changed if not (current and wanted) or current[n] != wanted[n]]
@@ -369,7 +397,9 @@ class _Planner:
             return
         if wanted and decision.kept and not reason:
             kept = [each.column for each in sql.describe(decision.kept, None, None, None)]
-            plan.add_later_write(LaterWrite(sql.name, condition_of(wanted), kept))
+            plan.add_remark(LaterWrite(sql.name, condition_of(wanted), kept))
+        for text in outcome.assumptions:
+            plan.add_remark(Assumption(sql.name, condition_of(wanted or current or ()), text))
         replaces, is_uncertain = verdict.is_donor, decision.is_uncertain
         for step in sql.steps(
             outcome.after,
@@ -382,15 +412,25 @@ class _Planner:
             yield replace(step, counted_as=counted_as)
         # Foreign keys are not checked by TiDB, and other clients may write after the planning.
         if not self._request.overwrites:
-            for query, problem in self._constraints[sql.name].guards(current, wanted):
+            for query, guard in self._constraints[sql.name].guards(current, wanted):
                 yield replace(
-                    step,
-                    action=Action.GUARD,
-                    statement="",
-                    check=query,
-                    outcome="",
-                    problem=problem,
+                    step, action=Action.GUARD, parts=(), check=query, outcome="", guard=guard
                 )
+
+    def _add_hints(self, verdict: DependencyResult) -> None:
+        """Record which option could revert a row that is left alone, or that its undo assumes."""
+        outcome, decision = verdict.outcome, verdict.outcome.decision
+        hints, is_blocked = self._hints[outcome.table], verdict.blocked is not None
+        if is_blocked or (decision.reason and not outcome.is_overwritten):
+            is_ambiguous = decision.is_uncertain or decision.reason == MAYBE_MOVED
+            if is_ambiguous and self._statements[outcome.table].primary:
+                hints.add(_TWO_READINGS)
+            is_locked = decision.reason in (MAYBE_WRITTEN, LOCKED_WHILE_ABSENT)
+            if is_locked and not self._request.ignores_locks:
+                hints.add(_ONLY_LOCKED)
+        is_reverted = not is_blocked and decision.wanted != outcome.current
+        if is_reverted and (outcome.assumptions or outcome.current is None):
+            hints.add(_ASSUMED)
 
     def _add_conflict(
         self, outcome: DecidedRow, reason: str, columns: Iterable[int], *, is_overwritten: bool

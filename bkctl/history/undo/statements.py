@@ -19,6 +19,7 @@ from bkctl.history.undo.decide import Row
 from bkctl.history.undo.expressions import UNKNOWN_VALUE, Expressions, Literals
 from bkctl.history.undo.literals import (
     INVALID_ENUM,
+    NULL,
     UTC,
     exact_value,
     for_any_zone,
@@ -33,6 +34,9 @@ from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import TableRows, data_columns
 
 _ROW_ID = "_tidb_rowid"
+# It separates the `parts` of a step. No name or value has it, because it is not valid in UTF-8.
+_CUT = "\ud800"
+_JSON = "CAST(", " AS JSON)"
 
 
 def key_of(row: Row) -> bytes:
@@ -89,6 +93,7 @@ class TableStatements:
         self.numeric = {n for n, each in enumerate(self.columns) if each.type.kind in numeric}
         fixed = {*self.sources_of(self._placing_columns()), *self.automatic}
         self.content = [n for n in range(len(self.columns)) if n not in fixed]
+        self._binary = {n for n, each in enumerate(self.columns) if _is_binary(each)}
         self._table = quoted(info.database.name, info.name)
         # Row IDs are not unique across partitions after EXCHANGE PARTITION.
         self._partitions: dict[int | None, str] = {
@@ -218,7 +223,7 @@ class TableStatements:
             return [self._step(Action.UPDATE, statement, columns, rows, time_zone)]
         steps = []
         if current is not None:
-            condition = self._having(condition_of(current), current, everything)
+            condition = self._expecting(current, everything)
             statement = f"DELETE FROM {self._source(current)} WHERE {condition}"
             steps.append(self._step(Action.DELETE, statement, everything, rows, time_zone))
         if wanted is not None:
@@ -243,7 +248,8 @@ class TableStatements:
             outcome = "" if action is Action.INSERT else "update"
         described = self.describe(columns, wanted, after, current)
         source, where = self._source(row), condition_of(row)
-        step = Step(action, self.name, source, where, statement, reverted, described, outcome)
+        parts = statement.split(_CUT)
+        step = Step(action, self.name, source, where, parts, reverted, described, outcome)
         if time_zone != UTC:
             step = replace(step, settings=[f"time_zone = {string_literal(time_zone)}"])
         if wanted is None or action is Action.DELETE:
@@ -278,28 +284,29 @@ class TableStatements:
             row_id = row_id_of(key_of(row))
             names = [*names, _ROW_ID]
             values.append(str(self._safe_row_id(row_id) if self._safe_row_id else row_id))
-        return f"INSERT INTO {self._source(row)} ({', '.join(names)}) VALUES ({', '.join(values)})"
+        head = f"INSERT INTO {self._source(row)} ({', '.join(names)})"
+        return f"{head} VALUES {_CUT}({', '.join(values)}){_CUT}"
 
     def _update(
         self, current: Row, wanted: Row, columns: Sequence[int], *, is_uncertain: bool
     ) -> str:
-        checked, names = self._checked(columns), self._names
-        assignments = [f"{names[n]} = {wanted[n]}" for n in checked]
+        checked, names, part = self._checked(columns), self._names, self._part
+        assignments = [f"{names[n]} = {part(wanted, n)}" for n in checked]
         # A column with ON UPDATE CURRENT_TIMESTAMP is assigned, so that TiDB does not set it.
         for n in sorted(self.automatic.difference(checked)):
             if n in columns:
-                value = f"IF({names[n]} <=> {current[n]}, {wanted[n]}, {names[n]})"
+                value = f"IF({names[n]} <=> {part(current, n)}, {part(wanted, n)}, {names[n]})"
             else:
                 value = names[n]
             assignments.append(f"{names[n]} = {value}")
         expected = range(len(self.columns)) if is_uncertain else checked
-        condition = self._having(condition_of(current), current, expected)
+        condition = self._expecting(current, expected)
         if unchecked := sorted(self.automatic.difference(expected)):
             # If only these have changed meanwhile, a client has set the same values on purpose.
             known = {*unchecked, *expected, *(self.primary if self.is_clustered else ())}
             others = [n for n in range(len(self.columns)) if n not in known]
             same_times, same_rest = (
-                self._having("", current, each) for each in (unchecked, others)
+                " AND ".join(self._comparisons(current, each)) for each in (unchecked, others)
             )
             condition += f" AND ({same_times} OR NOT ({same_rest or 'TRUE'}))"
         return f"UPDATE {self._source(current)} SET {', '.join(assignments)} WHERE {condition}"
@@ -309,8 +316,30 @@ class TableStatements:
         return [n for n in columns if n not in self.automatic] or columns
 
     def _having(self, where: str, row: Row, columns: Iterable[int]) -> str:
-        equal = (f"{self._exact[n]} <=> {row[n]}" for n in columns)
-        return " AND ".join([where, *equal] if where else equal)
+        return " AND ".join([where, *(f"{self._exact[n]} <=> {row[n]}" for n in columns)])
+
+    def _expecting(self, row: Row, columns: Iterable[int]) -> str:
+        """Return a statement's condition: the row is there, and has its values in `columns`."""
+        return " AND ".join([f"{_CUT}{condition_of(row)}{_CUT}", *self._comparisons(row, columns)])
+
+    def _comparisons(self, row: Row, columns: Iterable[int]) -> list[str]:
+        return [f"{self._exact[n]} <=> {self._part(row, n)}" for n in columns]
+
+    def _part(self, row: Row, n: int) -> str:
+        """Return a value, as a part of its own if a CASE among its column's values preserves it."""
+        literal = row[n]
+        if literal.startswith(f"{_JSON[0]}'") and literal.endswith(_JSON[1]):
+            return f"{_JSON[0]}{_CUT}{literal[len(_JSON[0]) : -len(_JSON[1])]}{_CUT}{_JSON[1]}"
+        if (digits := literal.lstrip("-")).isdigit():
+            is_plain = n in self.numeric and int(digits) < 1 << 63
+        else:
+            is_number = n in self.numeric and digits[0].isdigit()
+            is_plain = literal[0] == "'" or literal == NULL or is_number or n in self._binary
+        return f"{_CUT}{literal}{_CUT}" if is_plain else literal
+
+
+def _is_binary(column: Column) -> bool:
+    return column.type.kind in kinds.TEXTS and column.type.charset == "binary"
 
 
 def _agree(one: Row, other: Row, columns: Iterable[int]) -> bool:

@@ -6,6 +6,8 @@ import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
+from itertools import chain
+from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -33,6 +35,8 @@ _NUMBER_BITS = 56
 # Groups of these kinds come after those with only one Action. A transaction has one kind, so that a
 # later undo does not take its unrelated deletes and inserts for moves.
 _MIXED, _ALONE = 3, 4
+_REVERTED = ("delete", "update", "insert", "overwritten")
+_Remark = TypeVar("_Remark")
 
 
 class Action(IntEnum):
@@ -71,32 +75,54 @@ class LaterWrite(Struct, frozen=True):
     columns: Sequence[str]
 
 
+class Assumption(Struct, frozen=True):
+    """What the stored data cannot prove about a reverted `row`, or about all if it is None."""
+
+    table: str
+    row: str | None
+    text: str
+
+
+class Guard(Struct, frozen=True, array_like=True):
+    """A foreign key check: `source` must have a parent row, or no child row, where `row` holds."""
+
+    source: str
+    row: str
+    needs_parent: bool
+
+
 class Step(Struct, frozen=True, array_like=True):
     """One SQL statement of an undo. A row that moves needs two: a DELETE and an INSERT.
 
     - `source` and `row`: the table or partition, and the condition that selects the row.
-    - `statement`: changes the row only if it has the expected values.
+    - `parts`: the statement, which changes the row only if it has the expected values. Every second
+      part is a value or the row's condition, in which the statements of similar rows differ.
     - `reverted`: a condition that holds if the row has the wanted values; empty for a delete.
     - `values`: the columns that the statement writes, for reporting a conflict.
     - `outcome`: the row's category in the plan's counts; empty for a row's second statement.
     - `counted_as`: the category under which the row's conflict is counted, if it has a conflict.
     - `settings`: the session variable assignments that the statement needs.
     - `check`: a query that must find a row after the statement, or "".
-    - `problem`: for a step that only checks a foreign key, the message if `check` finds no row.
+    - `guard`: the foreign key check, for a step that has no statement.
     """
 
     action: Action
     table: str
     source: str
     row: str
-    statement: str
+    parts: Sequence[str]
     reverted: str
     values: Sequence[Values]
     outcome: str
     counted_as: str = ""
     settings: Sequence[str] = ()
     check: str = ""
-    problem: str = ""
+    guard: Guard | None = None
+
+    @property
+    def statement(self) -> str:
+        """The SQL statement, or "" for a foreign key check."""
+        return "".join(self.parts)
 
     @property
     def prelude(self) -> str:
@@ -121,7 +147,7 @@ class UndoPlan:
             "CREATE TABLE groups (id INTEGER PRIMARY KEY, size, has_checks, bytes);"
             "CREATE TABLE steps (number, action, step);"
             "CREATE INDEX by_group ON steps (number, action);"
-            "CREATE TABLE conflicts (conflict); CREATE TABLE later_writes (later_write)"
+            "CREATE TABLE remarks (kind, remark)"
         )
         self._added = 0
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
@@ -132,6 +158,8 @@ class UndoPlan:
         self.reloads: dict[str, str] = {}
         """The statement that makes TiDB use a system table's reverted rows, by the table's name."""
         self.notes: list[str] = []
+        self.is_busy = False
+        """Whether clients kept writing to the tables, or related ones, up to the history's end."""
         self.found_txns: set[int] = set()
         """Those of the requested transactions that have changed a selected table."""
 
@@ -139,6 +167,11 @@ class UndoPlan:
     def is_exact(self) -> bool:
         """Whether the plan reverts everything that was requested, skipping no row or table."""
         return not self.left_out and not self.total("conflicts")
+
+    @property
+    def size(self) -> int:
+        """The number of rows to delete, update or insert."""
+        return sum(map(self.total, ("delete", "update", "insert")))
 
     def add_group(self, steps: Iterable[Step]) -> None:
         """Add and count the statements of rows that depend on each other, or of a single row."""
@@ -165,11 +198,12 @@ class UndoPlan:
         """Add a conflict. Pass `is_counted=False` if its row is counted under another key."""
         outcome = "overwritten" if conflict.is_overwritten else "conflicts"
         self.counts[conflict.table][outcome] += is_counted
-        self.database.execute("INSERT INTO conflicts VALUES (?)", (_ENCODER.encode(conflict),))
+        self.add_remark(conflict)
 
-    def add_later_write(self, write: LaterWrite) -> None:
-        """Add a row that is reverted although other columns of it were written later."""
-        self.database.execute("INSERT INTO later_writes VALUES (?)", (_ENCODER.encode(write),))
+    def add_remark(self, remark: Conflict | LaterWrite | Assumption) -> None:
+        """Add an entry to the list that the review and the result show."""
+        row = type(remark).__name__, _ENCODER.encode(remark)
+        self.database.execute("INSERT INTO remarks VALUES (?, ?)", row)
 
     def remove(self, groups: Iterable[StatementGroup]) -> None:
         """Remove finished statement groups from the plan."""
@@ -177,11 +211,28 @@ class UndoPlan:
 
     def withdraw(self) -> None:
         """Remove all statements, and count their rows as not reverted."""
-        self.database.executescript("DELETE FROM groups; DELETE FROM later_writes")
+        self.database.executescript(
+            "DELETE FROM groups; DELETE FROM remarks WHERE kind != 'Conflict'"
+        )
         self.reloads.clear()
         for counts in self.counts.values():
-            for outcome in ("delete", "update", "insert", "overwritten"):
+            for outcome in _REVERTED:
                 counts[outcome] = 0
+
+    def add_results_of(self, earlier: UndoPlan) -> None:
+        """Count and list the rows that an earlier plan of the same undo has reverted."""
+        for table, counts in earlier.counts.items():
+            self.counts[table].update({outcome: counts[outcome] for outcome in _REVERTED})
+            self.counts[table]["already_reverted"] = counts["already_reverted"]
+        general = {each for each in self.assumptions() if each.row is None}
+        remarks: Iterable[Conflict | LaterWrite | Assumption] = chain(
+            (each for each in earlier.conflicts() if each.is_overwritten),
+            earlier.later_writes(),
+            (each for each in earlier.assumptions() if each not in general),
+        )
+        for remark in remarks:
+            self.add_remark(remark)
+        self.remaining += [each for each in earlier.remaining if each not in self.remaining]
 
     def batches(self, *, backward: bool = False) -> Iterator[list[StatementGroup]]:
         """Yield the statement groups in batches that are small enough for one transaction."""
@@ -206,15 +257,16 @@ class UndoPlan:
         self, groups: Iterable[StatementGroup]
     ) -> Iterator[list[tuple[StatementGroup, Step]]]:
         """Yield the statements of `groups` in execution order, in lists of limited size."""
-        page, size = list[tuple[StatementGroup, Step]](), 0
+        page, size, statements = list[tuple[StatementGroup, Step]](), 0, 0
         query = "SELECT step FROM steps WHERE number = ? ORDER BY action, rowid"
         for group in groups:
             for (stored,) in self.database.execute(query, (group.id % (1 << _NUMBER_BITS),)):
-                page.append((group, _STEP.decode(stored)))
-                size += len(stored)
-                if len(page) == _PAGE_STEPS or size >= _PAGE_BYTES:
+                step = _STEP.decode(stored)
+                if size >= _PAGE_BYTES or (statements == _PAGE_STEPS and not step.guard):
                     yield page
-                    page, size = [], 0
+                    page, size, statements = [], 0, 0
+                page.append((group, step))
+                size, statements = size + len(stored), statements + (not step.guard)
         if page:
             yield page
 
@@ -229,13 +281,20 @@ class UndoPlan:
 
     def conflicts(self) -> Iterator[Conflict]:
         """Yield the conflicts in the order in which they were found."""
-        for (stored,) in self.database.execute("SELECT conflict FROM conflicts ORDER BY rowid"):
-            yield msgspec.msgpack.decode(stored, type=Conflict)
+        return self._remarks(Conflict)
 
     def later_writes(self) -> Iterator[LaterWrite]:
         """Yield the reverted rows that keep later writes to other columns."""
-        for (stored,) in self.database.execute("SELECT * FROM later_writes ORDER BY rowid"):
-            yield msgspec.msgpack.decode(stored, type=LaterWrite)
+        return self._remarks(LaterWrite)
+
+    def assumptions(self) -> Iterator[Assumption]:
+        """Yield the assumptions under which the reverted rows are right."""
+        return self._remarks(Assumption)
+
+    def _remarks(self, kind: type[_Remark]) -> Iterator[_Remark]:
+        query = "SELECT remark FROM remarks WHERE kind = ? ORDER BY rowid"
+        for (stored,) in self.database.execute(query, (kind.__name__,)):
+            yield msgspec.msgpack.decode(stored, type=kind)
 
     def total(self, outcome: str) -> int:
         """Return the number of rows counted in the category `outcome`, summed over all tables."""

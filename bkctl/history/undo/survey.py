@@ -20,13 +20,15 @@ from bkctl.tidb.schema.table_info import read_foreign_keys
 class UndoRequest(Struct, frozen=True):
     """The commits to revert: all up to `end_ts`, or only those of the transactions `txns`.
 
-    `has_same_keys` is the user's statement that no transaction has changed a row's primary key.
+    `has_same_keys` is the user's statement that no transaction has changed a row's primary key,
+    and `ignores_locks` that a later transaction which only locked a row did not mean to set it.
     """
 
     txns: frozenset[int]
     end_ts: int
     overwrites: bool = False
     has_same_keys: bool = False
+    ignores_locks: bool = False
 
     def selects(self, version: Version) -> bool:
         """Return whether a version is one of the commits to revert."""

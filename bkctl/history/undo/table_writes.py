@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from bkctl.codec.tso import compose
 from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS, changed_rows
 from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable
@@ -26,6 +27,8 @@ SCHEMA = """
     CREATE TABLE uncertain (id INTEGER, token, PRIMARY KEY (id, token)) WITHOUT ROWID;
     -- Deletes and inserts that are known to be no part of a move or a replacement.
     CREATE TABLE unrelated (id INTEGER PRIMARY KEY);
+    -- Later updates that are assumed to have kept their row, although their transaction moved rows.
+    CREATE TABLE assumed (id INTEGER PRIMARY KEY);
     -- Updates that have changed a column which was dropped since.
     CREATE TABLE hidden_changes (id INTEGER PRIMARY KEY);
     -- From the time `ts` on, a key holds the row `identity`. Until then, a key is its own identity.
@@ -35,15 +38,16 @@ SCHEMA = """
     CREATE TABLE reverted_keys (key PRIMARY KEY) WITHOUT ROWID
 """
 _TABLES = (
-    *("writes", "moves", "uncertain", "unrelated", "hidden_changes"),
+    *("writes", "moves", "uncertain", "unrelated", "assumed", "hidden_changes"),
     *("tenants", "by_identity", "reverted_keys"),
 )
+_BUSY_TRANSACTIONS, _BUSY_TIME = 10, compose(60_000)
 _TENANT = """coalesce((
     SELECT identity FROM tenants WHERE tenants.key = w.key AND tenants.ts {} w.ts
     ORDER BY tenants.ts DESC LIMIT 1
 ), w.key)"""
 _WRITE = """w.ts, w.author, w.is_lock, EXISTS (SELECT 1 FROM uncertain WHERE uncertain.id = w.id),
-    w.id, w.txn, w.id IN unrelated, w.id IN hidden_changes"""
+    w.id, w.txn, w.id IN hidden_changes, w.id IN unrelated, w.id IN assumed"""
 _IN_PLACE = f"""
     SELECT w.key, w.before, w.key, w.after, w.key, w.doubt, {_WRITE} FROM writes AS w ORDER BY id
 """
@@ -67,6 +71,7 @@ class RowWrite(Struct, frozen=True, gc=False):
     ties: Sequence[bytes]
     txn: int
     is_unrelated: bool
+    is_assumed: bool
 
 
 class TableWrites:
@@ -136,6 +141,12 @@ class TableWrites:
         query = "SELECT 1 FROM writes WHERE is_lock AND NOT is_vacant AND author = ?"
         return bool(self.database.execute(query, (int(Author.OTHER),)).fetchone())
 
+    def is_busy(self, end_ts: int) -> bool:
+        """Return whether other clients have committed several times shortly before `end_ts`."""
+        query = "SELECT count(DISTINCT txn) FROM writes WHERE author = ? AND ts > ?"
+        (count,) = self.database.execute(query, (int(Author.OTHER), end_ts - _BUSY_TIME)).fetchone()
+        return bool(count >= _BUSY_TRANSACTIONS)
+
     def decoded(self, query: str) -> Iterator[tuple[Row | None, Row | None, Sequence[Any]]]:
         """Query the stored writes, and yield each decoded old row, new row and remaining fields.
 
@@ -172,13 +183,13 @@ class TableWrites:
         """Yield the writes grouped by row and in commit order, following rows that changed key."""
         self.has_moves = self._follow_moves()
         for before, after, rest in self.decoded(_WITH_MOVES if self.has_moves else _IN_PLACE):
-            identity, doubt, ts, author, is_lock, is_uncertain, id, txn, is_unrelated, hides = rest
+            identity, doubt, ts, author, is_lock, is_uncertain, id, txn, hides, *flags = rest
             ties = []
             if is_uncertain:
                 found = self.database.execute("SELECT token FROM uncertain WHERE id = ?", (id,))
                 ties = [token for (token,) in found]
             write = Write(ts, author, before, after, bool(is_uncertain), doubt, bool(hides))
-            yield RowWrite(identity, write, bool(is_lock), ties, txn, bool(is_unrelated))
+            yield RowWrite(identity, write, bool(is_lock), ties, txn, *map(bool, flags))
 
     def _follow_moves(self) -> bool:
         """Attribute each write to a row across key changes. Return whether any row has moved."""

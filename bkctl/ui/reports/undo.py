@@ -92,6 +92,7 @@ def print_undo_json(
         ((table, reload, "") for table, reload in plan.reloads.items()),
     )
     later_writes = ((each.table, each.row, each.columns) for each in plan.later_writes())
+    assumptions = ((each.table, each.row, each.text) for each in plan.assumptions())
     print_json_lists(
         [
             ("tables", OutputRows(("table", *_OUTCOMES), tables)),
@@ -102,6 +103,7 @@ def print_undo_json(
                 OutputRows(("table", "row", "reason", "overwritten", "values"), conflicts),
             ),
             ("later_writes", OutputRows(("table", "row", "columns"), later_writes)),
+            ("assumptions", OutputRows(("table", "row", "assumption"), assumptions)),
             ("statements", OutputRows(_STATEMENT, () if is_uncertain else statements)),
             ("uncertain_statements", OutputRows(_STATEMENT, statements if is_uncertain else ())),
             ("gc_holds", OutputRows(("service", "until"), gc_holds)),
@@ -114,6 +116,8 @@ def _row_lines(plan: UndoPlan) -> Iterator[str]:
         yield from _conflict_lines(conflict)
     for each in plan.later_writes():
         yield f"later write in {each.table} where {each.row}: kept {', '.join(each.columns)}"
+    for one in plan.assumptions():
+        yield f"assumed in {one.table}{f' where {one.row}' if one.row else ''}: {one.text}"
 
 
 def _conflict_lines(conflict: Conflict) -> Iterator[str]:

@@ -1,6 +1,8 @@
 """Tests how long an undo holds which locks, on a clock that only statements and pauses advance."""
 
 import contextlib
+import re
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
@@ -9,8 +11,8 @@ from bkctl.clients.sql import StatementRejectedError
 from bkctl.history.undo import apply, locks
 from tests.history.undo.world import World
 
-CHILDREN = [(n, n % 3 + 1) for n in range(100, 190)]
-PARENT = "`parent` WHERE `id` = 2 "
+CHILDREN = [(n, n % 3 + 1) for n in range(100, 700)]
+PARENT, CHILD = ("parent", 2), ("child", 130)
 
 
 class BusyWorld(World):
@@ -47,21 +49,21 @@ class BusyWorld(World):
             return call
 
         with super().transaction() as inner:
+            inner.run, inner.rows = timed(inner.run), timed(inner.rows)
             try:
-                yield SimpleNamespace(
-                    run=timed(inner.run), rows=timed(inner.rows), commit=inner.commit
-                )
+                yield inner
             finally:
-                own.end = self.now
+                own.end, own.rows = self.now, len(self.table("child"))
 
-    def lock(self, text, *, until=float("inf"), is_brief=False):
-        """Simulate a lock on the row that `text` selects; with `is_brief`, waiting gets it."""
+    def lock(self, row, *, until=float("inf"), is_brief=False):
+        """Simulate a lock on a row (table, ID). With `is_brief`, waiting for the lock gets it."""
+        locks_row = re.compile(rf"`{row[0]}` WHERE `id` (= |IN \((\d+, )*){row[1]}\b.*FOR UPDATE")
 
         def refuse(statement):
-            if text not in statement or "FOR UPDATE" not in statement or self.now >= until:
+            if not locks_row.search(statement) or self.now >= until:
                 return None
             first = self.log[-1].statements[0]
-            if is_brief and text in first and "NOWAIT" not in first:
+            if is_brief and locks_row.search(first) and "NOWAIT" not in first:
                 return None
             return 3572 if "NOWAIT" in statement else 1205
 
@@ -78,36 +80,72 @@ def world(monkeypatch):
         assert all("NOWAIT" in each for each in later if "FOR UPDATE" in each)
 
 
-@pytest.mark.parametrize("cost", [0.001, 0.004, 0.01])
-def test_transactions_are_bounded_by_time_and_followed_by_a_pause(world, cost):
-    world.cost = cost
+def rows_per_transaction(world):
+    totals = sorted({0, *(each.rows for each in world.log)})
+    return [after - before for before, after in pairwise(totals)]
+
+
+def test_idle_table_is_reverted_in_growing_multi_row_statements_without_a_pause(world):
     assert (world.undo(world.accident).is_exact, world.table("child")) == (True, CHILDREN)
-    assert max(each.end - each.start for each in world.log) <= 0.05 + 3 * cost
-    assert len(world.log) <= 5 * cost * len(CHILDREN) / 0.05
-    assert all(one.end < other.start for one, other in zip(world.log, world.log[1:], strict=False))
+    assert rows_per_transaction(world)[:4] == [12, 24, 48, 96]
+    assert (len(world.log), max(rows_per_transaction(world))) == (7, 200)
+    assert {len(each.statements) for each in world.log} == {4}
+    assert all(one.end == other.start for one, other in pairwise(world.log))
 
 
-def test_slow_commits_make_transactions_longer_up_to_a_bound(world, monkeypatch):
-    record, world.cost = world._record, 0.02
-    monkeypatch.setattr(world, "_record", lambda: (world.sleep(1), record()))
-    world.undo(world.accident)
-    assert 0.2 < max(each.end - each.start - 1 for each in world.log) <= 0.25 + 3 * world.cost
+def test_transactions_are_small_from_the_start_if_clients_use_a_related_table(world):
+    for id in range(10, 20):
+        world.commit(f"INSERT INTO parent VALUES ({id})")
+    assert (world.undo(world.accident).is_exact, max(rows_per_transaction(world))) == (True, 12)
+
+
+@pytest.mark.parametrize(("cost", "is_fast_again"), [(0.002, False), (0.2, True)])
+def test_transactions_are_small_and_pause_for_a_while_after_a_lock(world, cost, is_fast_again):
+    world.cost = cost
+    world.lock(("child", 102), until=5 * cost)
+    assert (world.undo(world.accident).is_exact, world.table("child")) == (True, CHILDREN)
+    assert max(rows_per_transaction(world)[:10]) == 12
+    assert all(one.end < other.start for one, other in pairwise(world.log[:9]))
+    assert (max(rows_per_transaction(world)) > 12) == is_fast_again
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_each_parent_is_locked_once_and_last(world, atomic):
+def test_parents_are_locked_in_the_last_statement_of_a_transaction(world, atomic):
     world.undo(world.accident, atomic=atomic)
     for each in world.log:
-        guards = [one for one in each.statements if "`parent`" in one]
-        assert guards == each.statements[-len(set(guards)) :]
-    total = sum("`parent`" in one for each in world.log for one in each.statements)
-    assert total <= len(world.log) + 2
+        assert [one for one in each.statements if "`parent`" in one] == each.statements[-1:]
+
+
+@pytest.mark.parametrize(
+    ("accident", "race"),
+    [
+        ("UPDATE child SET p = p % 3 + 1", "UPDATE child SET p = NULL WHERE id = 300"),
+        ("UPDATE child SET p = p % 3 + 1", "DELETE FROM child WHERE id = 300"),
+        ("DELETE FROM child", "INSERT INTO child VALUES (300, NULL)"),
+    ],
+)
+def test_write_after_the_review_is_the_only_conflict_of_a_multi_row_statement(
+    world, accident, race
+):
+    world.undo(world.accident)
+    plan = world.undo(world.commit(accident), race=race)
+    assert [each.row for each in plan.conflicts()] == ["`id` = 300"]
+    assert {*CHILDREN} - {*world.table("child")} == {(300, 1)}
+
+
+def test_merged_guard_keeps_only_the_parent_that_got_a_child(world):
+    accident = world.commit("INSERT INTO parent VALUES (4), (5), (6)")
+    plan = world.undo(accident, race="INSERT INTO child VALUES (1, 5)")
+    assert ([each.row for each in plan.conflicts()], len(world.table("parent"))) == (
+        ["`id` = 5"],
+        4,
+    )
 
 
 def test_shared_guard_stops_all_children_of_a_deleted_parent(world):
     plan = world.undo(world.accident, race="DELETE FROM parent WHERE id = 2")
     assert world.table("child") == [row for row in CHILDREN if row[1] != 2]
-    assert (plan.total("insert"), plan.total("conflicts")) == (60, 30)
+    assert (plan.total("insert"), plan.total("conflicts")) == (400, 200)
 
 
 def test_guard_of_a_parent_that_is_deleted_does_not_wait(world):
@@ -116,12 +154,12 @@ def test_guard_of_a_parent_that_is_deleted_does_not_wait(world):
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-@pytest.mark.parametrize("row", [PARENT, "`id` = 130 "])
+@pytest.mark.parametrize("row", [PARENT, CHILD])
 @pytest.mark.parametrize("how", [{"is_brief": True}, {"until": 60}])
 def test_locked_rows_are_reverted_in_the_end(world, row, how, atomic):
     world.lock(row, **how)
     plan = world.undo(world.accident, atomic=atomic)
-    assert (plan.is_exact, plan.total("insert"), world.table("child")) == (True, 90, CHILDREN)
+    assert (plan.is_exact, plan.total("insert"), world.table("child")) == (True, 600, CHILDREN)
 
 
 def test_lock_that_never_ends_fails_the_undo_after_the_other_rows(world):
@@ -135,6 +173,6 @@ def test_lock_that_never_ends_fails_the_undo_after_the_other_rows(world):
 @pytest.mark.parametrize(("code", "left"), [(1205, 0), (1213, 0), (9007, 0), (8004, 1), (8141, 1)])
 def test_error_of_a_statement_affects_only_its_row(world, code, left):
     codes = [code] * (99 if left else 3)
-    world.refuse = lambda statement: "VALUES (130," in statement and codes and codes.pop()
+    world.refuse = lambda statement: "(130, 2)" in statement and codes and codes.pop()
     plan = world.undo(world.accident)
-    assert (plan.total("conflicts"), len(world.table("child"))) == (left, 90 - left)
+    assert (plan.total("conflicts"), len(world.table("child"))) == (left, 600 - left)

@@ -124,7 +124,8 @@ class World:
         txn = self._record()
         for table, id in locked:
             key = made.row_key(self._infos[table][0].id, made.number(id))
-            self._versions[key].append(Version(txn + 1, txn, None, is_lock=True))
+            if all(each.start_ts != txn for each in self._versions[key]):
+                self._versions[key].append(Version(txn + 1, txn, None, is_lock=True))
         return txn
 
     def table(self, name: str) -> list[tuple]:
@@ -132,16 +133,20 @@ class World:
         found = self._db.execute(f"SELECT {', '.join(self._infos[name][1])} FROM {name}")
         return sorted(found, key=lambda row: [(value is None, value or 0) for value in row])
 
-    def undo(
-        self, *txns, overwrite=False, same_keys=False, atomic=False, only=None, race=None
-    ) -> UndoPlan:
-        """Plan and apply an undo. The statement `race` commits in between."""
+    def plan(self, *txns, overwrite=False, same_keys=False, only=None, **options) -> UndoPlan:
+        """Plan an undo."""
         now = next(self._clock)
         infos = [info for info, _ in self._infos.values()]
         plan = UndoPlan(sqlite3.connect(":memory:"))
         history = MemoryHistory(infos, self._versions, min(txns), now)
         wanted = only and TableFilter.parse([f"d.{only}"])
-        plan_undo(history, wanted, UndoRequest(frozenset(txns), now, overwrite, same_keys), plan)
+        request = UndoRequest(frozenset(txns), now, overwrite, same_keys, **options)
+        plan_undo(history, wanted, request, plan)
+        return plan
+
+    def undo(self, *txns, atomic=False, race=None, **options) -> UndoPlan:
+        """Plan and apply an undo. The statement `race` commits in between."""
+        plan = self.plan(*txns, **options)
         if race:
             self.commit(race)
         self._db.execute("PRAGMA foreign_keys = OFF")
@@ -191,7 +196,7 @@ class World:
 
 class _Transaction:
     def __init__(self, world: World) -> None:
-        self._world = world
+        self._world, self.is_committed = world, False
 
     def run(self, statement: str) -> int:
         if statement.startswith(("EXECUTE", "SELECT")):
@@ -209,3 +214,4 @@ class _Transaction:
         self._world._db.execute("COMMIT")
         self._world._record()
         self._world.transactions += 1
+        self.is_committed = True
