@@ -17,11 +17,16 @@ from bkctl.tidb.tablecodec import hash_range
 
 
 class Ddl(Struct, frozen=True, order=True):
-    """A DDL statement or, if two backups are compared, a description of a schema difference."""
+    """A DDL statement or, if two backups are compared, a description of a schema difference.
+
+    Its job ended at `commit_ts`, and took effect some time before. As of `restore_ts`, it had not
+    been submitted, so a restore to that time has neither its effect nor a job that would repeat it.
+    """
 
     commit_ts: int
     database: str
     statement: str
+    restore_ts: int
 
 
 class _JobWithNames(DdlJob, frozen=True):
@@ -51,7 +56,9 @@ def list_ddl(
             )
             if job.has_succeeded and is_wanted:
                 statement = job.query or f"(DDL job of type {job.type} on {job.table_name})"
-                found.append(Ddl(version.commit_ts, job.schema_name, statement))
+                # The transaction that submits a job begins at its `start_ts`, and commits later.
+                before = job.start_ts or history.start_ts
+                found.append(Ddl(version.commit_ts, job.schema_name, statement, before))
     return sorted(found)
 
 
@@ -74,4 +81,4 @@ def _net_effects(history: History, tables: Sequence[PhysicalTable]) -> Iterator[
             effect = f"({last.info.full_name} was altered)"
         else:
             continue
-        yield Ddl(history.end_ts, last.info.database.name, effect)
+        yield Ddl(history.end_ts, last.info.database.name, effect, history.start_ts)

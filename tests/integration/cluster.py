@@ -61,6 +61,7 @@ class Cluster:
         self.stores = [home / name for name in self.store_names]
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._checked: dict[str, int] = {}
+        self.runs_ddl = True
         self.pd_names = ["pd", *(f"pd{number}" for number in range(2, settings.pds + 1))]
         self.tls = make_certificates(home / "tls") if settings.tls else None
         names = [*self.pd_names, "tidb", *self.store_names]
@@ -350,6 +351,8 @@ class Cluster:
             socket = "tidb.sock"
             temp-dir = {json.dumps(str(self.home / "tidb-tmp"))}
             enable-telemetry = false
+            [instance]
+            tidb_enable_ddl = {json.dumps(self.runs_ddl)}
             [security]
             {self._tls_config(*tls_keys)}
             [log]

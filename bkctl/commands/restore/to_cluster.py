@@ -251,6 +251,7 @@ def _document(
         "regions": result.regions,
         "regions_to_split": result.borders,
         "pairs_read_back": result.pairs_read,
+        "queued_jobs": list(result.queued_jobs),
         "differences": [
             {
                 "start_key": each.keys.start_key.hex().upper(),

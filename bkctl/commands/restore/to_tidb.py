@@ -101,7 +101,7 @@ def into_tidb(
             result = restore_tables(tables, lambda text: log.warning("cluster", text), line.show)
             interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
-    damage_report.warn_of_filter(what, result.plan)
+    damage_report.warn_of_scope(what, result.plan)
     document = _document(request, result, dry_run=dry_run)
     warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
     record_restore_result(document, result.plan, result.findings)
@@ -113,6 +113,8 @@ def into_tidb(
         _print(Page.of_stdout(), request, result, dry_run=dry_run)
     for message in result.problems:
         log.warning("note", message)
+    for message in filter(None, (each.warning for each in result.orphans)):
+        log.warning("orphans", message)
     for message in result.warnings:
         log.warning("cluster", message)
     if result.findings or result.is_different:
@@ -151,6 +153,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
         "bytes_taken_up": result.taken_up,
         "check_seconds": result.check_seconds,
         "problems": list(result.problems),
+        "orphans": [asdict(each) for each in result.orphans],
         "subscriber_warnings": list(result.warnings),
         **read_place_fields(result.route),
         **damage_report.ranges_document(result.plan),

@@ -86,7 +86,7 @@ class ChangeFiles:
             "net": history.is_net,
             "rows": self.rows,
             "files": self.names,
-            "ddl": [{**asdict(each), "commit_ts": str(each.commit_ts)} for each in ddl],
+            "ddl": [{name: str(value) for name, value in asdict(each).items()} for each in ddl],
         }
         self._storage.write(METADATA, json.dumps(document, indent=2).encode() + b"\n")
         return document

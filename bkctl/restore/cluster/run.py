@@ -66,6 +66,7 @@ from bkctl.restore.cluster.preflight import (
     planned_key_ranges,
     warn_of_ingest_race,
 )
+from bkctl.restore.cluster.queued_jobs import describe_queued_jobs
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.cluster.table_id_guard import TableIds
@@ -94,6 +95,7 @@ class ClusterResult(Struct, frozen=True):
       keys are restored.
     - `repair`: the tables that lost, uncertain or older keys affect.
     - `route`: whether the cluster's hosts or this machine read the backup.
+    - `queued_jobs`: warnings about the jobs that TiDB will continue when it starts.
     """
 
     plan: RestorePlan
@@ -108,6 +110,7 @@ class ClusterResult(Struct, frozen=True):
     settings: SettingsReport | None = None
     repair: RepairReport = RepairReport()
     route: ReadPlace = ReadPlace()
+    queued_jobs: tuple[str, ...] = ()
 
     @property
     def has_failed_settings(self) -> bool:
@@ -205,6 +208,7 @@ class _ClusterRestore:
         self._ingested = self._checkpoint.state or Numbers()
         self._taken_up = sum(each.number in self._ingested for each in plan.files)
         self._bypassed: list[str] = []
+        self._queued_jobs: list[str] = []
 
     @cached_property
     def _chain(self) -> ChainReader:
@@ -224,7 +228,7 @@ class _ClusterRestore:
         """Check the cluster, and decide whether the hosts load the data, or this machine does.
 
         `warn` receives a message for each log backup task and changefeed that misses the data,
-        and about missing keyspaces.
+        about missing keyspaces, and about the jobs that TiDB will continue.
         """
         self._check(warn)
         if not self._table_ids.has_ids:
@@ -234,7 +238,9 @@ class _ClusterRestore:
         subscribers = find_subscribers(self._request.pd, self._request.tls)
         found = () if self._layout.is_raw else subscribers.of_keys(KeySet.of(self._windows))
         self._bypassed = [describe_bypass(each, "the restored rows") for each in found]
-        for message in self._bypassed:
+        if self._table_ids.has_ids and self._table_ids.counted_at:
+            self._queued_jobs = describe_queued_jobs(self._chain, KeySet.of(self._windows))
+        for message in (*self._bypassed, *self._queued_jobs):
             warn(message)
         self._route, self._hosts = choose_route(
             self._request, self._plan, self._stores, self._layout, self._fence, self._warn
@@ -294,7 +300,7 @@ class _ClusterRestore:
                 f"To continue, {how_to_resume(request.what, self._plan)}"
             )
             raise
-        for message in self._bypassed:
+        for message in (*self._bypassed, *self._queued_jobs):
             self._warn(message)
         result = self.result(started_at, findings)
         if findings:
@@ -339,6 +345,7 @@ class _ClusterRestore:
             seconds=round(time.monotonic() - started_at, 3),
             repair=self._repair.report if self._repair and not findings else RepairReport(),
             route=self._route,
+            queued_jobs=tuple(self._queued_jobs),
         )
 
     def _prepare_regions(self) -> AbstractContextManager[None]:

@@ -49,11 +49,13 @@ class Changefeed(Struct, frozen=True):
     - `tables`: its filter, or None if that is unknown.
     - `is_mirror`: whether it applies all events of its tables to a database. Otherwise, it can
       route or drop rows by their table's name, or skip a RENAME TABLE.
+    - `may_skip_ddl`: whether it has event filters, or may have some.
     """
 
     label: str
     tables: TableFilter | None = None
     is_mirror: bool = False
+    may_skip_ddl: bool = True
 
     @property
     def remedy(self) -> str:
@@ -155,4 +157,5 @@ def _changefeeds(urls: str, tls: Tls | None) -> Iterator[Changefeed]:
             continue
         is_database = info.sink_uri.lower().startswith(("mysql", "tidb"))
         tables = tables.case_sensitive() if config.case_sensitive else tables
-        yield Changefeed(label, tables, is_database and not config.filter.event_filters)
+        has_event_filters = bool(config.filter.event_filters)
+        yield Changefeed(label, tables, is_database and not has_event_filters, has_event_filters)

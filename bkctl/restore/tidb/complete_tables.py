@@ -16,7 +16,9 @@ from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.next_ids import raise_counters, with_ids_in_use
 from bkctl.restore.tidb.progress import Progress, Stage, TableProgress
+from bkctl.restore.tidb.references import Reference, above_children
 from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.session import RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.ddl import quoted
@@ -76,12 +78,18 @@ class TableCompleter:
         self.counters: dict[TableName, Table] = {}
 
     def complete(
-        self, each: ChosenTable, record: TableProgress, found: Table, has_doubted_counters: bool
+        self,
+        each: ChosenTable,
+        record: TableProgress,
+        found: Table,
+        has_doubted_counters: bool,
+        children: Collection[Reference],
     ) -> str:
         """Rebuild a loaded table's missing indexes, check the table, and raise its ID counters.
 
         `found` is its current schema in the cluster. Return a description of the problem, or "" on
         success. `has_doubted_counters` means that the backup's ID counters may be wrong.
+        `children` are the foreign keys by which live tables refer to it.
         """
         is_checked = record.stage >= Stage.CHECKED
         try:
@@ -92,7 +100,7 @@ class TableCompleter:
             with self._checkpoint.changing():
                 record.stage, record.notes = Stage.CHECKED, tuple(self._tables.notes[each.new_name])
             if not each.table.temp_table_type:
-                self._raise_counters(each, found, doubted=has_doubted_counters)
+                self._raise_counters(each, found, children, doubted=has_doubted_counters)
         except StatementRejectedError as e:
             return f"cannot rebuild the restored table's indexes or set its ID counters: {e}"
         return ""
@@ -221,22 +229,34 @@ class TableCompleter:
             finally:
                 self._sql.rows("SET SESSION tidb_enable_fast_table_check = DEFAULT")
 
-    def _raise_counters(self, each: ChosenTable, found: Table, *, doubted: bool) -> None:
+    def _raise_counters(
+        self, each: ChosenTable, found: Table, children: Collection[Reference], *, doubted: bool
+    ) -> None:
         """Raise a table's ID counters, and note the required values in `counters`.
 
         If the backup's counters are `doubted`, all are raised above the IDs in the rows.
         """
         name = self._name(each)
-        wanted = self.counters[each.new_name] = with_ids_in_use(self._sql, name, each.table)
+        own = with_ids_in_use(self._sql, name, each.table)
+        wanted = self.counters[each.new_name] = above_children(self._sql, own, children)
+        if wanted != own:
+            tables = ", ".join(sorted({".".join(one.child) for one in children}))
+            note = f"its ID counter was raised above the IDs that rows of {tables} still have"
+            self._tables.notes[each.new_name].append(note)
         raise_counters(self._sql, name, wanted, found)
         if doubted:
             self._run(repair.raise_counter_statements(each.table, name))
 
 
 def set_statistics(
-    sql: SqlClient, name: str, table: Table, record: TableProgress, tso: Callable[[], int]
+    sql: RestoreSession,
+    name: str,
+    table: Table,
+    record: TableProgress,
+    tso: Callable[[], int],
+    deadline: float,
 ) -> str:
-    """Analyze the table with the quoted `name`, or else set its row count.
+    """Analyze the table with the quoted `name` by the `deadline`, or else set its row count.
 
     Without statistics, TiDB's optimizer takes the table for empty. Return "" if it was analyzed,
     and otherwise a message on what TiDB lacks, and why.
@@ -247,7 +267,7 @@ def set_statistics(
         # had no queries. Version 1 of the statistics rejects the clause.
         for columns in (" ALL COLUMNS", ""):
             try:
-                sql.rows(f"ANALYZE TABLE {name}{columns}")
+                sql.rows_until(deadline, f"ANALYZE TABLE {name}{columns}")
                 return ""
             except StatementRejectedError as e:
                 why = str(e)

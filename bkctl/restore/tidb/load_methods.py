@@ -67,8 +67,16 @@ class LoadMethods(Struct, frozen=True):
         feeds = self.subscribers.feeds if old != new else ()
         return next((feed.label for feed in feeds if not feed.follows_rename(old, new)), "")
 
-    def name_warnings(self) -> Iterator[str]:
-        """Yield a warning if tables are visible to the application before they are complete."""
+    def early_warnings(self) -> Iterator[str]:
+        """Yield the warnings that the user needs before any row is written."""
+        for feed in self.subscribers.feeds:
+            logged = (e for e in self.tables.with_rows if self.records[e.new_name].is_logged)
+            if feed.may_skip_ddl and (taken := [e for e in logged if feed.takes(e.new_name)]):
+                yield (
+                    f"{feed.label} may have event filters. If it has ignored a DROP TABLE, its "
+                    f"downstream still has newer rows of {_names(taken)}, which this restore "
+                    "overwrites. To keep them, stop the restore, and copy them from there first"
+                )
         if own := [e for e in self.tables.with_rows if e.new_name in self.tables.in_place]:
             yield (
                 "a TiCDC changefeed would not follow a RENAME TABLE, so these tables have their "

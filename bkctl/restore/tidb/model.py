@@ -52,6 +52,29 @@ class RestoredTable(Struct, frozen=True):
     written_for: tuple[str, ...] = ()
 
 
+class Orphans(Struct, frozen=True):
+    """The rows of the table `child` for which its `foreign_key` finds no row in `parent`.
+
+    `query` counts them. `rows` is its result, or None if the `obstacle` has prevented it.
+    """
+
+    child: str
+    foreign_key: str
+    parent: str
+    query: str
+    rows: int | None = None
+    obstacle: str = ""
+
+    @property
+    def warning(self) -> str:
+        """The message for the user, which is empty if every row has its parent."""
+        key = f"foreign key {self.foreign_key!a}"
+        what = f"rows of {self.child} without a row in {self.parent} ({key})"
+        if self.rows is None:
+            return f"the {what} were not counted ({self.obstacle}); run: {self.query}"
+        return f"{what}: {self.rows:,}, as counted by: {self.query}" if self.rows else ""
+
+
 class TablesResult(Struct, frozen=True):
     """The outcome of `restore --tidb`, with one entry per table in `tables`.
 
@@ -59,7 +82,8 @@ class TablesResult(Struct, frozen=True):
     `check_seconds` is the part of `seconds` that TiDB spent in ADMIN CHECK TABLE. `problems` are
     about tables that a damaged backup may have lost entirely, or that are not as they were defined.
     `taken_up` is the size of the keys and values that an earlier, interrupted restore had loaded.
-    `warnings` are about the cluster's log backup tasks and changefeeds.
+    `warnings` are about the cluster's log backup tasks and changefeeds. `orphans` has an entry for
+    each foreign key between a restored table and a live one.
     """
 
     plan: RestorePlan
@@ -72,6 +96,7 @@ class TablesResult(Struct, frozen=True):
     route: ReadPlace = ReadPlace()
     taken_up: int = 0
     warnings: tuple[str, ...] = ()
+    orphans: tuple[Orphans, ...] = ()
 
     @property
     def is_different(self) -> bool:

@@ -19,6 +19,12 @@ from bkctl.tidb.schema.sequences import last_value
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, UNSIGNED, Table
 
 
+def largest_id(table: Table) -> int:
+    """Return the highest value that a table's AUTO_INCREMENT counter can have."""
+    column = table.auto_increment_column
+    return MAX_UNSIGNED if column is not None and column.has(UNSIGNED) else MAX_SIGNED
+
+
 def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
     """Return the table definition with its ID counters raised above the IDs in the restored rows.
 
@@ -26,7 +32,7 @@ def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
     queried from the restored table `name`. Row IDs with shard bits are ignored.
     """
     column = table.auto_increment_column
-    limit = MAX_UNSIGNED if column is not None and column.has(UNSIGNED) else MAX_SIGNED
+    limit = largest_id(table)
 
     def next_after(expression: str, at_least: int) -> int:
         found = sql.rows(f"SELECT MAX({expression}) FROM {name}")
@@ -44,7 +50,7 @@ def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
 
 
 def raise_counters(sql: SqlClient, name: str, wanted: Table, created: Table) -> None:
-    """Advance a restored table's AUTO_INCREMENT and row ID counters, so that no ID is reused.
+    """Advance a restored table's ID counters, so that no ID is reused.
 
     `name` is the table's quoted name. `wanted` is a table definition with the required counter
     values, and `created` is one with the current values. The caller has to read the counters back
@@ -59,6 +65,8 @@ def raise_counters(sql: SqlClient, name: str, wanted: Table, created: Table) -> 
         next_id, created_id = max(next_id, next_row_id), max(created_id, created_row_id)
     if next_id > created_id:
         sql.rows(f"ALTER TABLE {name} AUTO_INCREMENT={next_id}")
+    if wanted.auto_random_bits and wanted.auto_rand_id > max(created.auto_rand_id, 1):
+        sql.rows(f"ALTER TABLE {name} AUTO_RANDOM_BASE={wanted.auto_rand_id}")
 
 
 def find_low_counters(wanted: Table, found: Table) -> Iterator[str]:

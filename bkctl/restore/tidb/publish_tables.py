@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.restore.tidb.create_tables import NewTables, folded
+from bkctl.restore.tidb.references import plan_own_keys
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
 from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
@@ -35,6 +36,12 @@ def publish(
     tables.drop_unused_databases()
 
 
+def _enforces_foreign_keys(sql: SqlClient) -> bool:
+    """Return whether TiDB enforces the foreign keys that are added now."""
+    setting = sql.rows("SHOW GLOBAL VARIABLES LIKE 'tidb_enable_foreign_key'")
+    return bool(setting) and str(setting[0][1]).upper() in ("ON", "1")
+
+
 def _add_foreign_keys(
     sql: SqlClient, tables: NewTables, children: Sequence[ChosenTable]
 ) -> Iterator[tuple[ChosenTable, str]]:
@@ -42,23 +49,20 @@ def _add_foreign_keys(
 
     Yield a note for each foreign key that is omitted, is not enforced, or adds an index.
     """
-    keys = [(each, key) for each in children for key in each.foreign_keys]
-    if not keys:
+    if not any(each.foreign_keys for each in children):
         return
-    setting = sql.rows("SHOW GLOBAL VARIABLES LIKE 'tidb_enable_foreign_key'")
-    will_enforce = bool(setting) and str(setting[0][1]).upper() in ("ON", "1")
-    new_names = {folded(each.old_name): each.new_name for each in tables.chosen}
-    old = [(key.database.text or each.old_name[0], key.table.text) for each, key in keys]
-    parents = [new_names.get(folded(name), name) for name in old]
-    existing = tables.existing(parents)
-    for (each, key), parent in zip(keys, parents, strict=True):
-        what = f"foreign key {key.name.text!a} to {'.'.join(parent)}"
-        statement = add_foreign_key(key, quoted(*each.new_name), quoted(*parent))
-        if folded(parent) not in existing:
+    will_enforce, names = _enforces_foreign_keys(sql), {each.new_name for each in children}
+    keys = [
+        e for e in plan_own_keys(tables, will_enforce=will_enforce) if e.table.new_name in names
+    ]
+    existing = tables.existing(own.reference.parent for own in keys)
+    for own in keys:
+        each, key, what = own.table, own.reference.key, own.reference.describe()
+        statement = add_foreign_key(key, quoted(*each.new_name), quoted(*own.reference.parent))
+        if folded(own.reference.parent) not in existing:
             yield each, f"{what} is left out: the referenced table does not exist"
-        elif will_enforce and not key.is_enforced:
-            why = "it was never enforced, and this TiDB would enforce it"
-            yield each, f"{what} is left out: {why}; to enforce it, run: {statement}"
+        elif own.left_out:
+            yield each, f"{what} is left out: {own.left_out}; to enforce it, run: {statement}"
         else:
             try:
                 if not _has_key(tables.published.get(each.new_name), key):

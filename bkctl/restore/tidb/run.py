@@ -39,7 +39,7 @@ from bkctl.restore.tidb.complete_tables import TableCompleter, set_statistics
 from bkctl.restore.tidb.create_tables import NewTables, folded, read_tables
 from bkctl.restore.tidb.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.load_methods import LoadMethods
-from bkctl.restore.tidb.model import RestoredTable, TablesRequest, TablesResult
+from bkctl.restore.tidb.model import Orphans, RestoredTable, TablesRequest, TablesResult
 from bkctl.restore.tidb.next_ids import find_low_counters
 from bkctl.restore.tidb.progress import (
     Progress,
@@ -50,10 +50,16 @@ from bkctl.restore.tidb.progress import (
     digest_of,
 )
 from bkctl.restore.tidb.publish_tables import publish
+from bkctl.restore.tidb.references import (
+    Reference,
+    count_orphans,
+    find_live_children,
+    references_to_live_parents,
+)
 from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_objects, load_remaining
 from bkctl.restore.tidb.rewrite_worker import RewritePool
 from bkctl.restore.tidb.select_tables import ChosenTable
-from bkctl.restore.tidb.session import RestoreSession
+from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild
 from bkctl.tidb.rewrite.rename_rules import TableName
@@ -62,6 +68,9 @@ from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.schema.table_info import Table
 
 Warn = Callable[[str], None]
+
+OPTIONAL_STEP_SECONDS = 60.0
+"""How long all tables together wait for ANALYZE, and how long for the counts of orphans."""
 
 
 def plan_tables(request: TablesRequest) -> TablesResult:
@@ -135,6 +144,7 @@ class _TableRestore:
         self._unloaded: list[UnloadedTable] = []
         self._stale: list[ChosenTable] = []
         self._changed: list[str] = []
+        self._orphans: list[Orphans] = []
         self._continues = False
         self._taken_up = 0
         self._check_seconds = 0.0
@@ -188,7 +198,7 @@ class _TableRestore:
         self._find_subscribers()
         self._methods.choose(self._source)
         self._check_any_remains()
-        for message in (*self._methods.name_warnings(), *self._methods.gap_warnings()):
+        for message in (*self._methods.early_warnings(), *self._methods.gap_warnings()):
             self._warn(message)
         if not all(self._records[each.new_name].is_logged for each in self._tables.with_rows):
             warn_of_ingest_race(self._pd, self._warn)
@@ -390,22 +400,59 @@ class _TableRestore:
         completer = TableCompleter(
             self._sql, self._tables, self._checkpoint, self._methods.is_replicated
         )
+        with sql_phase("looking for foreign keys that refer to the restored tables"):
+            children = find_live_children(self._pd, self._tables.remaining)
         for each in self._tables.with_rows:
             name, doubted = each.new_name, self._source.has_doubted_counters(each)
-            if problem := completer.complete(each, self._records[name], created[name], doubted):
+            own = [reference for reference in children if reference.parent == name]
+            with sql_phase(f"TiDB is checking {each.display_name} and its indexes"):
+                problem = completer.complete(each, self._records[name], created[name], doubted, own)
+            if problem:
                 self._problems[name] = problem
-            elif not each.table.temp_table_type:
-                self._set_statistics(each, created[name])
+            elif name in completer.counters:
+                self._note_next_id(each, completer.counters[name])
+        self._set_statistics(created)
+        self._count_orphans([*children, *references_to_live_parents(self._tables)])
         self._check_seconds, self._changed = completer.check_seconds, completer.changed
         for name, found in self._read_created().items():
             if low := list(find_low_counters(completer.counters.get(name, found), found)):
                 self._problems.setdefault(name, "; ".join(low))
 
-    def _set_statistics(self, each: ChosenTable, table: Table) -> None:
-        name, record = quoted(*self._tables.temporary_name(each)), self._records[each.new_name]
-        if lack := set_statistics(self._sql, name, table, record, self._pd.tso):
-            note = f"{lack}; run: ANALYZE TABLE {quoted(*each.new_name)}"
-            self._tables.notes[each.new_name].append(note)
+    def _note_next_id(self, each: ChosenTable, table: Table) -> None:
+        """State the assumption about the IDs that this cluster gave out after the backup."""
+        is_replacement = self._plan.chain[-1].facts.cluster_id == self._pd.cluster_id
+        has_ids = table.auto_random_bits or table.auto_increment_column is not None
+        if is_replacement and has_ids and not each.is_copy:
+            next_id = table.auto_rand_id if table.auto_random_bits else table.auto_inc_id
+            notes = self._tables.notes[each.new_name]
+            notes.append(
+                f"its ID counter continues at {max(next_id, 1)}; raise it if tables without a "
+                "foreign key, or other systems, still have later IDs"
+            )
+            notes[:] = dict.fromkeys(notes)  # An interrupted run may have added the same notes.
+            with self._checkpoint.changing():
+                self._records[each.new_name].notes = tuple(notes)
+
+    def _set_statistics(self, created: dict[TableName, Table]) -> None:
+        """Analyze as many tables as fit into the time limit, smallest first."""
+        deadline = time.monotonic() + OPTIONAL_STEP_SECONDS
+        for each in sorted(self._tables.with_rows, key=lambda e: self._records[e.new_name].size):
+            if each.new_name in self._problems or each.table.temp_table_type:
+                continue
+            name, record = quoted(*self._tables.temporary_name(each)), self._records[each.new_name]
+            table = created[each.new_name]
+            with sql_phase(f"TiDB is analyzing {each.display_name}"):
+                lack = set_statistics(self._sql, name, table, record, self._pd.tso, deadline)
+            if lack:
+                note = f"{lack}; run: ANALYZE TABLE {quoted(*each.new_name)}"
+                self._tables.notes[each.new_name].append(note)
+
+    def _count_orphans(self, references: list[Reference]) -> None:
+        deadline = time.monotonic() + OPTIONAL_STEP_SECONDS
+        for each in references:
+            if self._problems.keys().isdisjoint((each.child, each.parent)):
+                with sql_phase(f"TiDB is counting the orphan rows of {'.'.join(each.child)}"):
+                    self._orphans.append(count_orphans(self._sql, each, self._tables, deadline))
 
     def _check_renames(self) -> None:
         """Prevent the renaming of tables if it would break a changefeed created during the load."""
@@ -435,7 +482,7 @@ class _TableRestore:
     def result(self, started_at: float) -> TablesResult:
         """Return each table's names, row count, size, notes and error, and the elapsed time."""
         tables, inexact = [], [*self._source.problems, *self._changed]
-        early = self._methods.name_warnings() if self._is_dry_run else ()
+        early = self._methods.early_warnings() if self._is_dry_run else ()
         for each in self._source.chosen:
             name = each.new_name
             problem, left_out = self._problems.get(name, ""), self._tables.left_out.get(name, "")
@@ -467,4 +514,5 @@ class _TableRestore:
             route=self._route,
             taken_up=self._taken_up,
             warnings=(*early, *self._methods.gap_warnings()),
+            orphans=tuple(self._orphans),
         )

@@ -56,6 +56,11 @@ class ChosenTable(Struct, frozen=True):
         return ".".join(self.new_name)
 
     @property
+    def is_copy(self) -> bool:
+        """Whether the table is restored under another name."""
+        return [each.lower() for each in self.new_name] != [each.lower() for each in self.old_name]
+
+    @property
     def has_rows(self) -> bool:
         """Whether this is a table that stores rows, rather than a view or a sequence."""
         return self.table.view is None and self.table.sequence is None

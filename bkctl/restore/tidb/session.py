@@ -2,19 +2,50 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
+from bkctl.errors import BkctlError
+from bkctl.process import phases
 from bkctl.process.events import Routine
 from bkctl.tidb.rewrite.rename_rules import TableName
 
 # TiDB is shutting down, the statement or its DDL job was cancelled, the schema is out of date, or
 # PD, TiKV or a Region is busy or cannot be reached.
 _PASSING = frozenset({1053, 1317, 8027, 8028, 8214, 9001, 9002, 9003, 9004, 9005, 9010, 9011})
+_INTERRUPTED = 1317
 _POLL_SECONDS = 0.5
 _ENDED = ("synced", "cancelled", "rollback done")
+
+
+class _Watcher:
+    """Calls a function regularly during a `with` block that waits for TiDB."""
+
+    def __init__(self, call: Callable[[], None]) -> None:
+        self._call, self._ended = call, threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="sql-watcher", daemon=True)
+
+    def _watch(self) -> None:
+        while not self._ended.wait(_POLL_SECONDS):
+            self._call()
+
+    def __enter__(self) -> None:
+        self._thread.start()
+
+    def __exit__(self, *error: object) -> None:
+        self._ended.set()
+        self._thread.join()
+
+
+@contextmanager
+def sql_phase(name: str) -> Iterator[None]:
+    """Tell the user regularly that TiDB is still working on the statements of the `with` block."""
+    with phases.phase(name), _Watcher(phases.waiting):
+        yield
 
 
 class RestoreSession(SqlClient):
@@ -32,6 +63,27 @@ class RestoreSession(SqlClient):
             if e.code in _PASSING:
                 raise SqlError(str(e), e.code) from None
             raise
+
+    def rows_until(self, deadline: float, statement: str) -> Sequence[tuple[Any, ...]]:
+        """Run a statement that the restore can do without, until a `time.monotonic` deadline.
+
+        Raise StatementRejectedError if it has not ended by then.
+        """
+        if time.monotonic() < deadline:
+            ids = [int(each) for (each,) in self.rows("SELECT CONNECTION_ID()")]
+            try:
+                with _Watcher(lambda: self._kill(ids, deadline)):
+                    return self.rows(statement)
+            except SqlError as e:
+                if e.code != _INTERRUPTED or time.monotonic() < deadline:
+                    raise
+        raise StatementRejectedError("it would have delayed the restore", _INTERRUPTED)
+
+    def _kill(self, ids: Sequence[int], deadline: float) -> None:
+        # Unlike KILL TIDB, this cannot reach another client's session behind a load balancer.
+        for each in ids if time.monotonic() >= deadline else ():
+            with suppress(BkctlError), SqlClient(self.server) as other:  # It is tried again.
+                other.rows(f"KILL QUERY {each}")
 
     def wait_for_jobs(self, tables: Collection[TableName], notify: Callable[[str], None]) -> None:
         """Wait for the DDL jobs that may concern `tables`, whose names are in lower case.

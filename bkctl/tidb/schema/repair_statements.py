@@ -132,10 +132,14 @@ def raise_counter_statements(table: Table, name: str) -> Iterator[str]:
     if used:
         yield from _raise_option(name, "AUTO_INCREMENT", used)
     if table.auto_random_bits:
-        column = table.primary_columns[0]
-        bits = (table.auto_random_range_bits or _BITS) - table.auto_random_bits
-        low = _low_bits(quoted(column.name.text), bits - (not column.has(UNSIGNED)))
-        yield from _raise_option(name, "AUTO_RANDOM_BASE", [low])
+        counter = auto_random_counter(table, quoted(table.primary_columns[0].name.text))
+        yield from _raise_option(name, "AUTO_RANDOM_BASE", [counter])
+
+
+def auto_random_counter(table: Table, value: str) -> str:
+    """Return the SQL expression for the counter within a `value` of an AUTO_RANDOM column."""
+    bits = (table.auto_random_range_bits or _BITS) - table.auto_random_bits
+    return _low_bits(value, bits - (not table.primary_columns[0].has(UNSIGNED)))
 
 
 def printable_statements(statement: str) -> list[str]:

@@ -82,12 +82,12 @@ def print_transactions_json(
         )
         for each in transactions
     )
-    statements = [(str(each.commit_ts), each.database, each.statement) for each in ddl]
+    statements = [(str(e.commit_ts), e.database, e.statement, str(e.restore_ts)) for e in ddl]
     print_json_lists(
         [
             ("time_ranges", OutputRows(("start_ts", "end_ts", "net"), window)),
             ("transactions", OutputRows(_FIELDS, rows)),
-            ("ddl", OutputRows(("commit_ts", "database", "statement"), statements)),
+            ("ddl", OutputRows(("commit_ts", "database", "statement", "restore_ts"), statements)),
         ]
     )
 
@@ -116,7 +116,8 @@ def _ddl_line(ddl: Ddl) -> str:
 def _statement(ddl: Ddl) -> str:
     text = " ".join(ddl.statement.split())
     text = text if len(text) <= _MAX_STATEMENT else f"{text[:_MAX_STATEMENT]}…"
-    return f"{ddl.database}: {text}" if ddl.database else text
+    text = f"{ddl.database}: {text}" if ddl.database else text
+    return f"{text}  (to restore the state before it: --at {ddl.restore_ts})"
 
 
 def _time(ts: int) -> str:

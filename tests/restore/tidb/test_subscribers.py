@@ -1,6 +1,7 @@
 """A restore gives log backups and changefeeds the rows, and leaves the cluster as it found it."""
 
 import json
+import threading
 
 import pytest
 
@@ -99,6 +100,14 @@ def test_the_method_suits_the_subscribers(site, etcd, is_ingested, is_renamed):
     assert (done.document["subscriber_warnings"], site.cluster.is_normal) == ([], True)
 
 
+@pytest.mark.parametrize("events", [None, [{"ignore-event": ["drop table"]}]])
+def test_a_standby_that_may_have_kept_the_table_is_named_before_any_write(site, events):
+    site.cluster.placement.etcd = feed("shop.*", events=events)
+    assert ("still has newer rows" in site.restore("--dry-run").stderr) == bool(events)
+    site.after("CREATE TABLE", lambda: reject(9005))
+    assert ("still has newer rows" in site.restore().stderr) == bool(events)
+
+
 def test_safe_points_show_the_subscribers_if_etcd_has_no_gateway(site):
     holds = dict.fromkeys(["ticdc-default-1", "log-backup-coordinator"], (1, 1 << 40))
     site.cluster.placement.service_safe_points.update(holds)
@@ -184,8 +193,28 @@ def test_resume_keeps_an_unchanged_table_without_the_backup_service(site):
 
 
 def test_a_table_is_analyzed_before_it_gets_its_name(site):
-    assert site.restore().document["tables"][0]["notes"] == []
+    (note,) = site.restore().document["tables"][0]["notes"]
+    assert note.startswith("its ID counter continues at 4001;")
     assert [each[0] for each in site.statements("ANALYZE", "RENAME")] == ["A", "R"]
+
+
+def test_a_slow_analysis_is_killed_and_the_table_gets_its_name(site, monkeypatch):
+    killed = threading.Event()
+
+    def answer(statement):
+        if statement == "KILL QUERY 7":
+            killed.set()
+        if statement.startswith("ANALYZE") and killed.wait(60):
+            reject(1317)
+        return site.tidb.answer(statement)
+
+    site.sql.answer = answer
+    monkeypatch.setattr("bkctl.restore.tidb.run.OPTIONAL_STEP_SECONDS", 0.2)
+    monkeypatch.setattr("bkctl.process.phases.PERIOD_SECONDS", 0.0)
+    site.assert_exact(done := site.restore())
+    assert "would have delayed the restore" in done.document["tables"][0]["notes"][-1]
+    assert "TiDB is analyzing shop.orders" in done.stderr
+    assert [each[0] for each in site.statements("ANALYZE", "KILL", "RENAME")] == ["A", "K", "R"]
 
 
 @pytest.mark.parametrize("most", [100, 1 << 30])
@@ -193,6 +222,6 @@ def test_a_table_that_is_not_analyzed_gets_its_row_count(site, monkeypatch, most
     monkeypatch.setattr(complete_tables, "MOST_ANALYZED_BYTES", most)
     site.after("ANALYZE", lambda: reject(8175))
     site.assert_exact(done := site.restore())
-    assert done.document["tables"][0]["notes"][0].endswith("ANALYZE TABLE `shop`.`orders`")
+    assert done.document["tables"][0]["notes"][-1].endswith("ANALYZE TABLE `shop`.`orders`")
     (count,) = site.statements("INSERT INTO mysql.stats_meta")
     assert f"{site.tidb.tables['shop', 'orders']['id']}, 30, 30)" in count

@@ -1,0 +1,83 @@
+"""Find the DDL and IMPORT INTO jobs that TiDB will continue in a restored cluster.
+
+Both queues are tables in the database `mysql`, so a restore brings back the jobs that had not ended
+at the backup's timestamp. The DDL owner runs both kinds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.tidb.schema.ddl_jobs import decode_jobs
+from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
+from bkctl.tidb.values.supported_features import UnsupportedTableError, read_known_model
+from bkctl.tidb.values.table_decoder import shown_rows
+
+_DDL_JOBS, _IMPORT_JOBS = "tidb_ddl_job", "tidb_import_jobs"
+_MAX_STATEMENT = 200
+_MOST_SHOWN = 20
+_WITHOUT_OWNER = "start TiDB with --run-ddl=false"
+_ADVICE = "(docs/restore.md, Unfinished jobs)"
+
+Row = dict[str, bytes | None]
+
+
+def describe_queued_jobs(chain: ChainReader, restored: KeySet) -> list[str]:
+    """Return a warning for each unfinished job in the `restored` keys of a backup chain."""
+    wanted = TableFilter.parse([f"mysql.{_DDL_JOBS}", f"mysql.{_IMPORT_JOBS}"])
+    found: list[str] = []
+    try:
+        for table in chain.tables(wanted):
+            describe = _describe_ddl if table.name.lower() == _DDL_JOBS else _describe_import
+            found += filter(None, map(describe, _rows(chain, table, restored)))
+    except (CorruptionError, UnsupportedTableError) as e:
+        found.append(f"cannot tell whether TiDB will continue any DDL or IMPORT INTO job: {e}")
+    if len(found) > _MOST_SHOWN:
+        more = f"and {len(found) - _MOST_SHOWN:,} more jobs; {_WITHOUT_OWNER} to list them"
+        return [*found[:_MOST_SHOWN], more]
+    return found
+
+
+def _rows(chain: ChainReader, table: TableInfo, restored: KeySet) -> Iterator[Row]:
+    part, model = TablePart(table.id), read_known_model(table.document)
+    for keys in restored.within(KeyRange(part.prefix, part.end)).ranges:
+        for key, value in chain.pairs(keys.start_key, keys.end_key):
+            yield from shown_rows(model, *map(ByteStrings.of, ([key[RECORD_SIZE:]], [value])))
+
+
+def _describe_ddl(row: Row) -> str:
+    job_id = _text(row, "job_id")
+    for job in decode_jobs(row.get("job_meta") or b"null", f"mysql.{_DDL_JOBS}"):
+        statement = " ".join(job.query.split())[:_MAX_STATEMENT] or f"of type {job.type}"
+        if job.has_succeeded:
+            return (
+                f"DDL job {job_id} had already taken effect at the backup's time: {statement}. "
+                f"For the state before it, restore with --at {job.start_ts}"
+            )
+        return (
+            f"TiDB will continue DDL job {job_id} when it starts: {statement}. To prevent that, "
+            f"restore with --at {job.start_ts}; or {_WITHOUT_OWNER}, and run ADMIN CANCEL DDL JOBS "
+            f"{job_id} {_ADVICE}"
+        )
+    return ""
+
+
+def _describe_import(row: Row) -> str:
+    if row.get("status") not in (b"pending", b"running"):
+        return ""
+    job_id, table = _text(row, "id"), f"{_text(row, 'table_schema')}.{_text(row, 'table_name')}"
+    return (
+        f"TiDB will continue IMPORT INTO job {job_id} when it starts, and load {table} from the "
+        f"job's files. To prevent that, {_WITHOUT_OWNER}, and run CANCEL IMPORT JOB {job_id} "
+        f"{_ADVICE}"
+    )
+
+
+def _text(row: Row, column: str) -> str:
+    return (row.get(column) or b"").decode(errors="replace")

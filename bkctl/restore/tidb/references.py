@@ -1,0 +1,173 @@
+"""Decides which foreign keys the restored tables get, and checks those that join them to live ones.
+
+    child      parent      the foreign key is
+    restored   restored    added; both are as of one time
+    restored   live        added, and the child's rows without a parent (orphans) are counted
+    a copy     live        left out, because it would block the application's deletes or follow them
+    live       restored    in place already; orphans are counted, and their IDs are never reused
+
+A copy is a table that is restored under another name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.clients.pd import PdClient
+from bkctl.clients.sql import SqlClient, StatementRejectedError
+from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.tidb.create_tables import NewTables, folded
+from bkctl.restore.tidb.load import LAYOUT
+from bkctl.restore.tidb.model import Orphans
+from bkctl.restore.tidb.next_ids import largest_id
+from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.session import RestoreSession
+from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
+from bkctl.tidb.schema.repair_statements import auto_random_counter
+from bkctl.tidb.schema.table_info import Column, ForeignKey, Table, read_foreign_keys
+
+
+class Reference(Struct, frozen=True):
+    """A foreign key of the table `child`, with the final names of both tables."""
+
+    child: TableName
+    key: ForeignKey
+    parent: TableName
+
+    def describe(self) -> str:
+        """Name the foreign key and its parent, for a note about the child."""
+        return f"foreign key {self.key.name.text!a} to {'.'.join(self.parent)}"
+
+    def columns_for(self, parent_column: Column) -> Iterator[str]:
+        """Yield the child's quoted columns that hold values of a column of the parent."""
+        for own, referred in zip(self.key.cols or (), self.key.ref_cols or (), strict=False):
+            if referred.folded == parent_column.name.folded:
+                yield quoted(own.text)
+
+    def orphans_query(self, child: TableName, parent: TableName) -> str:
+        """Return the query that counts the orphans, given the current names of the two tables."""
+        pairs = [
+            (f"c.{quoted(own.text)}", f"p.{quoted(referred.text)}")
+            for own, referred in zip(self.key.cols or (), self.key.ref_cols or (), strict=False)
+        ]
+        known = "".join(f"{own} IS NOT NULL AND " for own, _ in pairs)
+        equal = " AND ".join(f"{referred} = {own}" for own, referred in pairs)
+        return (
+            f"SELECT LOW_PRIORITY COUNT(*) FROM {quoted(*child)} c WHERE {known}NOT EXISTS "
+            f"(SELECT 1 FROM {quoted(*parent)} p WHERE {equal})"
+        )
+
+
+class OwnKey(Struct, frozen=True):
+    """A foreign key in the backup of the restored table `table`.
+
+    `left_out` is the reason why it is not added, or empty.
+    """
+
+    table: ChosenTable
+    reference: Reference
+    left_out: str = ""
+
+
+def plan_own_keys(tables: NewTables, *, will_enforce: bool) -> list[OwnKey]:
+    """Return the restored tables' foreign keys, each with the table that it is to refer to.
+
+    `will_enforce` means that the cluster enforces new foreign keys.
+    """
+    restored = {folded(each.old_name): each for each in tables.remaining}
+    keys = [
+        (each, key, (key.database.text or each.old_name[0], key.table.text))
+        for each in tables.remaining
+        for key in each.foreign_keys
+    ]
+    live = tables.existing(name for each, _, parent in keys for name in (each.old_name, parent))
+    live -= {folded(each.new_name) for each in tables.remaining}
+    found = []
+    for each, key, parent in keys:
+        # A table under its own name belongs to the live parent, and not to a copy of that.
+        own = restored.get(folded(parent))
+        if own is not None and own.is_copy and not each.is_copy and folded(parent) in live:
+            own = None
+        planned = OwnKey(
+            each, Reference(each.new_name, key, parent if own is None else own.new_name)
+        )
+        is_beside_original = own is not None and not own.is_copy and folded(each.old_name) in live
+        if own is None and folded(parent) not in live:
+            planned = replace(planned, left_out="the referenced table does not exist")
+        elif each.is_copy and (own is None or is_beside_original):
+            why = "it would block deletes from that table, or let them change this copy"
+            planned = replace(planned, left_out=why)
+        elif will_enforce and not key.is_enforced:
+            why = "it was never enforced, and this TiDB would enforce it"
+            planned = replace(planned, left_out=why)
+        found.append(planned)
+    return found
+
+
+def find_live_children(pd: PdClient, restored: Sequence[ChosenTable]) -> list[Reference]:
+    """Return the foreign keys by which the cluster's other tables refer to `restored` tables."""
+    names = {folded(each.new_name): each.new_name for each in restored}
+    schemas = SchemaReader(Reader(LAYOUT, pd, pd.tso()).pairs)
+    needed = Needed(table=lambda database, table, stored: b'"ref_table"' in stored)
+    return [
+        Reference(child, key, names[parent])
+        for table in schemas.all_tables(needed, keep_unreadable=True)
+        if not table.problem and folded(child := (table.database.name, table.name)) not in names
+        for key in read_foreign_keys(table)
+        if (parent := folded((key.database.text or table.database.name, key.table.text))) in names
+    ]
+
+
+def above_children(sql: SqlClient, table: Table, children: Collection[Reference]) -> Table:
+    """Return a table's definition with its ID counters raised above the IDs in live `children`."""
+
+    def next_after(expressions: Iterator[tuple[str, Reference]], at_least: int) -> int:
+        queries = (f"SELECT MAX({text}) FROM {quoted(*each.child)}" for text, each in expressions)
+        used = (value for query in queries for (value,) in sql.rows(query))
+        # A foreign key of TiDB 6.5 can join columns of any type.
+        return max([at_least, *(int(value) + 1 for value in used if str(value).isdecimal())])
+
+    if (column := table.auto_increment_column) is not None:
+        columns = ((own, each) for each in children for own in each.columns_for(column))
+        next_id = min(next_after(columns, table.auto_inc_id), largest_id(table))
+        table = replace(table, auto_inc_id=next_id)
+    if table.auto_random_bits:
+        counters = (
+            (auto_random_counter(table, own), each)
+            for each in children
+            for own in each.columns_for(table.primary_columns[0])
+        )
+        table = replace(table, auto_rand_id=next_after(counters, table.auto_rand_id))
+    return table
+
+
+def references_to_live_parents(tables: NewTables) -> list[Reference]:
+    """Return the foreign keys that refer from restored tables, other than copies, to live ones."""
+    restored = {each.new_name for each in tables.remaining}
+    keys = plan_own_keys(tables, will_enforce=False)
+    return [e.reference for e in keys if not e.left_out and e.reference.parent not in restored]
+
+
+def count_orphans(
+    sql: RestoreSession, reference: Reference, tables: NewTables, deadline: float
+) -> Orphans:
+    """Count the rows that a foreign key finds no parent for, until a `time.monotonic` deadline."""
+    current = {each.new_name: tables.temporary_name(each) for each in tables.unpublished}
+    child, parent = reference.child, reference.parent
+    query = reference.orphans_query(current.get(child, child), current.get(parent, parent))
+    found = Orphans(
+        ".".join(child),
+        reference.key.name.text,
+        ".".join(parent),
+        reference.orphans_query(child, parent),
+    )
+    try:
+        counted = sql.rows_until(deadline, query)
+    except StatementRejectedError as e:
+        return replace(found, obstacle=str(e))
+    return replace(found, rows=next((int(count) for (count,) in counted), None))
