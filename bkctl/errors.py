@@ -103,7 +103,7 @@ class UnavailableBaseError(NoBaseError):
 
 def unreadable_base(error: BkctlError) -> NoBaseError:
     """Return the error for a base backup whose reading failed with `error`."""
-    kind = CorruptBaseError if isinstance(error, CorruptionError) else UnavailableBaseError
+    kind = CorruptBaseError if error.kind == CorruptionError.kind else UnavailableBaseError
     return kind(f"the base backup cannot be read: {error}")
 
 

@@ -7,8 +7,9 @@ from collections.abc import Callable
 
 from bkctl.backup.job import Job
 from bkctl.backup.request import BackupRequest
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS
+from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import (
     NOT_RECORDED,
@@ -18,7 +19,8 @@ from bkctl.repository.catalog.checks import (
     backup_subject,
     replicas_subject,
 )
-from bkctl.repository.read.file_index import FileIndex
+from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.read.file_index import BackupRef, FileIndex
 from bkctl.source.stores import StoreSource
 from bkctl.storage.base import DeniedError, Storage
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -81,15 +83,23 @@ def record_base_damage(job: Job, message: str, notify: Callable[[str], None]) ->
     )
     for backup in job.base.chain.backups if job.base.chain else ():
         try:
-            files = FileIndex(job.storage, backup).files(ALL_KEYS.ranges[0])
-            names = [file.name for file in files if file.name in message]
-        except CorruptionError:
-            names = [META_NAME]
-        found = [
-            OpenFinding(FindingKind.FILES, f"{name}: is not valid", time.time(), name)
-            for name in names
-        ]
-        try:
+            names = _corrupt_files(job, backup, message)
+            found = [
+                OpenFinding(FindingKind.FILES, f"{name}: is not valid", time.time(), name)
+                for name in names
+            ]
             CheckRecords(job.storage).update(backup_subject(backup.name, backup.sha256), found)
-        except DeniedError as e:
+        except (DeniedError, UsageError) as e:
             notify(f"{NOT_RECORDED}: {e}")
+
+
+def _corrupt_files(job: Job, backup: BackupRef, message: str) -> list[str]:
+    """Return the files of `backup` that `message` names; raise UsageError if the key is wrong."""
+    try:
+        files = FileIndex(job.storage, backup).files(ALL_KEYS.ranges[0])
+        named = [file for file in files if file.name in message]
+    except CorruptionError:
+        return [META_NAME]
+    backup_dir = open_backup(job.storage, backup.name)
+    check_key(backup_dir.where, backup_dir.open_file, named, job.request.cipher)
+    return [file.name for file in named]

@@ -23,6 +23,7 @@ from bkctl.backup.incremental.base_selection import (
     find_base,
     find_base_of_window,
     find_unfinished,
+    key_warnings_of_full,
     with_reached,
 )
 from bkctl.backup.job import Claimed, Job
@@ -87,6 +88,9 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 SUFFIX = "-partial"
 """The name suffix of a backup from which keys are missing because of corruption."""
 
+# A scheduled job may start early by this fraction of its time range. For a day, that is 72 minutes,
+# which includes the change to daylight saving time.
+_SLACK_DIVISOR = 20
 _CLOCK_IS_BEHIND = (
     "the store has writes that are later than this machine's current time, so one of the clocks "
     "is wrong; GC may have removed versions that the backup needs, so it has no recovery point. "
@@ -344,7 +348,15 @@ def build_backup_identity(
     key_check = request.cipher.check_value if request.cipher else ""
     tables = join_rules(request.filter_rules)
     return BackupIdentity(
-        store_id, cluster_id, scope.window, scope.mode, cf, scope.api_version, key_check, tables
+        store_id,
+        cluster_id,
+        scope.window,
+        scope.mode,
+        cf,
+        scope.api_version,
+        key_check,
+        tables,
+        request.asks_for_plaintext,
     )
 
 
@@ -364,7 +376,7 @@ def find_start(
 
     def find(kept: str = "") -> BaseBackup:
         if not request.incremental:
-            return _find_base_at_start_ts(request, scope.start_ts, subject, storage, notify, kept)
+            return _find_base_at_start_ts(request, scope, subject, storage, notify, kept)
         empty = None
         if scope.has_plain_keys:
             empty = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
@@ -385,18 +397,17 @@ def find_start(
 
 def _find_base_at_start_ts(
     request: BackupRequest,
-    start_ts: int,
+    scope: Scope,
     subject: BackupIdentity,
     storage: Storage,
     notify: Callable[[str], None],
     kept: str,
 ) -> BaseBackup:
     """Return the backup that ends at an explicit `--start-ts`; warn if there is none."""
-    if not start_ts:
-        return BaseBackup(0, "", "")
-    base = find_base_of_window(
-        storage, subject, start_ts, by_clock=request.start_by_clock, kept=kept
-    )
+    if not (start_ts := scope.start_ts):
+        return BaseBackup(0, "", "", warnings=key_warnings_of_full(storage, subject))
+    slack = (scope.end_ts - start_ts) // _SLACK_DIVISOR if request.start_by_clock else None
+    base = find_base_of_window(storage, subject, start_ts, slack, kept)
     if base.start_ts and not base.name:
         notify(
             f"no complete backup of this data ends at --start-ts {start_ts} "

@@ -30,6 +30,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
 
     - `name`: None to name the backup after its end timestamp and kind.
     - `cipher`: encrypts the files.
+    - `asks_for_plaintext`: the user has turned encryption off, and has not merely omitted the key.
     - `schemas`: whether to write table schemas for br. None writes them if there are any, and
       True requires them.
     - `rate_limit`: limits writes to the storage, in bytes per second across all workers.
@@ -59,6 +60,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
     name: str | None = None
     sst: SstFormat = field(default_factory=SstFormat)
     cipher: Cipher | None = None
+    asks_for_plaintext: bool = False
     schemas: bool | None = None
     rate_limit: int | None = None
     wait_lock: float = 0.0

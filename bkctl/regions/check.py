@@ -15,7 +15,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError
 from bkctl.regions.local_state import PeerState, parse_region_record, parse_region_state_key
 from bkctl.regions.plan import BackupRange
-from bkctl.regions.region import Region
+from bkctl.regions.region import NO_EPOCH, Region
 
 REGION_NOT_FOUND, EPOCH_NOT_MATCH, NOT_LEADER = "region_not_found", "epoch_not_match", "not_leader"
 
@@ -82,7 +82,7 @@ def find_contradiction(
     advice = "fetch the Region map again from PD"
     if state is PeerState.TOMBSTONE:
         return REGION_NOT_FOUND, f"this store has removed its replica of the Region; {advice}"
-    if own.epoch.version != expected.epoch.version:
+    if expected.epoch != NO_EPOCH and own.epoch.version != expected.epoch.version:
         return EPOCH_NOT_MATCH, (
             f"the Region map has epoch {expected.epoch}, but this store has epoch {own.epoch}; "
             f"{advice}"

@@ -7,8 +7,8 @@
     peer     id · store_id · role_name or role (number) · is_witness
 
 Lines before and after the JSON are ignored, such as a prompt, log lines or the headers of `curl
--i`. The output of `tikv-ctl raft region`, which has other field names, is accepted too. The ID,
-both keys and the epoch are required. PD prints a leader without IDs if the leader is unknown. A map
+-i`. The output of `tikv-ctl raft region`, which has other field names, is accepted too. The ID
+and both keys are required. PD prints a leader without IDs if the leader is unknown. A map
 is parsed Region by Region, because a million Regions are about 500 MB of text.
 """
 
@@ -26,7 +26,7 @@ from bkctl.errors import RegionMapError
 from bkctl.process.files.small import read_pieces
 from bkctl.regions.collector import collector_paused
 from bkctl.regions.json_stream import JsonStream
-from bkctl.regions.region import ROLES, Peer, Peers, Region, RegionEpoch
+from bkctl.regions.region import NO_EPOCH, ROLES, Peer, Peers, Region, RegionEpoch
 
 # A Region takes about 500 bytes, or three times that if the JSON is indented.
 _MAX_BYTES = 1 << 32
@@ -212,7 +212,7 @@ class _RegionEntry(msgspec.Struct, gc=False):
     id: _Id
     start_key: str
     end_key: str
-    epoch: _Epoch
+    epoch: _Epoch | None = None
     peers: list[_Peer] | None = None
     leader: _Leader | None = None
     approximate_size: _Count | None = None
@@ -305,7 +305,9 @@ class RegionReader:
         self._last_key = key
         return key
 
-    def _epoch(self, entry: _Epoch) -> RegionEpoch:
+    def _epoch(self, entry: _Epoch | None) -> RegionEpoch:
+        if entry is None:
+            return NO_EPOCH
         pair = entry.conf_ver, entry.version
         epoch = self._epochs.get(pair)
         if epoch is None:

@@ -100,6 +100,10 @@ class RegionEpoch(msgspec.Struct, frozen=True, gc=False):
         return f"version {self.version}, conf_ver {self.conf_ver}"
 
 
+NO_EPOCH = RegionEpoch(0, 0)
+"""The epoch of a Region in a hand-written map. TiKV's versions start at 1."""
+
+
 class Region(msgspec.Struct, frozen=True, gc=False):
     """A Region as listed in a Region map.
 

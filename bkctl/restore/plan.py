@@ -20,6 +20,7 @@ from bkctl.repository.catalog.chain_coverage import ChainHole
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
+from bkctl.repository.catalog.restore_checks import gap_refusal, partial_refusal
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_damage import ChainDamage, chain_damage, keys_to_take
@@ -157,11 +158,8 @@ def make_restore_plan(
     catalog = read_catalog(storage)
     name, at, store_id = request.backup.name, request.backup.at, request.backup.store_id
     chain = catalog.resolve(name, at, store_id=store_id)
-    if chain[0].facts.is_partial and not request.partial:
-        raise UsageError(
-            f"{storage.url}: backup {chain[0].name} is partial: its store was corrupt, so keys "
-            "are missing (bkctl show lists them). Add --partial to restore the remaining keys"
-        )
+    if (refusal := partial_refusal(chain)) and not request.partial:
+        raise UsageError(f"{storage.url}: {refusal}. Add --partial to restore the remaining keys")
     loaded, findings = load_checked_chain(storage, chain, verify=request.fetching.verify)
     loaded.check_key(request.backup.cipher)
     coverage = loaded.coverage
@@ -181,9 +179,9 @@ def make_restore_plan(
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         raise UsageError(
-            f"{storage.url}: cannot restore backup {chain[-1].name} completely: {holes[0]}"
-            + (f" (and {len(holes) - 1} more)" if len(holes) > 1 else "")
-            + (". Restore an earlier backup, or add --allow-gaps to restore without those keys")
+            f"{storage.url}: cannot restore backup {chain[-1].name} completely: "
+            f"{gap_refusal(holes)}. Restore an earlier backup, or add --allow-gaps to restore "
+            "without those keys"
         )
     copies: Sequence[Mapping[str, Replacement | None]] = [{}] * len(loaded.backups)
     schemas = loaded

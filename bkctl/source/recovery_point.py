@@ -33,7 +33,7 @@ from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
-from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
+from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME, RecoveryPoints
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.source.plan.settled_regions import running_quorums, settled_regions
 from bkctl.store.datadir.last_write import state_of_files
@@ -148,7 +148,8 @@ def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
     if scope.has_plain_keys:
         return end_ts  # unversioned data is as of the time of reading, whatever `end_ts` is
     if is_clock_behind(job, newest_commit_ts):
-        return 1  # `end_ts` may be far older than it seems, and GC may have removed its versions
+        # `end_ts` may be far older than it seems, and GC may have removed its versions.
+        return UNKNOWN_TIME
     snapshot_ts = compose(int(job.start_time * 1000))
     active_ts = min(
         (last_active_ts(source, job.start_time) for source in job.stores.sources),
@@ -168,7 +169,7 @@ def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
     if end_ts <= min(active_ts - IN_FLIGHT, max(confirmed_ts, trusted_clock_ts)):
         return end_ts
     reached_ts = max(min(active_ts - IN_FLIGHT, confirmed_ts), _inherited_ts(job))
-    return max(1, min(end_ts, reached_ts))
+    return max(UNKNOWN_TIME, min(end_ts, reached_ts))
 
 
 def _inherited_ts(job: Reading) -> int:

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import Struct
 
-from bkctl.errors import StorageError
+from bkctl.errors import CorruptionError, StorageError
 from bkctl.process.shortage import NoThreadError
 from bkctl.process.threads import Threads
 
@@ -74,6 +74,17 @@ class DeniedError(UnavailableError):
     """
 
     modified = 0.0
+
+
+class UnreadableFileError(DeniedError):
+    """Raised if the disk or the file system fails each time that a file is read.
+
+    Checks record such a data file as corrupt. Such metadata makes its backup unreadable instead, so
+    that `prune` keeps whatever the backup may depend on.
+    """
+
+    kind = CorruptionError.kind
+    FINDING = "cannot be read, because the disk or the file system fails"
 
 
 class NoSpaceError(UnavailableError):

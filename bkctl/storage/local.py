@@ -34,6 +34,7 @@ from bkctl.storage.base import (
     RandomReader,
     Storage,
     UnavailableError,
+    UnreadableFileError,
     already_exists,
     changed,
     check_name,
@@ -66,6 +67,11 @@ _NO_HARD_LINKS = frozenset(
 
 # The locks, records of checks, pins and tags. They hold no user data, and all runs must read them.
 _SHARED_NAME = re.compile(r"bkctl\.lock|\.bkctl-(locks|checks)(/.*)?|[^/]+/tags\.json")
+
+# ext4 and XFS report a wrong checksum and a corrupt structure with the last two.
+_DISK_ERRNOS = frozenset({errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)})
+_OPENING, _READING = "cannot be opened", "cannot be read"
+_READ_TRIES = 3
 
 _DAY = 86400.0
 _TRIES = 10
@@ -158,7 +164,7 @@ class LocalStorage(Storage):
     def open(self, name: str) -> LocalReader:
         check_name(name)
         *folder, leaf = name.split("/")
-        with self._reporting("cannot be opened", name):
+        with self._reporting(_OPENING, name):
             try:
                 with self._folder(folder) as parent:
                     fd = os.open(leaf, OPEN_FILE, dir_fd=parent)
@@ -423,11 +429,11 @@ class LocalReader(RandomReader):
         length = self._available(offset, length)
         pieces = []
         try:
-            while length and (piece := os.pread(self._fd, length, offset)):
+            while length and (piece := _pread(self._fd, length, offset)):
                 pieces.append(piece)
                 offset, length = offset + len(piece), length - len(piece)
         except OSError as e:
-            raise os_failure(self._url, self._name, "cannot be read", e) from e
+            raise os_failure(self._url, self._name, _READING, e) from e
         return b"".join(pieces) if len(pieces) != 1 else pieces[0]
 
     def close(self) -> None:
@@ -437,6 +443,17 @@ class LocalReader(RandomReader):
             os.close(fd)
 
 
+def _pread(fd: int, length: int, offset: int) -> bytes:
+    """Read from a file, and try again after a disk error, which a network file system can fake."""
+    for _ in range(_READ_TRIES - 1):
+        try:
+            return os.pread(fd, length, offset)
+        except OSError as e:
+            if e.errno not in _DISK_ERRNOS:
+                raise
+    return os.pread(fd, length, offset)
+
+
 def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     """Convert an OSError into a StorageError that names the object, the cause and a remedy."""
     code = error.errno or 0
@@ -444,6 +461,8 @@ def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     storage_error = failure(url, name, f"{what} ({os.strerror(code) if code else error})", check)
     if code in (errno.ENOSPC, errno.EDQUOT):
         return NoSpaceError(str(storage_error))
+    if code in _DISK_ERRNOS and what in (_OPENING, _READING):
+        return UnreadableFileError(str(storage_error))
     if code in DENIED_ERRNOS:
         return DeniedError(str(storage_error))
     if code in SHORTAGE_ERRNOS:

@@ -19,6 +19,9 @@ def record_backup(records: CheckRecords, backup: BackupSummary, found: Verificat
 
     The summary `backup` must have been read before the verification started.
     """
+    if found.is_removed:
+        return
+    records.update(backup.subject, (), former=backup.former_subjects)
     record_files(records, backup.subject, backup.findings, found)
     if found.damages or found.errors:
         return
@@ -70,6 +73,5 @@ def _record_count(
     records: CheckRecords, backup: BackupSummary, kind: FindingKind, count: int, message: str
 ) -> None:
     before = [each for each in backup.findings if each.kind is kind]
-    records.update(
-        backup.subject, [OpenFinding(kind, message, time.time())] if count else [], before
-    )
+    found = [OpenFinding(kind, message, time.time())] if count else []
+    records.update(backup.subject, found, before, backup.former_subjects)

@@ -54,6 +54,7 @@ class Verification(Struct, frozen=True):
     - `log_range`: the times that a br log backup covers.
     - `read_on`: where the files were read, if hosts were available for that.
     - `corrupt`: the findings to record, which are the `damages` in the backup's own files.
+    - `is_removed`: the backup was deleted before its verification ended.
     """
 
     name: str
@@ -78,10 +79,13 @@ class Verification(Struct, frozen=True):
     log_comparisons: tuple[LogComparison, ...] = ()
     read_on: ReadPlace | None = None
     corrupt: tuple[OpenFinding, ...] = ()
+    is_removed: bool = False
 
     @property
     def status(self) -> str:
-        """The outcome: `damaged`, `differs`, `inconsistent` (rows), `failed` or `ok`."""
+        """The outcome: `damaged`, `differs`, `inconsistent`, `failed`, `removed` or `ok`."""
+        if self.is_removed:
+            return "removed"
         if self.damages:
             return "damaged"
         if self.differences is not None and self.differences.total:
@@ -104,7 +108,7 @@ class Verification(Struct, frozen=True):
             unusable = f"its base backup {base.name} is not usable: "
             if base.corrupt and not any(each.what.startswith(unusable) for each in damages):
                 damages.append(Finding(META_NAME, None, unusable + base.corrupt[0].message))
-            elif base.errors:
+            elif base.errors or base.is_removed:
                 errors.append(f"its base backup {base.name} could not be verified")
         return replace(self, damages=tuple(damages), errors=tuple(errors))
 
@@ -144,3 +148,8 @@ class Verification(Struct, frozen=True):
 def failed_verification(name: str, level: Level, error: BkctlError) -> Verification:
     """Return the result for a backup whose verification failed with `error`."""
     return Verification(name, level, 0, 0, (), (str(error),), 0.0)
+
+
+def removed_verification(name: str, level: Level) -> Verification:
+    """Return the result for a backup that was deleted while it was being verified."""
+    return Verification(name, level, 0, 0, (), (), 0.0, is_removed=True)

@@ -7,7 +7,8 @@ cannot be completed (the storage fails, a worker dies) is an error and never cou
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
+from functools import cached_property
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
@@ -22,7 +23,6 @@ from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
-from bkctl.repository.catalog.chain_coverage import ChainSoFar
 from bkctl.repository.catalog.checks import (
     NOT_RECORDED,
     CheckRecords,
@@ -38,10 +38,10 @@ from bkctl.repository.catalog.listing import (
     read_catalog,
     root_name,
 )
-from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data
+from bkctl.repository.catalog.summary import BackupState
 from bkctl.source.model.replica_check import ReplicaCheck
+from bkctl.storage.base import UnreadableFileError
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.verify.against.chain_plan import ComparedChain, read_chain
 from bkctl.verify.against.comparison_plan import (
@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 _SHOWN_FILES = 5
+_FOUND_BY_HASHING = (WRONG_HASH, UnreadableFileError.FINDING)
 
 
 class Verifier:
@@ -92,10 +93,6 @@ class Verifier:
         """
         self._cipher, self._log_keys, self._work_dir = cipher, log_keys, work_dir
         self._allow_gaps, self._subset, self._notify = allow_gaps, subset, notify
-        self._catalog: Catalog | None = None
-        self._so_far: dict[str, ChainSoFar] = {}
-        # Base backups whose files have already been counted.
-        self._counted: dict[str, BackupSummary] = {}
         self._spec = storage
         self._level = level
         self._storage = open_storage(storage)
@@ -116,11 +113,19 @@ class Verifier:
             self.workers.pool.terminate()
         self._storage.close()
 
-    @property
+    @cached_property
     def catalog(self) -> Catalog:
         """The repository's backups and findings, as they were before the first verification."""
-        self._catalog = self._catalog or read_catalog(self._storage)
-        return self._catalog
+        return read_catalog(self._storage)
+
+    @cached_property
+    def _checks(self) -> RestoreChecks:
+        return RestoreChecks(self._storage, self.catalog)
+
+    def was_removed(self, name: str) -> bool:
+        """Return whether a backup was published when this run began, and has been deleted since."""
+        was_there = any(e.name == name and e.is_complete for e in self.catalog.backups)
+        return was_there and not open_backup(self._storage, name).is_complete()
 
     def newest(self, store_id: int | None = None, *, of_each_chain: bool = False) -> list[str]:
         """Return the names of the newest backups, starting with the choice of `restore latest`.
@@ -267,6 +272,8 @@ class Verifier:
         damages = [*description.findings, *(f for result in results for f in result.findings)]
         missing, holes, uncovered = self._check_chain(name)
         damages += missing
+        if not (missing or holes or uncovered):
+            notices += tuple(filter(None, [missing_data(self.catalog.chains.look_up(name))]))
         if not self._allow_gaps:
             damages += (Finding(REPORT_NAME, None, hole) for hole in holes)
         damaged_files = {damage.file for damage in damages}
@@ -325,8 +332,8 @@ class Verifier:
     def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
         """Check that the backups on which an incremental backup builds exist and cover its keys.
 
-        Return (missing or corrupt base backups, messages about gaps in the chain, keys that no
-        backup of the chain covered).
+        Return (missing, corrupt or unfit base backups, messages about gaps in the chain, keys that
+        no backup of the chain covered).
 
         A missing base is not reported if the backup was taken with explicit timestamps and names no
         base. Nor is it reported if the storage URL points directly at a single br backup.
@@ -340,34 +347,20 @@ class Verifier:
             is_alone = isinstance(open_backup(self._storage, name), RootBackupDir)
             needs_base = backup.facts.base or (backup.facts.br_tables and not is_alone)
             return [Finding(META_NAME, None, why)] if needs_base else [], (), NO_KEYS
-        missing = list(self._missing(chain[:-1]))
+        checked = self._checks.with_files(chain[:-1]).chains
+        findings = [
+            Finding(META_NAME, None, f"its base backup {each.name} is not usable: {each.remark}")
+            for each in (checked.look_up(base.name) for base in chain[:-1])
+            if not each.is_complete
+        ]
+        if problem := chains.base_problem(backup):
+            findings.append(Finding(META_NAME, None, problem))
         try:
-            coverage = self._coverage(chain)
+            coverage = self._checks.coverage(chain)
         except (CorruptionError, UsageError):
-            return missing, (), NO_KEYS  # another backup of the chain is corrupt
+            return findings, (), NO_KEYS  # another backup of the chain is corrupt
         excluded = NO_KEYS if coverage.last is None else coverage.last.excluded
-        return missing, tuple(map(str, coverage.holes)), coverage.uncovered - excluded
-
-    def _missing(self, below: Sequence[BackupSummary]) -> Iterator[Finding]:
-        """Yield a finding for each of these base backups that is corrupt or has missing files."""
-        new = [each for each in below if each.name not in self._counted]
-        incomplete = find_backups_with_missing_files(
-            self._storage, [each for each in new if each.is_complete]
-        )
-        self._counted |= {each.name: incomplete.get(each.name, each) for each in new}
-        for each in below:
-            if not (found := self._counted[each.name]).is_complete:
-                yield Finding(
-                    META_NAME, None, f"its base backup {found.name} is not usable: {found.remark}"
-                )
-
-    def _coverage(self, chain: Sequence[BackupSummary]) -> ChainSoFar:
-        """Return the key ranges that a backup chain covers, reusing cached results."""
-        known = sum(each.name in self._so_far for each in chain)
-        so_far = self._so_far[chain[known - 1].name] if known else ChainSoFar()
-        for link in load_chain(self._storage, chain[known:]).links:
-            so_far = self._so_far[link.name] = so_far.with_link(link)
-        return so_far
+        return findings, tuple(map(str, coverage.holes)), coverage.uncovered - excluded
 
     def _check_jobs(self, name: str, meta: BackupMeta, level: Level) -> list[CheckJob]:
         if level is Level.SIZE:
@@ -411,8 +404,8 @@ class Verifier:
 def _to_record(findings: Sequence[Finding], level: Level) -> dict[str, OpenFinding]:
     """Return one finding for each corrupt file that a verification at `level` has found."""
     by_file: dict[str, OpenFinding] = {}
-    for each in sorted(findings, key=lambda each: each.what != WRONG_HASH):
-        lowest = Level.SHA256 if level is Level.DEEP and each.what == WRONG_HASH else level
+    for each in sorted(findings, key=lambda each: each.what not in _FOUND_BY_HASHING):
+        lowest = Level.SHA256 if level is Level.DEEP and each.what in _FOUND_BY_HASHING else level
         # The description of an invalid record can quote a key, even of an encrypted backup.
         message = f"{each.file}: has invalid records" if lowest is Level.DEEP else str(each)
         found = OpenFinding(FindingKind.FILES, message, time.time(), each.file, lowest.value)

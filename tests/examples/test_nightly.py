@@ -13,10 +13,12 @@ from typing import Any
 import pytest
 
 from bkctl.cli import app
+from bkctl.codec.tso import parse_timestamp
 from bkctl.commands.framework.config_file import load_config
 from bkctl.regions import pd
 from bkctl.ui.metrics.backup_metrics import FAMILIES
 from bkctl.ui.metrics.task_metrics import FINDINGS, TASK_FAMILIES
+from examples.tikv_store import TikvStore
 from tests.conftest import SampleStore
 from tests.support.console import NO_HOME
 from tests.support.fake_cluster.cluster import Cluster
@@ -80,6 +82,10 @@ def host(tmp_path: Path, sample_store: SampleStore) -> dict[str, str]:
     program = tmp_path / "bin" / "bkctl"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -m bkctl "$@"\n')
     program.chmod(0o755)
+    with TikvStore(sample_store.path) as store:
+        recently = parse_timestamp("-1h")  # A store without recent commits would be stale.
+        store.must_prewrite_put(b"recent", b"value", b"recent", recently)
+        store.must_commit(b"recent", recently, recently + 1)
     config = (NIGHTLY / "bkctl.toml").read_text()
     config = re.sub("^db = .*$", f'db = "{sample_store.path}"', config, flags=re.M)
     config = re.sub(

@@ -135,7 +135,6 @@ def test_dumped_keys_are_upper_case_hex() -> None:
         ({"end_key": "\ud800"}, "region 2: end_key"),
         ({"start_key": "75", "end_key": "74"}, "region 2: end_key"),
         ({"start_key": "75", "end_key": "75"}, "region 2: end_key"),
-        ({"epoch": None}, "region 2: epoch"),
         ({"epoch": []}, "region 2: epoch"),
         ({"epoch": {"conf_ver": 1}}, r"region 2: epoch\.version"),
         ({"epoch": {"version": 1}}, r"region 2: epoch\.conf_ver"),
@@ -160,7 +159,7 @@ def test_a_bad_field_is_named_with_its_region(changes: dict[str, object], field:
     assert str(caught.value).isprintable()
 
 
-@pytest.mark.parametrize("field", ["id", "start_key", "end_key", "epoch"])
+@pytest.mark.parametrize("field", ["id", "start_key", "end_key"])
 def test_missing_required_field_is_reported(field: str) -> None:
     entry = {name: value for name, value in MINIMAL.items() if name != field}
     with pytest.raises(RegionMapError, match=f"{field}: is missing"):

@@ -12,13 +12,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import time_machine
 
 from bkctl.codec.tso import compose
 from bkctl.storage import local
 from bkctl.storage.base import ChangedError
+from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
 from tests.support.backup_schedule import chain_shows, store_shows
 from tests.support.console import bkctl
+from tests.support.oracles import require_shared
 from tests.support.real_stores import real_backups
 from tests.system.test_year_of_cron import fill_disk
 from tests.tidb.made import MadeTidb
@@ -130,19 +133,108 @@ def test_only_a_check_that_reads_the_file_clears_a_finding(site):
     assert site.backup("next", 3, "--incremental").document["base"] == "incr"
 
 
-def test_a_wrong_key_or_a_read_error_is_no_finding(site, monkeypatch):
+def test_a_wrong_key_is_no_finding_but_fails_status(site):
     site.backup("secret", 3, *KEY, "11" * 16)
     assert site.run("verify", "--level", "deep", *KEY, "22" * 16).code == 2
-    read_at = local.LocalReader.read_at
-
-    def failing(reader, *args):
-        if reader._name.endswith(".sst"):
-            raise local.os_failure("", "", "cannot be read", OSError(errno.EIO, ""))
-        return read_at(reader, *args)
-
-    monkeypatch.setattr(local.LocalReader, "read_at", failing)
-    assert site.run("verify", "--all").code == 1
     assert not (site.repo / ".bkctl-checks").exists()
+    done = site.run("status", "--json", *KEY, "22" * 16)
+    assert (done.code, done.document["status"]) == (5, "wrong_key")
+    done = site.run("status", "--warnings-only")
+    assert (done.code, "a restore with these settings would fail" in done.stderr) == (0, True)
+
+
+@pytest.mark.parametrize("finder", ["verify", "restore", "copy", "merge"])
+def test_a_file_that_the_disk_cannot_read_is_a_finding(site, tmp_path, monkeypatch, finder):
+    pread, bad = os.pread, next(site.repo.glob("full/*.sst")).stat().st_ino
+
+    def failing(fd, *args):
+        if os.fstat(fd).st_ino == bad:
+            raise OSError(errno.EIO, "")
+        return pread(fd, *args)
+
+    monkeypatch.setattr(os, "pread", failing)
+    if finder == "copy":
+        done = bkctl("copy", site.repo, tmp_path / "copy")
+    else:
+        done = site.run(finder, *(("--to", tmp_path / "out") if finder == "restore" else ()))
+    assert (done.code, site.run("status").code) == (5, 5), done.stderr
+    site.run("prune", "--keep-last", 1)
+    assert "old" in site.names()
+
+
+def test_a_renamed_backup_keeps_its_finding(site):
+    site.flip("incr")
+    assert site.run("verify").code == 5
+    (site.repo / "incr").rename(site.repo / "renamed")
+    for _ in range(2):
+        assert (site.run("status").code, site.run("prune", "--keep-last", 1).code) == (5, 0)
+        assert "full" in site.names()
+    site.flip("renamed")
+    assert (site.run("verify").code, site.run("status").code) == (0, 0)
+
+
+def test_copy_reports_a_target_that_is_known_to_be_corrupt(site, tmp_path):
+    target = copy.copy(site)
+    target.repo = shutil.copytree(site.repo, tmp_path / "off-site")
+    target.flip("full")
+    assert target.run("verify").code == 5
+    site.backup("next", 3, "--incremental")
+    done = bkctl("copy", site.repo, target.repo)
+    assert (done.code, "the copy in the target is corrupt" in done.stdout + done.stderr) == (
+        5,
+        True,
+    )
+
+
+@pytest.mark.parametrize(("chosen", "code"), [("--all", 0), ("old", 1)])
+def test_a_backup_that_is_pruned_during_verify_is_not_corrupt(site, monkeypatch, chosen, code):
+    verify = Verifier.verify
+
+    def pruning(verifier, name, *args, **options):
+        assert verifier.catalog.backups
+        shutil.rmtree(site.repo / "old", ignore_errors=True)
+        return verify(verifier, name, *args, **options)
+
+    monkeypatch.setattr(Verifier, "verify", pruning)
+    done = site.run("verify", chosen)
+    assert (done.code, "another run has removed it" in done.stdout) == (code, True)
+    assert site.run("status").code == 0
+
+
+def test_a_changed_or_omitted_key_is_reported(site):
+    site.backup("one", 3, "--incremental", *KEY, "11" * 16)
+    rotated = site.backup("two", 2.5, f"--start-ts={site.ts(3)}", *KEY, "22" * 16)
+    assert (rotated.document["start_ts"], "key is not that of one" in rotated.stderr) == (0, True)
+    assert site.run("verify", "--all", *KEY, "22" * 16).code == 0
+    for age in 2, 1.5:
+        assert "not encrypted, unlike two" in site.backup(f"{age}", age, "--incremental").stderr
+    assert site.backup("plain", 1, "--incremental", "--crypter.method", "plaintext").stderr == ""
+
+
+def test_a_chain_with_two_keys_is_not_restorable(site, tmp_path):
+    site.backup("one", 3, *KEY, "11" * 16)
+    elsewhere = copy.copy(site)
+    elsewhere.repo = tmp_path / "elsewhere"
+    elsewhere.backup("two", 2, f"--start-ts={site.ts(3)}", *KEY, "22" * 16)
+    shutil.move(elsewhere.repo / "two", site.repo)
+    done = site.run("verify", "two", *KEY, "22" * 16)
+    assert (done.code, "its base backup one is encrypted with another key" in done.stdout) == (
+        5,
+        True,
+    )
+    assert [site.run("status", *KEY, key * 16).code for key in ("11", "22")] == [5, 5]
+
+
+@pytest.mark.parametrize(("early", "base"), [(5, "incr"), (3000, "incr"), (20_000, "full")])
+def test_a_relative_start_ts_may_be_slightly_before_the_base(site, early, base):
+    start = f"--start-ts=-{int(time.time() - site.now) + 4 * 86400 + early}s"
+    assert site.backup("next", 3, start).document["base"] == base
+
+
+def test_status_does_not_trust_a_backup_from_a_clock_that_is_ahead(site):
+    with time_machine.travel(site.now - 60 * 86400):
+        done = site.run("status", "--max-age", "26h", "--warnings-only")
+    assert (done.code, "ends in the future" in done.stderr) == (9, True)
 
 
 def test_a_read_only_repository_is_verified(site, monkeypatch):
@@ -221,6 +313,14 @@ def test_status_shows_times_sizes_checks_and_age(site, tmp_path):
     assert [site.run("status", "--max-age", age).code for age in ("5d", "3d")] == [0, 9]
     next(site.repo.glob("full/*.sst")).unlink()
     assert site.run("status").code == 5
+
+
+def test_status_reports_the_gap_for_which_a_restore_of_the_log_is_refused(tmp_path):
+    pitr = shutil.copytree(require_shared() / "pitr", tmp_path / "pitr")
+    source = "--storage", pitr / "full", "--log", pitr / "log"
+    done = bkctl("status", *source, "--json")
+    assert (done.code, done.document["log"]["status"]) == (5, "incomplete")
+    assert "ADD INDEX" in done.document["log"]["gaps"][0]
 
 
 def test_a_stopped_log_is_reported(site, monkeypatch):

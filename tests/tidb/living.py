@@ -40,6 +40,7 @@ class LivingTidb:
         self.is_fast_check_broken = False
         self.check_names: list[str] = []
         self.highest_id: int | None = None
+        self.orphans = 0
 
     def answer(self, statement: str) -> Rows:
         """Execute a SQL statement as TiDB would, and return its rows."""
@@ -60,6 +61,10 @@ class LivingTidb:
             return [(name,) for name in self.check_names]
         if statement.startswith("SELECT MAX("):
             return [(self.highest_id,)]
+        if statement == "SELECT CONNECTION_ID()":
+            return [(7,)]
+        if statement.startswith("SELECT LOW_PRIORITY COUNT(*)"):
+            return [(self.orphans,)]
         if statement.startswith("SELECT COUNT(*)"):
             return [(self._count(self.tables[names[0]]),)]
         self._change(statement, names)

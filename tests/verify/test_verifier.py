@@ -310,7 +310,7 @@ def test_a_shared_base_backup_is_read_once(
         read.extend(each.name for each in chain)
         return load_chain(storage, chain)
 
-    monkeypatch.setattr("bkctl.verify.verifier.load_chain", load_and_record)
+    monkeypatch.setattr("bkctl.repository.catalog.restore_checks.load_chain", load_and_record)
     with Verifier(parse_storage(str(tmp_path)), Level.SIZE, 1) as verifier:
         names = verifier.all_names()
         assert {verifier.verify(name, Quiet()).status for name in names} == {"ok"}

@@ -17,12 +17,12 @@ from msgspec import Struct, structs
 
 from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.missing_files import FileCheck
+from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.read.base_chain import BaseChain, load_base_chain
 from bkctl.source.model.base import BaseBackup
@@ -35,7 +35,8 @@ class BackupIdentity(Struct, frozen=True):
 
     An ID is 0 if it is unknown. `mode` is txn or raw, and `cf` is the column family of RawKV data.
     `key_check` identifies the encryption key. `tables` is the table filter, or empty without one.
-    These two and `api_version` must be the same throughout a backup chain.
+    These two and `api_version` must be the same throughout a backup chain. `is_plaintext_intended`
+    means that the user has turned encryption off, and has not merely omitted the key.
     """
 
     store_id: int
@@ -46,6 +47,7 @@ class BackupIdentity(Struct, frozen=True):
     api_version: int = API_V1
     key_check: str = ""
     tables: str = ""
+    is_plaintext_intended: bool = False
 
     @property
     def has_plain_keys(self) -> bool:
@@ -78,20 +80,61 @@ def find_base(
     if not (subject.store_id or subject.cluster_id):
         return BaseBackup(0, "", "a full backup, because the store has no store ID or cluster ID")
     catalog = _read_catalog(storage, kept)
-    related = [each for each in catalog.chains.oldest_first if not _is_unrelated(each, subject)]
+    warnings = *catalog.access_warnings, *_key_warnings(catalog, subject)
+    related = [each for each in catalog.chains.oldest_first if _is_related(catalog, each, subject)]
     published = [each for each in related if each.is_whole or each.damage]
     same_data = [each for each in published if _find_difference(each, subject) is None]
     if not same_data:
         base = _first_of_chain(storage, catalog, [e for e in related if e.is_whole], subject)
-        return _with_warnings(base, *catalog.access_warnings)
-    files = FileCheck(storage, catalog)
-    candidates, problem = _intact_candidates(files, same_data)
+        return _with_warnings(base, *warnings)
+    checks = RestoreChecks(storage, catalog)
+    candidates, problem = _intact_candidates(checks, same_data)
     for backup in candidates:
         _check_is_new(storage, backup, end_ts)
     base = BaseBackup(0, "", f"a full backup, because {problem}")
     if candidates:
-        base = _choose_base(files, subject, candidates, end_ts, full_every, nothing)
-    return _with_warnings(base, *catalog.access_warnings, *_damage_warning(problem, base))
+        base = _choose_base(checks, subject, candidates, end_ts, full_every, nothing)
+    return _with_warnings(base, *warnings, *_damage_warning(problem, base))
+
+
+def key_warnings_of_full(storage: Storage, subject: BackupIdentity) -> tuple[str, ...]:
+    """Return a warning if a full backup is not encrypted as the earlier backups of its data are."""
+    try:
+        return _key_warnings(_read_catalog(storage), subject)
+    except (StorageError, UsageError):
+        return ()  # A full backup needs no other backup, so it need not be able to list them.
+
+
+def _key_warnings(catalog: Catalog, subject: BackupIdentity) -> tuple[str, ...]:
+    """Return a warning if the key has changed since the newest backup, or is no longer set.
+
+    The second warning is repeated as long as an encrypted backup of this data exists.
+    """
+    same_data = sorted(
+        (
+            each
+            for each in catalog.backups
+            if each.is_complete
+            and each.facts.tables == subject.tables
+            and _find_difference(each, subject) is None
+        ),
+        key=lambda each: (each.facts.reach, each.created),
+    )
+    encrypted = [each for each in same_data if each.facts.key_check]
+    if not encrypted or subject.is_plaintext_intended:
+        return ()
+    if not subject.key_check:
+        return (
+            f"this backup is not encrypted, unlike {encrypted[-1].name}. Specify --crypter.method "
+            "and --crypter.key-file, or confirm it with --crypter.method plaintext",
+        )
+    if encrypted[-1].facts.key_check == subject.key_check:
+        return ()
+    return (
+        f"the encryption key is not that of {encrypted[-1].name}, so this backup does not build on "
+        "it. If the key was rotated, keep the earlier one as long as its backups; otherwise check "
+        "--crypter.key-file",
+    )
 
 
 def _with_warnings(base: BaseBackup, *warnings: str) -> BaseBackup:
@@ -105,32 +148,32 @@ def _damage_warning(problem: str, base: BaseBackup) -> tuple[str, ...]:
 
 
 def _intact_candidates(
-    files: FileCheck, backups: list[BackupSummary]
+    checks: RestoreChecks, backups: list[BackupSummary]
 ) -> tuple[list[BackupSummary], str]:
     """Return (the `backups` that are intact enough to be a base, a description of damage).
 
     The description concerns the newest backup's chain, and is "" if that chain is intact.
     """
-    catalog = files.catalog
+    catalog = checks.catalog
     # A backup with an explicit time range may never have had a base.
     linked = [each for each in backups if each.facts.base or not catalog.chains.is_orphan(each)]
     newest = catalog.chains.expected_of(linked or backups)
     chain = list(catalog.chains.ancestry(newest))
-    chains = files.checked(chain).chains
+    chains = checks.with_files(chain).chains
     if problem := chains.problem(newest):
         backups = [e for e in backups if e in chain or e.facts.end_ts == newest.facts.end_ts]
     return [each for each in backups if each.is_whole and not chains.problem(each)], problem
 
 
-def _load_intact(files: FileCheck, backup: BackupSummary) -> BaseChain:
+def _load_intact(checks: RestoreChecks, backup: BackupSummary) -> BaseChain:
     """Load the chain that ends with `backup`.
 
     Raise CorruptionError if the metadata or the storage's file listing shows damage.
     """
-    chains = files.checked(files.catalog.chains.ancestry(backup)).chains
+    chains = checks.with_files(checks.catalog.chains.ancestry(backup)).chains
     if problem := chains.problem(backup):
         raise CorruptionError(problem)
-    return load_base_chain(files.storage, chains.chain_of(backup))
+    return load_base_chain(checks.storage, chains.chain_of(backup))
 
 
 def _first_of_chain(
@@ -167,7 +210,7 @@ def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
 
 
 def _choose_base(
-    files: FileCheck,
+    checks: RestoreChecks,
     subject: BackupIdentity,
     candidates: list[BackupSummary],
     end_ts: int,
@@ -178,7 +221,7 @@ def _choose_base(
 
     If a full backup must be taken instead, the result has an empty name and gives the reason.
     """
-    storage, chains = files.storage, files.catalog.chains
+    storage, chains = checks.storage, checks.catalog.chains
     reason = f"the end timestamp of {candidates[-1].name} was in the future when it was taken"
     if candidates[-1].facts.end_ts == end_ts:
         reason = (
@@ -193,7 +236,7 @@ def _choose_base(
             reason = f"the last full backup, {root.name}, has reached the age of --full-every"
             break
         try:
-            loaded = _load_intact(files, found)
+            loaded = _load_intact(checks, found)
             contents = () if nothing is None else read_contents(storage, loaded, nothing)
         except CorruptionError as e:
             reason = damage = str(e)
@@ -277,57 +320,81 @@ def _usable_keys(chain: BaseChain, subject: BackupIdentity, end_ts: int) -> KeyS
 
 
 def find_base_of_window(
-    storage: Storage, subject: BackupIdentity, start_ts: int, *, by_clock: bool, kept: str = ""
+    storage: Storage, subject: BackupIdentity, start_ts: int, slack: int | None, kept: str = ""
 ) -> BaseBackup:
     """Find the base of an incremental backup whose start timestamp the user specified.
 
     The base is the backup that ends at `start_ts`. If there is no usable one, the result has an
     empty name.
 
-    `by_clock` means that the user specified a relative time, which rarely equals the end of a
-    backup. The newest backup that ends at or before `start_ts` is then used.
+    `slack` is None unless the user specified a relative time, which rarely equals the end of a
+    backup. The newest backup that ends at or before `start_ts` is then used, or a nearer one that
+    ends at most `slack` (a difference of TSOs) later, because a scheduled job can start early.
 
-    If that backup is damaged, the result starts earlier, so that the new backup can be restored.
+    If that backup is damaged or has another key, the result starts earlier, so that the new backup
+    can be restored.
     """
     catalog = _read_catalog(storage, kept)
-    ending = [
+    warnings = *catalog.access_warnings, *_key_warnings(catalog, subject)
+    same_data = [
         backup
         for backup in catalog.chains.oldest_first
         if (backup.is_whole or backup.damage)
         and backup.facts.tables == subject.tables
-        and backup.facts.key_check in ("", subject.key_check)  # It cannot be read with another key.
         and _find_difference(backup, subject) is None
         and (backup.facts.base or not catalog.chains.is_orphan(backup))
-        and (backup.facts.end_ts or 0) <= start_ts
     ]
+    end_ts = _nearest_end(same_data, start_ts, slack)
+    readable = [each for each in same_data if _fits_key(catalog, each, subject)]
     base, problem = BaseBackup(start_ts, "", ""), ""
-    if ending and (by_clock or ending[-1].facts.end_ts == start_ts):
-        wanted = ending if by_clock else [e for e in ending if e.facts.end_ts == start_ts]
-        files = FileCheck(storage, catalog)
-        candidates, problem = _intact_candidates(files, wanted)
-        for found in catalog.chains.newest_first(candidates.__contains__)[:1]:
+    if any(each.facts.end_ts == end_ts for each in readable):
+        first_ts = end_ts if slack is None else 0
+        ending = [each for each in readable if first_ts <= (each.facts.end_ts or 0) <= end_ts]
+        found, problem = _newest_intact(RestoreChecks(storage, catalog), ending, subject)
+        base = found or base
+    elif other := next((each for each in same_data if each.facts.end_ts == end_ts), None):
+        reason = f"a full backup, because the chain of {other.name} has another encryption key"
+        return _with_warnings(BaseBackup(0, "", reason), *(warnings or (f"this is {reason}",)))
+    if not (base.name or problem):
+        problem = _unreadable_base(catalog, start_ts, slack)
+    if problem and not base.name:
+        base = BaseBackup(0, "", f"a full backup, because {problem}")
+    return _with_warnings(base, *warnings, *_damage_warning(problem, base))
+
+
+def _nearest_end(backups: Sequence[BackupSummary], start_ts: int, slack: int | None) -> int:
+    """Return the end timestamp of the backup that a start timestamp means, or else that TSO."""
+    if slack is None:
+        return start_ts
+    ends = (each.facts.end_ts or 0 for each in backups)
+    near_enough = (ts for ts in ends if ts <= start_ts + slack)
+    return min(near_enough, key=lambda ts: (abs(ts - start_ts), ts), default=start_ts)
+
+
+def _newest_intact(
+    checks: RestoreChecks, backups: list[BackupSummary], subject: BackupIdentity
+) -> tuple[BaseBackup | None, str]:
+    """Return (the newest of `backups` that can be a base or None, a description of damage)."""
+    candidates, problem = _intact_candidates(checks, backups)
+    for found in checks.catalog.chains.newest_first(candidates.__contains__)[:1]:
+        try:
+            loaded = _load_intact(checks, found)
+        except CorruptionError as e:
+            return None, str(e)
+        if _usable_keys(loaded, subject, found.facts.end_ts or 0):
+            base = _create_base(found, loaded)
             # The digests of an unencrypted base cannot match those of an encrypted backup, and its
             # segments would bring their first keys into the new report.
             has_same_key = found.facts.key_check == subject.key_check
-            try:
-                loaded = _load_intact(files, found)
-                if _usable_keys(loaded, subject, found.facts.end_ts or 0):
-                    base = _create_base(found, loaded)
-                    base = base if has_same_key else structs.replace(base, sums=())
-            except CorruptionError as e:
-                problem = str(e)
-    if not (base.name or problem):
-        problem = _unreadable_base(catalog, start_ts, by_clock=by_clock)
-    if problem and not base.name:
-        base = BaseBackup(0, "", f"a full backup, because {problem}")
-    return _with_warnings(base, *catalog.access_warnings, *_damage_warning(problem, base))
+            return base if has_same_key else structs.replace(base, sums=()), problem
+    return None, problem
 
 
-def _unreadable_base(catalog: Catalog, start_ts: int, *, by_clock: bool) -> str:
+def _unreadable_base(catalog: Catalog, start_ts: int, slack: int | None) -> str:
     """Describe an unreadable backup that may be the base at `start_ts`, or return ""."""
     for backup in catalog.backups:
         end_ts = backup.facts.end_ts or start_ts
-        may_fit = end_ts <= start_ts if by_clock else end_ts == start_ts
+        may_fit = end_ts == start_ts if slack is None else end_ts <= start_ts + slack
         if backup.state is BackupState.UNREADABLE and may_fit:
             return catalog.chains.access_problem(backup)
     return ""
@@ -382,13 +449,16 @@ def _start_order(backup: BackupSummary) -> tuple[str, str]:
     return backup.claim.started_at if backup.claim else "", backup.name
 
 
-def _is_unrelated(backup: BackupSummary, subject: BackupIdentity) -> bool:
-    """Return whether `backup` cannot be the base of an incremental backup of `subject`.
-
-    This checks only whether `backup` has another table filter or encryption key.
-    """
+def _is_related(catalog: Catalog, backup: BackupSummary, subject: BackupIdentity) -> bool:
+    """Return whether `backup` has the table filter and the encryption key of `subject`."""
     facts = backup.facts
-    return facts.tables != subject.tables or facts.key_check != subject.key_check
+    has_same_settings = (facts.tables, facts.key_check) == (subject.tables, subject.key_check)
+    return has_same_settings and _fits_key(catalog, backup, subject)
+
+
+def _fits_key(catalog: Catalog, backup: BackupSummary, subject: BackupIdentity) -> bool:
+    """Return whether the key of `subject` decrypts `backup` and the files that it builds on."""
+    return {backup.facts.key_check, catalog.chains.key_of(backup)} <= {"", subject.key_check}
 
 
 def _describe_missing_kind(catalog: Catalog, subject: BackupIdentity) -> str:

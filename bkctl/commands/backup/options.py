@@ -300,6 +300,7 @@ class BackupOptions(OptionGroup, frozen=True):
             full_every=_seconds("--full-every", self.following.full_every),
             wait_lock=self.wait_lock or 0,
             cipher=self.encryption.cipher(),
+            asks_for_plaintext=self.encryption.crypter_method == "plaintext",
             read_all=self.following.read_all,
             schemas=self.schemas,
             tables=table_filter(self.tables),

@@ -6,21 +6,25 @@ import time
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from bkctl.commands.framework import declare as options
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.log_backup import LogUrl
+from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.parsing.sizes_durations import duration
-from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.command_reporting import record_result
+from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog.health import LogHealth
+    from collections.abc import Sequence
+
+    from bkctl.codec.cipher import Cipher
+    from bkctl.repository.catalog.health import ChainHealth, LogHealth
     from bkctl.storage.base import Storage
 
 HELP = """\
@@ -28,8 +32,9 @@ For the backups of each cluster, store, key range and table filter, status shows
 times, the age, the size of a restore, the last verification, open findings and the next step. With
 --log, it adds the times that a br log backup restores, and checks that the log still advances.
 
-It reads only metadata, listings and the recorded results of bkctl verify, and changes nothing. It
-detects missing and truncated files itself; other corruption shows only after a verification.
+It makes the checks that bkctl restore makes before it reads data, with the same encryption keys,
+and changes nothing. It detects missing and truncated files itself; other corruption shows only
+after a verification. The age is that of the recovery point, up to which a backup has all writes.
 
 \b
 Example:
@@ -38,11 +43,12 @@ Example:
 
 \b
 Exit codes: 0 the newest backups can be restored; 1 failure; 2 invalid option;
-5 the newest backup of a chain or the log is corrupt, or has an open finding;
-9 there is no backup, one is older than --max-age, or the log has stopped or
-continues no backup; 129/130/143 interrupted.
+5 the newest backup of a chain or the log is corrupt, is incomplete or has an
+open finding, or the key is wrong; 9 there is no backup, one is not known to be
+within --max-age, or the log has stopped or continues no backup;
+129/130/143 interrupted.
 """
-_EXIT_CODES = {"damaged": 5, "inconsistent": 5, "stale": 9}
+_EXIT_CODES = {"damaged": 5, "wrong_key": 5, "incomplete": 5, "inconsistent": 5, "stale": 9}
 
 MaxAge = Annotated[
     str | None,
@@ -57,21 +63,25 @@ MaxAge = Annotated[
 def status(
     *,
     backups: Backups,
-    log_url: LogUrl = None,
+    log_backup: LogOptions,
     max_age: MaxAge = None,
     encryption: Encryption,
     output: Output,
 ) -> None:
     """Run `bkctl status`: print a repository's health, and exit with the code of its verdict."""
-    from bkctl.repository.catalog.health import assess_chains
+    from bkctl.repository.catalog.health import StatusRequest, assess_chains
     from bkctl.repository.catalog.listing import read_catalog
     from bkctl.ui.reports import statuses
 
     limit = None if max_age is None else duration("--max-age", max_age)
-    with backups.open(encryption.optional_cipher()) as storage:
+    cipher, log_health = encryption.optional_cipher(), None
+    with backups.open(cipher) as storage:
         catalog, now = read_catalog(storage), time.time()
-        chains = assess_chains(storage, catalog, now, limit, backups.store_id)
-        log_health = None if log_url is None else _assess_log(storage, log_url)
+        chains = assess_chains(
+            storage, catalog, StatusRequest(now, limit, backups.store_id, cipher)
+        )
+        if log_backup.log_url is not None:
+            log_health = _assess_log(storage, log_backup, chains, backups, cipher)
     arguments = (
         *arguments_for(Backups, backups.values() | {"storage": None}),
         *arguments_for(Encryption, encryption.values()),
@@ -98,16 +108,32 @@ def status(
         raise typer.Exit(code)
 
 
-def _assess_log(repository: Storage, url: str) -> LogHealth:
+def _assess_log(
+    repository: Storage,
+    options: LogOptions,
+    chains: Sequence[ChainHealth],
+    backups: Backups,
+    cipher: Cipher | None,
+) -> LogHealth:
+    """Return the health of a log backup, with the gaps that a restore of its end would refuse."""
     from bkctl.pitr.log.backup import open_log
-    from bkctl.repository.catalog.checks import CheckRecords, log_subject
+    from bkctl.pitr.replay.backup import find_recorded_gaps
+    from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, log_subject
     from bkctl.repository.catalog.health import LogHealth, last_pass
+    from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
 
-    with open_storage(parse_storage_option(url)) as storage:
-        found, records = open_log(storage), CheckRecords(repository)
+    with open_storage(options.spec()) as storage:
+        found, records = open_log(storage, options.keys()), CheckRecords(repository)
         subject = log_subject(found.cluster_id, found.task_start_ts)
-        verified = last_pass(records, subject, "log")
-        return LogHealth(
-            storage.url, found.cluster_id, found.range, verified, records.findings(subject)
-        )
+        verified, findings = last_pass(records, subject, "log"), records.findings(subject)
+        health = LogHealth(storage.url, found.cluster_id, found.range, verified, findings)
+        if not any(each.times_with(health) for each in chains):
+            return health
+        latest = BackupChoice(backups.spec(cipher), store_id=backups.store_id, cipher=cipher)
+        try:
+            return replace(health, gaps=tuple(e.reason for e in find_recorded_gaps(latest, found)))
+        except DamagedBackupError as e:
+            return replace(health, findings=(OpenFinding(FindingKind.FILES, str(e)),))
+        except UsageError as e:
+            return replace(health, obstacle=str(e))

@@ -64,8 +64,10 @@ backup, prune and status.
                 counters; an incremental backup with its chain
 
 With --against, the backup is also compared with a store as of the backup's timestamps. Add
---region-map to also detect keys in ranges for which the backup has no file. Without their
-encryption key, encrypted files cannot be checked and are reported as corrupt.
+--region-map to also detect keys in ranges for which the backup has no file.
+
+Hashes need no encryption key. The key must fit the named backups and the newest chain; other
+backups that it does not fit, as after a key rotation, are checked by their hashes.
 
 An incremental backup is compared together with its base backups: the chain's data at its end
 against the store's data at that time. Each differing key is reported with its cause, if that can be
@@ -208,14 +210,18 @@ class _Run:
         """
         chains, known = verifier.catalog.chains, {e.name: e for e in verifier.catalog.backups}
         wanted, hosts = set(names), verifier.workers.hosts
+        keyed = _needing_key(verifier, names, newest, self._options)
 
         def verified(name: str, bases: list[str] | None = None) -> dict[str, object]:
             if name not in self._done:
                 is_named = name in wanted
                 check = partial(
-                    verifier.verify, against=against if is_named else None, needs_key=is_named
+                    verifier.verify, against=against if is_named else None, needs_key=name in keyed
                 )
-                found = self._attempt(name, check, is_alone=is_alone and is_named)
+                found = self._attempt(verifier, name, check, is_alone=is_alone and is_named)
+                if found.is_removed:
+                    self._done[name] = found, self._report(found)
+                    return self._done[name][1]
                 with nullcontext() if hosts is None else hosts.place_set_aside():
                     for base in bases or ():
                         verified(base)
@@ -287,22 +293,34 @@ class _Run:
             return found if compare is None else compare(found, spec_within(spec, name))
 
         for name in names:
-            found = self._attempt(name, check, is_alone=is_alone)
+            found = self._attempt(verifier, name, check, is_alone=is_alone)
             verifier.record(found, spec_within(spec, name))
             self.add(_with_place(self._with_tables(found, spec), verifier.workers.hosts))
 
     def _attempt(
-        self, name: str, check: Callable[[str, Listener], Verification], *, is_alone: bool
+        self,
+        verifier: Verifier,
+        name: str,
+        check: Callable[[str, Listener], Verification],
+        *,
+        is_alone: bool,
     ) -> Verification:
-        from bkctl.verify.result import failed_verification
+        """Return the result of `check`, unless a failure comes from a concurrent deletion."""
+        from bkctl.verify.result import failed_verification, removed_verification
 
+        level = self._options.level
         try:
             with naming_region_map(self._stores.region_map):
-                return check(name, self._listener())
+                found = check(name, self._listener())
+        except CancelledError:
+            raise
         except BkctlError as e:
-            if is_alone or isinstance(e, CancelledError):
+            if is_alone and not verifier.was_removed(name):
                 raise
-            return failed_verification(name, self._options.level, e)
+            found = failed_verification(name, level, e)
+        if (found.damages or found.errors) and verifier.was_removed(name):
+            return removed_verification(name, level)
+        return found
 
     def comparer(
         self,
@@ -345,7 +363,7 @@ class _Run:
         _record_outcome(self._found, document, name)
         if self._options.output.json:
             print_json(document)
-        if code := _exit_code(self._found):
+        if code := _exit_code(self._found, every=self._options.every):
             raise typer.Exit(code)
 
     def _listener(self) -> Listener:
@@ -410,6 +428,22 @@ def _chosen(
     return list(dict.fromkeys(newest[0] if each == LATEST else each for each in chosen)), newest
 
 
+def _needing_key(
+    verifier: Verifier, names: list[str], newest: list[str], options: VerifyOptions
+) -> set[str]:
+    """Return the backups that the key must decrypt; others fall back to a check of their hashes.
+
+    These are the backups that were asked for by name, and the chain that `restore latest` reads.
+    """
+    chains, known = verifier.catalog.chains, {e.name: e for e in verifier.catalog.backups}
+    if options.every:
+        newest = verifier.newest(options.backups.store_id)
+    chain = [each.name for name in newest[:1] for each in chains.ancestry(known.get(name))]
+    if newest and newest[0] in known and chains.base_problem(known[newest[0]]):
+        chain = newest[:1]  # The verification reports a base that has another key.
+    return {*chain, *(() if options.every else names)}
+
+
 def _targets(
     ctx: typer.Context, backups: Backups, log_backup: LogOptions, *, asks_for_backups: bool
 ) -> tuple[bool, bool]:
@@ -435,7 +469,7 @@ def _record_outcome(found: list[Verification], document: object, name: str) -> N
         log.detail(
             "verified",
             f"{each.name}: {each.status}",
-            "info" if each.status == "ok" else "error",
+            "info" if each.status in ("ok", "removed") else "error",
             **fields,
             damages=len(each.damages),
             bytes_read=each.checked_bytes,
@@ -468,8 +502,9 @@ def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
     return subset
 
 
-def _exit_code(found: list[Verification]) -> int:
+def _exit_code(found: list[Verification], *, every: bool) -> int:
+    """Return the exit code. With --all (`every`), a backup that no longer exists is not missed."""
     states = {verification.status for verification in found}
     if states & {"damaged", "inconsistent", "differs"}:
         return 5
-    return 1 if "failed" in states else 0
+    return 1 if "failed" in states or ("removed" in states and not every) else 0

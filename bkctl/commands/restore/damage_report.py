@@ -42,13 +42,18 @@ def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
             "use another backup for them"
         )
         log.warning("gaps", message, gaps=len(uncovered.ranges))
-    warn_of_filter(request, plan)
+    warn_of_scope(request, plan)
 
 
-def warn_of_filter(request: RestoreRequest, plan: RestorePlan) -> None:
-    """Warn that the backup has only some tables, unless the restore selects tables itself."""
+def warn_of_scope(request: RestoreRequest, plan: RestorePlan) -> None:
+    """Warn if the backup may lack writes, or has only some tables and the restore selects none."""
+    from bkctl.repository.catalog.restore_checks import missing_data
+
+    newest = plan.chain[-1]
+    if (missing := missing_data(newest)) and not (plan.holes or plan.uncovered):
+        message = f"{missing}; use another backup if you have one"
+        log.warning("incomplete", message, name=newest.name)
     if request.tables is None and plan.loaded.coverage.excluded & plan.requested:
-        newest = plan.chain[-1]
         log.warning(
             "limited",
             f"backup {newest.name} has only {newest.facts.scope.describe()}; restore other tables "

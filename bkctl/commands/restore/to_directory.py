@@ -121,12 +121,6 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
     warn_of_skipped(plan.damaged_newer, plan.warnings)
     warn_of_damage(request, plan)
     warn_of_gaps(request, plan)
-    if plan.chain[-1].facts.is_lacking and not (plan.holes or plan.uncovered):
-        message = (
-            f"backup {plan.chain[-1].name} may be missing writes that the cluster acknowledged; "
-            "use another backup if you have one"
-        )
-        log.warning("incomplete", message, name=plan.chain[-1].name)
     if plan.limited_to is not None:
         load_table_names(request.backup.storage, plan.chain[-1].name, request.backup.cipher)
         keys = KeySet((plan.limited_to,))

@@ -26,7 +26,13 @@ from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME,
 from bkctl.repository.catalog.summary import Claim, cache_summary, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
 from bkctl.repository.retention.base_locks import retain_bases
-from bkctl.storage.base import NotFoundError, RandomReader, Storage, map_concurrently
+from bkctl.storage.base import (
+    NotFoundError,
+    RandomReader,
+    Storage,
+    UnreadableFileError,
+    map_concurrently,
+)
 from bkctl.verify.files.file import Finding
 from bkctl.verify.files.metadata import CheckedMetadata, check_metadata
 
@@ -179,6 +185,8 @@ class BackupCopy:
                         local.write(data)
         except NotFoundError:
             return "is missing"
+        except UnreadableFileError as e:
+            return e.FINDING
         except OSError as e:
             raise temp_file_failure(path, e) from None
         if file.size and size != file.size:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
@@ -13,7 +13,7 @@ from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
-from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
+from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import DeniedError, NotFoundError, Storage, map_concurrently
 from bkctl.storage.url import StorageSpec
@@ -119,20 +119,36 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         for backup, exists in zip(chosen, in_target, strict=True)
         if exists and backup.state is not BackupState.LOG
     ]
-    incomplete = find_backups_with_missing_files(target, present)
+    damaged = _damage_in_target(target, {each.name for each in present}, warnings.append)
     bases = [(backup.name, catalog.chains.base_of(backup)) for backup in chosen]
     known = tuple((name, base.name) for name, base in bases if base is not None)
     return CopyPlan(
         chosen,
-        frozenset(each.name for each in present) - incomplete.keys(),
+        frozenset(each.name for each in present) - damaged.keys(),
         known,
         left_out,
-        {
-            name: f"the copy in the target is corrupt: {each.remark}"
-            for name, each in incomplete.items()
-        },
+        damaged,
         tuple(warnings),
     )
+
+
+def _damage_in_target(
+    target: Storage, names: Collection[str], warn: Callable[[str], None]
+) -> dict[str, str]:
+    """Return a message, by name, for each of these copies whose files are known to be corrupt."""
+    if not names:
+        return {}
+    catalog = read_catalog(target)
+    if catalog.checks_error:
+        warn(f"the findings of earlier checks of the target are unknown: {catalog.checks_error}")
+    checked = RestoreChecks(target, catalog).with_files(
+        each for each in catalog.backups if each.name in names
+    )
+    return {
+        each.name: f"the copy in the target is corrupt: {each.damage}"
+        for each in checked.backups
+        if each.name in names and each.damage
+    }
 
 
 def _latest_warnings(catalog: Catalog, request: CopyRequest) -> tuple[str, ...]:
@@ -174,9 +190,7 @@ def _all(
             "URL"
         )
     left_out = {
-        each.name: f"its base backup {catalog.chains.access_problem(each) or 'is missing'}"
-        for each in finished
-        if catalog.chains.is_orphan(each) or catalog.chains.access_problem(each)
+        each.name: problem for each in finished if (problem := catalog.chains.base_problem(each))
     } | {
         each.name: each.remark
         for each in finished

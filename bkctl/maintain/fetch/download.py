@@ -38,7 +38,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.write.range_filter import write_key_range
-from bkctl.storage.base import NotFoundError, RandomReader, Storage
+from bkctl.storage.base import NotFoundError, RandomReader, Storage, UnreadableFileError
 from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
@@ -215,6 +215,8 @@ class FileFetcher:
             return ReadyFile(planned, FetchMethod.REWRITTEN, part if written else None)
         except NotFoundError:
             return self._damaged(planned, "is missing")
+        except UnreadableFileError as e:
+            return self._damaged(planned, e.FINDING)
         except CorruptionError as e:
             return self._damaged(planned, str(e).removeprefix(f"{planned.shown_name}: "))
         except OSError as e:
@@ -238,7 +240,7 @@ class FileFetcher:
         if not file.cipher_iv and self._link(planned.object_name, path):
             _check_size(file, path.stat().st_size)
             if self._verify:
-                _check_hash(file, self._hash_file(path, lambda data: data, self._take))
+                _check_hash(file, self._hash_stored(planned.object_name))
             return FetchMethod.LINKED
         if self._local_files is not None and self._take_kept(self._local_files, file, path):
             return FetchMethod.KEPT
@@ -303,12 +305,17 @@ class FileFetcher:
             self._plain_folders[folder] = real == os.path.normpath(os.path.join(root, folder))
         return self._plain_folders[folder]
 
-    def _hash_file(
-        self,
-        path: Path,
-        stored: Callable[[bytes], bytes],
-        take: Callable[[int], None] = lambda nbytes: None,
-    ) -> bytes:
+    def _hash_stored(self, object_name: str) -> bytes:
+        """Return the SHA-256 of a linked file. The storage reads it, and so reports a bad disk."""
+        digest = hashlib.sha256()
+        with self._storage.open(object_name) as reader:
+            for offset in range(0, reader.size, self._chunk):
+                self._check_stopping()
+                self._take(min(self._chunk, reader.size - offset))
+                digest.update(reader.read_at(offset, self._chunk))
+        return digest.digest()
+
+    def _hash_file(self, path: Path, stored: Callable[[bytes], bytes]) -> bytes:
         """Return the SHA-256 of a local file, for comparison with the hash in backupmeta.
 
         For an encrypted backup, backupmeta has the hash of the ciphertext. Each chunk is therefore
@@ -318,7 +325,6 @@ class FileFetcher:
         with path.open("rb", buffering=0) as file:
             while data := file.read(self._chunk):
                 self._check_stopping()
-                take(len(data))
                 digest.update(stored(data))
         return digest.digest()
 

@@ -121,35 +121,50 @@ def replaying(
     Raise UsageError if the time or the base backup does not fit the log, and DamagedBackupError if
     a backup or the log is corrupt.
     """
-    at = log.range.end_ts if request.backup.at is None else request.backup.at
-    log.check_covers(at, at)
     with PrivateFolder("bkctl-log-", request.work_dir) as temporary:
-        with open_storage(request.backup.storage) as storage:
-            base = open_chain(
-                storage,
-                request.backup.name,
-                at if request.backup.name in (None, LATEST) else None,
-                store_id=request.backup.store_id,
-                cipher=request.backup.cipher,
-            )
-            window = LogWindow(
-                log.needed_through(at), check_base(base, log, at), at, request.work_dir
-            )
-            folder = temporary / f"{NAME_PREFIX}{at}"
-            if folder.name in storage.list_folders():
-                raise UsageError(
-                    f"{storage.url}: cannot apply the log, because the repository has a directory "
-                    f"{folder.name}, and that name is needed for the log's changes; rename it"
-                )
-            try:
-                with closing(ChainValues(storage, base)) as values:
-                    replayer = _Replayer(request, storage, base, values, window, cluster)
-                    replay = replayer.write(folder)
-            except DamagedBackupError:
-                raise
-            except CorruptionError as e:
-                raise DamagedBackupError(str(e)) from e
+        with _open_replayer(request, log, cluster) as replayer:
+            replay = replayer.write(temporary)
         yield replay
+
+
+def find_recorded_gaps(backup: BackupChoice, log: LogBackup) -> list[LogGap]:
+    """Return the gaps for which a restore of the log's end is refused, if they left a record.
+
+    Unlike a replay, this reads only TiDB's metadata and no table's rows, so it misses an import
+    that only the rows reveal. It raises the errors of `replaying`.
+    """
+    with _open_replayer(ReplayRequest(backup, select_keys(None)), log, None) as replayer:
+        return replayer.recorded_gaps()
+
+
+@contextmanager
+def _open_replayer(
+    request: ReplayRequest, log: LogBackup, cluster: Witness | None
+) -> Iterator[_Replayer]:
+    choice = request.backup
+    at = log.range.end_ts if choice.at is None else choice.at
+    log.check_covers(at, at)
+    with open_storage(choice.storage) as storage:
+        base = open_chain(
+            storage,
+            choice.name,
+            at if choice.name in (None, LATEST) else None,
+            store_id=choice.store_id,
+            cipher=choice.cipher,
+        )
+        window = LogWindow(log.needed_through(at), check_base(base, log, at), at, request.work_dir)
+        if f"{NAME_PREFIX}{at}" in storage.list_folders():
+            raise UsageError(
+                f"{storage.url}: cannot apply the log, because the repository has a directory "
+                f"{NAME_PREFIX}{at}, and that name is needed for the log's changes; rename it"
+            )
+        try:
+            with closing(ChainValues(storage, base)) as values:
+                yield _Replayer(request, storage, base, values, window, cluster)
+        except DamagedBackupError:
+            raise
+        except CorruptionError as e:
+            raise DamagedBackupError(str(e)) from e
 
 
 def check_base(base: ChainReader, log: LogBackup, at: int) -> int:
@@ -221,9 +236,15 @@ class _Replayer:
         is_in_base = len(absent) < len(table.physical_ids)
         return keys_of_ids(absent if is_in_base else ()) - self._new
 
-    def write(self, folder: Path) -> ReplayedBackup:
-        """Create the backup in the new directory `folder`."""
+    def recorded_gaps(self) -> list[LogGap]:
+        """Return the gaps in all keys that can be found without reading rows."""
+        selected = self._scope()
+        return [gap for gap in self._gaps(selected, audits=False) if gap.keys & selected]
+
+    def write(self, parent: Path) -> ReplayedBackup:
+        """Create the backup in a new directory below `parent`."""
         request, base = self._request, self._base
+        folder = parent / f"{NAME_PREFIX}{self._log.end_ts}"
         scope = self._scope()
         selected = request.select(self._tables) & scope
         if request.indexes is Indexes.IGNORE:
@@ -280,11 +301,11 @@ class _Replayer:
             return ALL_KEYS
         return keys_of_ids(each for table in self._tables for each in table.physical_ids)
 
-    def _gaps(self, selected: KeySet) -> Iterator[LogGap]:
+    def _gaps(self, selected: KeySet, *, audits: bool = True) -> Iterator[LogGap]:
         known = self._in_base | self._new
         for table in self._tables:
             if not table.problem:
-                yield from self._finder.rows(table, known, selected)
+                yield from self._finder.rows(table, known, selected, audits=audits)
         if self._request.indexes is not Indexes.IGNORE:
             yield from self._finder.indexes()
         for table in self._tables:

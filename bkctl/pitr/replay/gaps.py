@@ -313,11 +313,14 @@ class GapFinder:
             proven_until=0 if overwritten else min(verdict.proven_until, *(e.ts for e in loads)),
         )
 
-    def rows(self, table: TableInfo, known: KeySet, wanted: KeySet) -> Iterator[LogGap]:
+    def rows(
+        self, table: TableInfo, known: KeySet, wanted: KeySet, *, audits: bool = True
+    ) -> Iterator[LogGap]:
         """Yield the key ranges of `table` that may have rows missing from base backup and log.
 
         Only partitions with keys in both `wanted` and `known` are examined. `known` has the keys
-        that the base backup covers, and the keys of tables created after it.
+        that the base backup covers, and the keys of tables created after it. Only with `audits` are
+        the rows themselves read.
         """
         ids = [each.id for each in table.partitions] or [table.id]
         ids = [each for each in ids if keys_of_ids([each]) & wanted & known]
@@ -332,7 +335,7 @@ class GapFinder:
             elif loads := self.loads(each):
                 yield _ingested(table, table.physical_ids, loads[0].loader, loads[0].evidence)
                 return
-            elif each not in audited:
+            elif audits and each not in audited:
                 audited.update(group := self.audited_with(each))
                 if evidence := self.verdict(each, known, wanted).evidence:
                     yield from self._unless_salvaged(_ingested(table, group, "", evidence))

@@ -22,7 +22,7 @@ from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.br_compat import is_own
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.sst.format.footer import is_magic
-from bkctl.storage.base import NotFoundError, RandomReader
+from bkctl.storage.base import NotFoundError, RandomReader, UnreadableFileError
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -81,7 +81,7 @@ def _are_encrypted(open_file: OpenFile, files: Iterable[BackupFile]) -> bool:
                     return False
                 if HashingReader(reader).digest() == file.sha256:
                     return True
-        except (CorruptionError, NotFoundError):
+        except (CorruptionError, NotFoundError, UnreadableFileError):
             continue
     return False
 
@@ -119,7 +119,8 @@ def check_key(
         return
     if cipher is None:
         raise _no_key(where)
-    for file in _smallest(encrypted):
+    # The search must not give up, because a wrong key would make intact files look corrupt.
+    for file in sorted(encrypted, key=lambda file: file.size):
         try:
             with open_file(file.name) as reader:
                 if ends_as_sst(plain_reader(reader, file, cipher)):
@@ -129,7 +130,7 @@ def check_key(
                         f"{where}: cannot decrypt {file.name}: the key or the method is wrong "
                         "(the file itself is intact); check --crypter.method and --crypter.key"
                     )
-        except (CorruptionError, NotFoundError):
+        except (CorruptionError, NotFoundError, UnreadableFileError):
             continue
 
 

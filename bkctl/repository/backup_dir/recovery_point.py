@@ -106,6 +106,8 @@ class RecoveryPoints(Struct, frozen=True):
 
 
 NOT_COMPLETE = RecoveryPoints()
+UNKNOWN_TIME = 1
+"""The recovery point of keys that are all there, although no time is known to be complete."""
 
 
 def infer_recovery_point(report: Report | None, end_ts: int, *, is_own: bool = True) -> int:

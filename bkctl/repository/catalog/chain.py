@@ -62,6 +62,13 @@ class Chains:
             for name, each in self._by_name.items()
             if each.state is BackupState.UNREADABLE
         }
+        # For each chain, its newest backup with encrypted files, and a base with another key.
+        self._encrypted = {
+            name: each
+            for name, each in self._by_name.items()
+            if each.facts.key_check and each.facts.files
+        }
+        self._other_key: dict[str, BackupSummary] = {}
         self._ending: dict[int | None, list[BackupSummary]] = {}
         for backup in self._by_name.values():
             self._ending.setdefault(backup.facts.end_ts, []).append(backup)
@@ -82,6 +89,12 @@ class Chains:
             self._corrupt[backup.name] = self._corrupt[base.name]
         if base.name in self._orphans:
             self._orphans.add(backup.name)
+        if base.name in self._other_key:
+            self._other_key[backup.name] = self._other_key[base.name]
+        if (earlier := self._encrypted.get(base.name)) is not None:
+            own = self._encrypted.setdefault(backup.name, earlier)
+            if own.facts.key_check != earlier.facts.key_check:
+                self._other_key[backup.name] = earlier
 
     def find_base(self, backup: BackupSummary) -> BackupSummary | None:
         """Search the repository for the backup on top of which an incremental backup was taken.
@@ -160,13 +173,32 @@ class Chains:
         found = self._unreadable.get(backup.name)
         return "" if found is None else f"{found.name} cannot be read: {found.remark}"
 
+    def key_of(self, backup: BackupSummary) -> str:
+        """Return the fingerprint of the key that a restore of `backup` needs, or "" for none."""
+        found = self._encrypted.get(backup.name)
+        return "" if found is None else found.facts.key_check
+
+    def base_problem(self, backup: BackupSummary) -> str:
+        """Return why the base backups of `backup` cannot be used even if they are intact, or ""."""
+        if problem := self.access_problem(backup):
+            return f"its base backup {problem}"
+        if self.is_orphan(backup):
+            return "its base backup is missing"
+        if (other := self._other_key.get(backup.name)) is not None:
+            return f"its base backup {other.name} is encrypted with another key"
+        return ""
+
     def problem(self, backup: BackupSummary) -> str:
         """Return the known reason why `backup` cannot be restored, or "" if there is none."""
         if (corrupt := self._corrupt.get(backup.name)) is not None:
             return f"{corrupt.name} is corrupt: {corrupt.damage}"
         if problem := self.access_problem(backup):
             return problem
-        return f"the base backup of {backup.name} is missing" if self.is_orphan(backup) else ""
+        if self.is_orphan(backup):
+            return f"the base backup of {backup.name} is missing"
+        if (other := self._other_key.get(backup.name)) is not None:
+            return f"{backup.name} and its base backup {other.name} have different encryption keys"
+        return self._by_name.get(backup.name, backup).gap
 
     def series(self, store_id: int | None = None) -> list[list[BackupSummary]]:
         """Group the published backups that cover the same data; each group is oldest first."""

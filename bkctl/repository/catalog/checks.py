@@ -6,6 +6,9 @@
 A subject is a backup, a log backup or the replicas of a cluster. The records are outside the
 backups' directories, which can be immutable, and br and earlier releases ignore them. A repository
 without records is valid. Nothing is recorded at a URL that is a single backup.
+
+A backup's subject has its name and the hash of its backupmeta. If its directory is renamed, the
+hash still leads to its findings.
 """
 
 from __future__ import annotations
@@ -73,6 +76,12 @@ def backup_subject(name: str, meta_sha256: bytes) -> str:
     return f"backup-{name}-{meta_sha256[:8].hex()}"
 
 
+def same_backupmeta(subject: str, other: str) -> bool:
+    """Return whether two subjects are backups with the same backupmeta, under any names."""
+    meta_hash = subject.rpartition("-")[2]
+    return bool(meta_hash and _backup_name(other)) and other.endswith(f"-{meta_hash}")
+
+
 def log_subject(cluster_id: int, task_start_ts: int) -> str:
     """Return the ID under which a log backup's verification results are stored."""
     return f"log-{cluster_id}-{task_start_ts}"
@@ -129,16 +138,25 @@ class CheckRecords:
             return {}
 
     def update(
-        self, subject: str, found: Collection[OpenFinding], cleared: Collection[OpenFinding] = ()
+        self,
+        subject: str,
+        found: Collection[OpenFinding],
+        cleared: Collection[OpenFinding] = (),
+        former: Collection[str] = (),
     ) -> None:
         """Store the newly `found` problems, and remove the problems that are `cleared`.
 
-        `subject` is the ID of the backup, log or cluster that was verified.
+        `subject` is the ID of the backup, log or cluster that was verified. The findings of its
+        `former` IDs move to that one.
         """
-        if not (found or cleared) or self._is_single_backup():
+        if not (found or cleared or former) or self._is_single_backup():
             return
-        kept = [each for each in self.findings(subject) if each not in cleared]
-        findings, name = _bounded([*kept, *found]), f"{CHECKS_FOLDER}/{subject}{_FINDINGS}"
+        kept = (e for own in (subject, *former) for e in self.findings(own) if e not in cleared)
+        self._store(subject, _bounded([*kept, *found]))
+        self._storage.delete_all(f"{CHECKS_FOLDER}/{each}{_FINDINGS}" for each in former)
+
+    def _store(self, subject: str, findings: list[OpenFinding]) -> None:
+        name = f"{CHECKS_FOLDER}/{subject}{_FINDINGS}"
         if not findings:
             self._storage.delete(name)
             return

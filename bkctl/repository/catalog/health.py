@@ -1,21 +1,28 @@
-"""Determine to which times a repository can restore, from metadata and verification results."""
+"""Determine to which times a repository can restore, by a restore's checks and the findings."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from enum import Enum
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.codec.tso import physical_ms
+from bkctl.codec.tso import format_ts, physical_ms
+from bkctl.errors import BkctlError
+from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, replicas_subject
-from bkctl.repository.catalog.latest import replaced_clusters
+from bkctl.repository.catalog.latest import replaced_clusters, series_key
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.log_backup import LogRange
-from bkctl.repository.catalog.missing_files import with_file_check
+from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data, partial_refusal
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import Storage, read_many
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 _LEVELS = ("size", "sha256", "deep", "rows")
 
@@ -26,9 +33,14 @@ class Condition(str, Enum):
     OK = "ok"
     DAMAGED = "damaged"
     """The newest backup cannot be restored."""
+    WRONG_KEY = "wrong_key"
+    """The key does not decrypt the backup that `latest` means."""
+    INCOMPLETE = "incomplete"
+    """The newest backup, or the end of the log, lacks keys or writes."""
     INCONSISTENT = "inconsistent"
     """The files are valid, but a check has found wrong data."""
     STALE = "stale"
+    """The newest data is too old, or its age is unknown."""
     ARCHIVED = "archived"
     """No further backups are expected, because the cluster was replaced or the backup is pinned."""
 
@@ -61,7 +73,8 @@ class ChainHealth(Struct, frozen=True):
     - `newest`: the backup that a restore is expected to take.
     - `restorable`: the complete backups without known damage, oldest first.
     - `chain`: the latest restorable backup and its base backups, in restore order.
-    - `age`: the seconds since that chain's end, or None if nothing is restorable.
+    - `age`: the seconds since that chain's recovery point, or None if that is unknown.
+    - `warnings`: the reasons for the condition other than `problems`, and other hazards.
     """
 
     condition: Condition
@@ -71,6 +84,7 @@ class ChainHealth(Struct, frozen=True):
     age: float | None
     verified: Verified | None
     problems: tuple[Problem, ...]
+    warnings: tuple[str, ...]
 
     @property
     def size(self) -> int:
@@ -93,59 +107,99 @@ class ChainHealth(Struct, frozen=True):
 
 
 class LogHealth(Struct, frozen=True):
-    """The state of a log backup. `cluster_id` is 0 if the log does not record it."""
+    """The state of a log backup. `cluster_id` is 0 if the log does not record it.
+
+    `gaps` are the reasons for which a restore of its end is refused, and `obstacle` is the reason
+    why they could not be searched for.
+    """
 
     url: str
     cluster_id: int
     range: LogRange
     verified: Verified | None
     findings: tuple[OpenFinding, ...]
+    gaps: tuple[str, ...] = ()
+    obstacle: str = ""
 
     def condition(self, chains: Sequence[ChainHealth], now: float) -> Condition:
         """Return the overall health of the log backup, which is unusable without a base backup."""
         if self.findings:
             return Condition.DAMAGED
+        if self.gaps:
+            return Condition.INCOMPLETE
         has_base = any(each.times_with(self) for each in chains)
         return Condition.OK if has_base and not self.range.stall_warning(now) else Condition.STALE
 
 
-def assess_chains(
-    storage: Storage, catalog: Catalog, now: float, max_age: int | None, store_id: int | None
-) -> list[ChainHealth]:
-    """Return the health of each series of backups of the same data, unfiltered backups first.
+class StatusRequest(Struct, frozen=True):
+    """The settings by which a repository is judged.
 
     `now` is in Unix seconds, and `max_age` is the age in seconds above which a series is stale.
+    """
+
+    now: float
+    max_age: int | None = None
+    store_id: int | None = None
+    cipher: Cipher | None = None
+
+
+def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) -> list[ChainHealth]:
+    """Return the health of each series of backups of the same data, that of `latest` first.
+
     Raise StorageError if the storage fails.
     """
-    chains = with_file_check(storage, catalog, catalog.backups).chains
+    checks = RestoreChecks(storage, catalog)
+    chains = checks.with_gaps(catalog.backups).chains
     records = None if catalog.checks_error else CheckRecords(storage)
     replaced = replaced_clusters(each for each in catalog.backups if each.is_whole)
-    series = chains.series(store_id)
+    series = chains.series(request.store_id)
     series.sort(key=lambda own: (not own[-1].facts.scope.is_unlimited, -own[-1].as_of))
+    with suppress(BkctlError):  # There is no such backup, or one for each store.
+        latest = series_key(catalog.chains.select(store_id=request.store_id))
+        series.sort(key=lambda own: series_key(own[-1]) != latest)
     found: list[ChainHealth] = []
     for backups in series:
         newest = chains.expected_of(backups)
         restorable = tuple(each for each in backups if each.is_whole and not chains.problem(each))
         best = chains.latest_of(restorable)
         chain = tuple(chains.chain_of(best)) if best else ()
-        age = None if best is None else max(0.0, now - _time_of(best))
         problems = list(_problems(chains, backups, newest, records))
         is_replaced = newest.facts.cluster_id in replaced
         if records is not None and not is_replaced:
             outvoted = records.findings(replicas_subject(newest.facts.cluster_id or 0))
             problems += (Problem("", each, True) for each in outvoted)
+        age, staleness = (None, "") if best is None else _age(best, request)
+        # Another job may use another key, so only the chain of `latest` must fit this one.
+        key_refusal = "" if found else checks.key_refusal(chain, request.cipher)
+        incompleteness = _incompleteness(backups, newest, request.now)
+        reasons = {
+            Condition.WRONG_KEY: key_refusal if request.cipher else "",
+            Condition.INCOMPLETE: incompleteness,
+            Condition.INCONSISTENT: any(each.is_current for each in problems),
+            Condition.STALE: request.max_age is not None and staleness,
+        }
+        condition = next((each for each, why in reasons.items() if why), Condition.OK)
+        warnings = (
+            key_refusal and f"a restore with these settings would fail: {key_refusal}",
+            incompleteness,
+            staleness,
+            _ended_encryption(restorable, best, request.cipher),
+        )
         if chains.problem(newest) or best is None:
             condition = Condition.DAMAGED
         elif is_replaced or (found and newest.marks.is_pinned):
             condition = Condition.ARCHIVED
-        elif any(each.is_current for each in problems):
-            condition = Condition.INCONSISTENT
-        else:
-            is_old = max_age is not None and (age or 0) > max_age
-            condition = Condition.STALE if is_old else Condition.OK
-        verified = _last_verified(records, chains, restorable) if records else None
         found.append(
-            ChainHealth(condition, newest, restorable, chain, age, verified, tuple(problems))
+            ChainHealth(
+                condition,
+                newest,
+                restorable,
+                chain,
+                age,
+                _last_verified(records, chains, restorable) if records else None,
+                tuple(problems),
+                () if condition is Condition.ARCHIVED else tuple(filter(None, warnings)),
+            )
         )
     return found
 
@@ -159,8 +213,46 @@ def last_pass(records: CheckRecords, subject: str, name: str) -> Verified | None
     return next((Verified(name, e, times[e]) for e in reversed(_LEVELS) if e in times), None)
 
 
-def _time_of(backup: BackupSummary) -> float:
-    return physical_ms(backup.as_of) / 1000 if backup.as_of else backup.created
+def _age(backup: BackupSummary, request: StatusRequest) -> tuple[float | None, str]:
+    """Return (the seconds since a backup's recovery point or None, why it is stale or "")."""
+    facts = backup.facts
+    if backup.is_in_future(request.now):
+        return None, (
+            f"backup {backup.name} ends in the future, at {format_ts(backup.as_of)}, so its age is "
+            "unknown; correct the clock of this machine, or of the one that took it"
+        )
+    if facts.through == UNKNOWN_TIME and facts.total_kvs:
+        return None, f"backup {backup.name} has no recovery point, so its age is unknown"
+    known_ts = backup.as_of if facts.through == UNKNOWN_TIME else min(facts.reach, backup.as_of)
+    age = max(0.0, request.now - (physical_ms(known_ts) / 1000 if known_ts else backup.created))
+    if request.max_age is None or age <= request.max_age:
+        return age, ""
+    if request.now - physical_ms(backup.as_of) / 1000 > request.max_age:
+        return age, f"the newest backup, {backup.name}, is older than --max-age"
+    return age, (
+        f"backup {backup.name} has no writes after {format_ts(known_ts)}, which is older than "
+        "--max-age; check that it reads the current stores, and add --pd if they are only idle"
+    )
+
+
+def _incompleteness(backups: Sequence[BackupSummary], newest: BackupSummary, now: float) -> str:
+    """Return what is missing in the backup `newest`, or in a later one that `latest` skips."""
+    later = (e for e in backups if e.as_of > newest.as_of and not e.is_in_future(now))
+    last = max(later, key=lambda each: each.as_of, default=newest)
+    return next(
+        filter(None, (partial_refusal([last]), missing_data(last), missing_data(newest))), ""
+    )
+
+
+def _ended_encryption(
+    backups: Sequence[BackupSummary], best: BackupSummary | None, cipher: Cipher | None
+) -> str:
+    """Return a warning if a key is set, but only older backups are encrypted."""
+    if cipher is None or best is None or best.facts.key_check:
+        return ""
+    if not any(each.facts.key_check and each.as_of < best.as_of for each in backups):
+        return ""
+    return f"backup {best.name} is not encrypted, unlike earlier ones; check the backup's settings"
 
 
 def _problems(
@@ -175,11 +267,11 @@ def _problems(
         findings = list(backup.findings)
         if backup.state is BackupState.DAMAGED and not findings:
             findings.append(OpenFinding(FindingKind.FILES, backup.damage))
-        if problem := chains.access_problem(backup):
-            if backup is newest:
-                findings.append(OpenFinding(FindingKind.FILES, f"its base backup {problem}"))
-        elif chains.is_orphan(backup) and chains.base_of(backup) is None:
-            findings.append(OpenFinding(FindingKind.FILES, "its base backup is missing"))
+        lost_its_base = chains.is_orphan(backup) and chains.base_of(backup) is None
+        if lost_its_base and not chains.access_problem(backup):
+            findings.append(OpenFinding(FindingKind.FILES, chains.base_problem(backup)))
+        elif backup is newest and (why := chains.base_problem(backup) or backup.gap):
+            findings.append(OpenFinding(FindingKind.FILES, why))
         if backup is newest and backup.facts.is_partial:
             findings.append(OpenFinding(FindingKind.STORE, backup.remark))
         for each in findings:

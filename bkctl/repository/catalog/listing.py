@@ -8,7 +8,7 @@ URL/backupmeta ...          a single backup, as br writes it, named after its di
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -30,7 +30,7 @@ from bkctl.repository.backupmeta.names import (
 )
 from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
-from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.checks import CheckRecords, OpenFinding, same_backupmeta
 from bkctl.repository.catalog.latest import (
     cluster_warnings,
     has_tables,
@@ -92,6 +92,11 @@ class Catalog(Struct, frozen=True):
     def damaged(self) -> tuple[BackupSummary, ...]:
         """The backups whose metadata cannot be read."""
         return tuple(backup for backup in self.backups if backup.state is BackupState.DAMAGED)
+
+    @property
+    def renamed(self) -> tuple[BackupSummary, ...]:
+        """The backups that have findings under an earlier name."""
+        return tuple(backup for backup in self.backups if backup.former_subjects)
 
     @property
     def key_warnings(self) -> tuple[str, ...]:
@@ -260,9 +265,18 @@ def read_catalog(storage: Storage, *, to_show: bool = False, fills_cache: bool =
         findings = CheckRecords(storage).all_findings(skipped) if CHECKS_FOLDER in names else {}
     except UnavailableError as e:
         return replace(Catalog.of(storage.url, backups), checks_error=str(e))
-    return Catalog.of(
-        storage.url, (replace(each, findings=findings.get(each.subject, ())) for each in backups)
-    )
+    return Catalog.of(storage.url, _with_findings(backups, findings))
+
+
+def _with_findings(
+    backups: Sequence[BackupSummary], findings: Mapping[str, tuple[OpenFinding, ...]]
+) -> Iterator[BackupSummary]:
+    """Add to each backup its findings, including those that were recorded under an earlier name."""
+    unclaimed = sorted(findings.keys() - {each.subject for each in backups})
+    for backup in backups:
+        former = tuple(each for each in unclaimed if same_backupmeta(backup.subject, each))
+        own = tuple(e for subject in (backup.subject, *former) for e in findings.get(subject, ()))
+        yield replace(backup, findings=own, former_subjects=former)
 
 
 def clean_cache(storage: Storage) -> None:

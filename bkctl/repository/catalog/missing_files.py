@@ -13,35 +13,11 @@ from functools import partial
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.repository.catalog.listing import Catalog, open_backup
+from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import Storage, read_many
 
 _SUFFIX = ".sst"
-
-
-class FileCheck:
-    """Checks the backups of a catalog for missing files, and lists each directory only once."""
-
-    def __init__(self, storage: Storage, catalog: Catalog) -> None:
-        self.storage, self.catalog = storage, catalog
-        self._checked = catalog
-        self._listed: set[str] = set()
-
-    def checked(self, backups: Iterable[BackupSummary]) -> Catalog:
-        """Check `backups`, and return the catalog with all damage that was found so far."""
-        new = [each for each in backups if each.name not in self._listed]
-        self._listed.update(each.name for each in new)
-        self._checked = with_file_check(self.storage, self._checked, new)
-        return self._checked
-
-
-def with_file_check(
-    storage: Storage, catalog: Catalog, backups: Iterable[BackupSummary]
-) -> Catalog:
-    """Check `backups` for missing files; return a catalog that marks affected backups corrupt."""
-    found = find_backups_with_missing_files(storage, (e for e in backups if e.is_complete))
-    return catalog.updated(found.values()) if found else catalog
 
 
 def find_backups_with_missing_files(

@@ -56,6 +56,9 @@ from bkctl.repository.locking.liveness import is_running
 from bkctl.storage.base import DeniedError, ObjectInfo, Storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 
+MAX_CLOCK_SKEW = 3600
+"""The seconds by which the clocks of two machines may differ."""
+
 _LARGE_META = 1 << 20
 _reading_large = threading.Lock()
 # The longest strings in backup.lock are hexadecimal keys, and TiKV keys have at most 8 KiB.
@@ -226,7 +229,9 @@ class BackupSummary(Struct, frozen=True):
     - `marks`: the backup's pin and tags.
     - `is_running`: whether an unfinished backup is still being written; None if unknown.
     - `findings`: what checks have found in the backup, and no later check has cleared.
+    - `former_subjects`: the IDs under which some of them were recorded before a rename.
     - `fingerprint`: the key of the backup's cache entries, or empty if it is not cached.
+    - `gap`: the keys that its chain has left out, if `RestoreChecks` has found any.
     """
 
     name: str
@@ -238,7 +243,9 @@ class BackupSummary(Struct, frozen=True):
     marks: Marks = NO_MARKS
     is_running: bool | None = None
     findings: tuple[OpenFinding, ...] = ()
+    former_subjects: tuple[str, ...] = ()
     fingerprint: bytes = b""
+    gap: str = ""
 
     @property
     def subject(self) -> str:
@@ -278,6 +285,10 @@ class BackupSummary(Struct, frozen=True):
         if not 0 < self.created * 1000 < physical_ms(end_ts):
             return end_ts
         return max(self.facts.reach, compose(int(self.created * 1000)))
+
+    def is_in_future(self, now: float) -> bool:
+        """Return whether the backup was taken after the Unix time `now`, so a clock is wrong."""
+        return physical_ms(self.as_of) / 1000 > now + MAX_CLOCK_SKEW
 
     def is_of(self, store_id: int) -> bool:
         """Return whether this is a single-store backup of `store_id`."""

@@ -26,7 +26,7 @@ from bkctl.sst.check.salvage import find_damage
 from bkctl.sst.check.unindexed import leading_records
 from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.read.reader import SstReader
-from bkctl.storage.base import NotFoundError, RandomReader, UnavailableError
+from bkctl.storage.base import NotFoundError, RandomReader, UnavailableError, UnreadableFileError
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -56,6 +56,8 @@ class _StoredFile(RandomReader):
         """Return `length` bytes at `offset`; raise _ReadRefusedError if they are unavailable."""
         try:
             return self._reader.read_at(offset, length)
+        except UnreadableFileError:
+            raise
         except UnavailableError as e:
             raise _ReadRefusedError(str(e)) from None
 

@@ -71,6 +71,7 @@ def plan_deletion(
         catalog.url,
         tuple(_decide(storage, backup, chosen[backup.name], now) for backup in to_delete),
         catalog.access_warnings,
+        catalog.renamed,
     )
 
 

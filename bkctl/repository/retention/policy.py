@@ -20,8 +20,8 @@ still protects it from deletion. The newest backup of a group is always kept. Th
 without counting towards any rule: those that cannot be restored, partial backups of corrupt stores,
 and those that end in the future (a clock was wrong, and all later backups would appear older).
 
-The rules are applied once more among the backups without a finding, so that a corrupt chain takes
-no place from an intact one. A finding never makes a backup expire earlier.
+The rules are applied once more among the backups that a restore accepts, so that a corrupt chain
+takes no place from an intact one. A finding never makes a backup expire earlier.
 """
 
 from __future__ import annotations
@@ -38,11 +38,10 @@ from bkctl.codec.tso import compose, to_datetime
 from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope, describe_tables
 from bkctl.repository.catalog.chain import Chains
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.catalog.summary import MAX_CLOCK_SKEW, BackupState, BackupSummary
 
 _DAY = 86400
 _MAX_SECONDS = 1 << 36  # fits a TSO
-_MAX_CLOCK_SKEW = 3600  # tolerated clock skew, in seconds
 
 
 class RetentionPolicy(Struct, frozen=True):
@@ -192,7 +191,8 @@ def judge(
         ):
             if backup.name not in reasons:
                 reasons[backup.name], warnings[backup.name] = [why], warning
-        if problem := chains.problem(backups[0]):
+        # Backups with missing data were asked for, and the newest of them stays forever.
+        if (problem := chains.problem(backups[0])) and problem != _accepted_gap(backups[0]):
             warnings[backups[0].name] = (
                 f"the newest backup cannot be restored, because {problem}. Take a new backup"
             )
@@ -216,6 +216,10 @@ def judge(
         )
         for backup in finished
     ]
+
+
+def _accepted_gap(backup: BackupSummary) -> str:
+    return backup.gap if backup.facts.is_lacking else ""
 
 
 def _kept_as_intact(
@@ -306,7 +310,7 @@ def _why_not_judged(chains: Chains, backup: BackupSummary, store_id: int | None,
         return "partial backup, possibly the only copy of its data; use bkctl delete to remove it"
     if store_id is not None and not backup.is_of(store_id):
         return "backup of another store"
-    if time_of(backup).timestamp() > now + _MAX_CLOCK_SKEW:
+    if time_of(backup).timestamp() > now + MAX_CLOCK_SKEW:
         return "ends in the future according to this machine's clock; use bkctl delete to remove it"
     return ""
 
@@ -332,7 +336,7 @@ def _possible_bases_of(chains: Chains, unreadable: BackupSummary) -> Iterable[Ba
     if facts.end_ts:
         return (each for each in complete if _end_ts(each) <= facts.end_ts)
     # An object store dates its objects by its own clock.
-    written = (unreadable.created or math.inf) + (0 if chains.is_local else _MAX_CLOCK_SKEW)
+    written = (unreadable.created or math.inf) + (0 if chains.is_local else MAX_CLOCK_SKEW)
     return (each for each in complete if _taken_at(each) <= written)
 
 

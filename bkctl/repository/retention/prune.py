@@ -31,12 +31,12 @@ from bkctl.repository.backupmeta.names import META_NAME, PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog
-from bkctl.repository.catalog.missing_files import with_file_check
+from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.retention.dropped_tables import DropHistory
 from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import RetentionDecision, RetentionPolicy, judge
-from bkctl.storage.base import DeniedError, ObjectInfo, Storage
+from bkctl.storage.base import DeniedError, NoSpaceError, ObjectInfo, Storage
 
 _PART_LOCK = re.compile(rf"/{PARTS_FOLDER}/store-[0-9]+\.lock$")
 _ACTIVE_PART_SECONDS = 600
@@ -78,12 +78,13 @@ class PrunePlan(Struct, frozen=True):
     """The plan of a prune or delete: whether each backup directory is kept or deleted.
 
     `decisions` lists finished backups first, oldest first. `url` is the repository URL, in a form
-    that is safe to display.
+    that is safe to display. `renamed` are the backups with findings under an earlier name.
     """
 
     url: str
     decisions: tuple[PruneDecision, ...]
     warnings: tuple[str, ...] = ()
+    renamed: tuple[BackupSummary, ...] = ()
 
     @property
     def removals(self) -> tuple[PruneDecision, ...]:
@@ -148,7 +149,7 @@ def plan_prune(
             held = {e.name: why for e in kept if (why := chains.problem(e))} | dict(held or {})
         return judge(chains, policy, staying, store_id, held, now=now, was_dropped=was_dropped)
 
-    catalog, verdicts = _judge_with_file_check(storage, catalog, judged)
+    catalog, verdicts = _judge_with_checks(storage, catalog, judged)
     removals = {
         verdict.backup.name: list_removal(storage, verdict.backup.name)
         for verdict in verdicts
@@ -165,7 +166,8 @@ def plan_prune(
     unreadable = (
         f"cannot read the DDL history of {n}: {why}" for n, why in history.unreadable.items()
     )
-    return PrunePlan(catalog.url, (*backups, *others), (*unreadable, *catalog.access_warnings))
+    warnings = *unreadable, *catalog.access_warnings
+    return PrunePlan(catalog.url, (*backups, *others), warnings, catalog.renamed)
 
 
 class BackupRemoval(Struct, frozen=True):
@@ -196,16 +198,16 @@ def classify_finished(backup: BackupSummary) -> DirectoryKind:
     return DirectoryKind.DAMAGED if backup.state is BackupState.DAMAGED else DirectoryKind.BACKUP
 
 
-def _judge_with_file_check(
+def _judge_with_checks(
     storage: Storage, catalog: Catalog, judged: Callable[[Chains], list[RetentionDecision]]
 ) -> tuple[Catalog, list[RetentionDecision]]:
-    """Apply the retention rules, and check that the backups to keep still have all their files.
+    """Apply the retention rules, and check that a restore would accept the backups to keep.
 
-    A backup with missing files is marked as corrupt, and the rules are applied again. This keeps an
-    intact backup from being deleted in its place. The files are not checked if no backup would be
-    deleted. Return the updated catalog and the verdicts.
+    If it would refuse one, the rules are applied again, so that no intact backup is deleted in its
+    place. Nothing is checked if no backup would be deleted. Return the updated catalog and the
+    verdicts.
     """
-    counted: set[str] = set()
+    checks, counted = RestoreChecks(storage, catalog), set[str]()
     while True:
         verdicts = judged(catalog.chains)
         kept = [each.backup for each in verdicts if each.is_kept and each.backup.is_complete]
@@ -213,7 +215,7 @@ def _judge_with_file_check(
         if not new or all(each.is_kept for each in verdicts):
             return catalog, verdicts
         counted |= {backup.name for backup in new}
-        catalog = with_file_check(storage, catalog, new)
+        catalog = checks.with_gaps(new)
 
 
 def check_is_repository(storage: Storage) -> None:
@@ -315,8 +317,11 @@ def execute_plan(
     interrupts.settle()
     check()
     storage.discard_staging("")
-    with suppress(DeniedError):
-        CheckRecords(storage).remove_obsolete(set(storage.list_folders()))
+    with suppress(DeniedError, NoSpaceError):
+        records = CheckRecords(storage)
+        for backup in plan.renamed:
+            records.update(backup.subject, (), former=backup.former_subjects)
+        records.remove_obsolete(set(storage.list_folders()))
     clean_cache(storage)
     for decision in plan.decisions:
         if decision.backup.state is BackupState.LOG:

@@ -12,6 +12,7 @@ from bkctl.errors import AccessError, CorruptionError, SourceError
 from bkctl.process.phases import phase
 from bkctl.source.plan.pd_safe_point import record_safe_point
 from bkctl.source.plan.proof_scope import begin_proof, prover_of
+from bkctl.source.plan.store_kind import require_tikv_keys, wrong_mode_warnings
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -152,7 +153,8 @@ def _check(stores: Stores, request: SourceRequest, notify: Callable[[str], None]
     scope = request.scope
     stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
     for source in stores.sources:
-        for warning in source.warnings:
+        require_tikv_keys(source, scope, is_damaged=request.skips_damaged or request.repairs)
+        for warning in (*source.warnings, *wrong_mode_warnings(source, scope)):
             notify(warning)
         if scope.is_raw and not source.is_ttl_known:
             notify(

@@ -9,6 +9,10 @@ from bkctl.errors import SourceError
 
 BLOB_FAMILY = "default"
 """The only column family for which TiKV enables Titan, which stores values in blob files."""
+_ADVICE = {
+    "write": "to back up a RawKV store, use --raw",
+    "raft": "to read a store without Region metadata, use --region-map none",
+}
 
 
 def require_families(source: Path, found: Sequence[str], families: Sequence[str]) -> None:
@@ -19,8 +23,8 @@ def require_families(source: Path, found: Sequence[str], families: Sequence[str]
     """
     missing = [name for name in families if name not in found]
     if missing:
+        advice = next((f" ({_ADVICE[name]})" for name in missing if name in _ADVICE), "")
         raise SourceError(
             f"{source}: the store has no column family {', '.join(missing)}; it has "
-            f"{', '.join(sorted(found))}"
-            + (" (to back up a RawKV store, use --raw)" if "write" in missing else "")
+            f"{', '.join(sorted(found))}{advice}"
         )

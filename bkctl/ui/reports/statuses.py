@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from bkctl.codec.tso import physical_ms, to_datetime
+from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding
 from bkctl.repository.catalog.health import ChainHealth, Condition, LogHealth, Problem, Verified
 from bkctl.ui.terminal import redaction
@@ -15,7 +16,13 @@ from bkctl.ui.terminal.output import Page
 from bkctl.ui.terminal.shell import shell_command
 
 _MAX_SHOWN = 3
-_WORST_FIRST = (Condition.DAMAGED, Condition.INCONSISTENT, Condition.STALE)
+_WORST_FIRST = (
+    Condition.DAMAGED,
+    Condition.WRONG_KEY,
+    Condition.INCOMPLETE,
+    Condition.INCONSISTENT,
+    Condition.STALE,
+)
 
 
 class RepositoryStatus(Struct, frozen=True):
@@ -54,6 +61,7 @@ def status_document(status: RepositoryStatus) -> dict[str, object]:
             "end_ts": log.range.end_ts,
             "verified": _verified_document(log.verified),
             "findings": list(map(_finding_document, log.findings)),
+            "gaps": list(map(redaction.text, log.gaps)),
         },
     }
 
@@ -77,6 +85,7 @@ def _chain_document(status: RepositoryStatus, chain: ChainHealth) -> dict[str, o
             {"backup": e.backup or None, "current": e.is_current, **_finding_document(e.finding)}
             for e in chain.problems
         ],
+        "warnings": list(map(redaction.text, chain.warnings)),
         "next": {"advice": advice, "command": command or None},
     }
 
@@ -115,9 +124,7 @@ def status_warnings(status: RepositoryStatus) -> Iterator[str]:
     if not status.chains:
         yield f"{status.url}: there is no published backup; check the URL and the schedule"
     for chain in status.chains:
-        if chain.condition is Condition.STALE:
-            age = format_duration(chain.age or 0)
-            yield f"{_title(chain)}: the newest backup is {age} old, which exceeds --max-age"
+        yield from (f"{_title(chain)}: {each}" for each in chain.warnings)
         # A recorded finding in an earlier backup was reported by the check that found it.
         urgent = [each for each in chain.problems if each.is_current or not each.finding.found_at]
         yield from map(_describe, urgent[:_MAX_SHOWN])
@@ -127,6 +134,9 @@ def status_warnings(status: RepositoryStatus) -> Iterator[str]:
         yield f"the log backup is corrupt: {log.findings[0].message}"
     elif not any(each.times_with(log) for each in status.chains):
         yield "the log cannot be restored, because no intact backup of its cluster ends in it"
+    yield from (f"a restore of the log's end is refused: {each}" for each in log.gaps[:_MAX_SHOWN])
+    if log.obstacle:
+        yield f"cannot check that the log's end can be restored: {log.obstacle}"
     yield from filter(None, [log.range.stall_warning(status.now)])
 
 
@@ -147,6 +157,10 @@ def print_status(page: Page, status: RepositoryStatus) -> None:
         page.line(f"  verified    {_verified_text(log.verified, status.now)}")
         for each in log.findings[:_MAX_SHOWN]:
             page.line(f"  finding     {each.message}")
+        for gap in log.gaps[:_MAX_SHOWN]:
+            page.line(f"  gap         {gap}")
+        if log.gaps:
+            page.line("  next        take a backup now, which has the missing data")
 
 
 def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple[str, str]]:
@@ -155,10 +169,9 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
         ends = dict.fromkeys(_time(e.facts.end_ts) for e in (first, last) if e.facts.end_ts)
         count = format_count(len(chain.restorable), "backup")
         yield "restorable", f"{count}, as of {' to '.join(ends)}" if ends else count
-        yield "newest", f"{last.name}, {format_duration(chain.age or 0)} old"
-        if last.facts.is_lacking:
-            yield "", "the backup may be missing keys or writes; bkctl show has the details"
-        elif last.facts.reach < (last.facts.end_ts or 0):
+        age = "of unknown age" if chain.age is None else f"{format_duration(chain.age)} old"
+        yield "newest", f"{last.name}, {age}"
+        if UNKNOWN_TIME < last.facts.reach < (last.facts.end_ts or 0):
             yield "", f"the backup is known to have all writes up to {_time(last.facts.reach)}"
         yield (
             "restore",
@@ -170,8 +183,11 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
         yield "restorable", "no complete backup"
     if status.log is not None:
         times = chain.times_with(status.log)
-        span = times and f"any time from {_time(times.start_ts)} to {_time(times.end_ts)}"
+        span = times and f"from {_time(times.start_ts)} to {_time(times.end_ts)}"
         yield "with log", span or "no further time"
+        if span:
+            yield "", "except for indexes and rows that were ingested after the preceding backup"
+    yield from (("warning", each) for each in chain.warnings)
     problems = sorted(chain.problems, key=lambda each: not each.is_current)
     yield from (("finding", _describe(each)) for each in problems[:_MAX_SHOWN])
     if len(problems) > _MAX_SHOWN:
@@ -194,6 +210,10 @@ def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
     if chain.condition is Condition.DAMAGED:
         advice = "run the scheduled backup now, which avoids the damage; to see what is affected"
         return advice, command("verify", current.get(FindingKind.FILES, name))
+    if chain.condition is Condition.WRONG_KEY:
+        return "find the key of these backups; if it is lost, run the scheduled backup now", ""
+    if chain.condition is Condition.INCOMPLETE:
+        return "take a backup of all stores, without --allow-gaps and --allow-minority", ""
     if FindingKind.REPLICAS in current:
         return "run bkctl doctor on the cluster, and remove the store that it names", ""
     if FindingKind.ROWS in current:
@@ -202,7 +222,7 @@ def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
         return "run the scheduled backup now, and repeat the check that failed", ""
     if chain.condition is Condition.STALE:
         if chain is status.chains[0]:
-            return "run the scheduled backup now, and find out why it has stopped", ""
+            return "find the cause of the warning, and run the scheduled backup", ""
         return "run the scheduled backup now; or, if that job has ended", command("pin", name)
     if chain.verified is None:
         verify = ["verify", "--storage", status.url, "--level", "deep", *status.arguments]

@@ -91,6 +91,7 @@ def _print_verdict(page: Page, found: Verification) -> None:
         "differs": "valid, but differs from the store",
         "inconsistent": "the files are valid, but the data is inconsistent",
         "failed": "not verified",
+        "removed": "not verified, because another run has removed it",
     }[found.status]
     if found.status == "differs" and not (found.differences and found.differences.total):
         verdict = "valid, but the stores' replicas differ"

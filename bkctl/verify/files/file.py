@@ -25,7 +25,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.check.validation import BlockRecords
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.corruption import DamageList
-from bkctl.storage.base import NotFoundError, RandomReader
+from bkctl.storage.base import NotFoundError, RandomReader, UnreadableFileError
 from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
 from bkctl.verify.files.read_ahead import ReadAheadFile
 
@@ -110,10 +110,15 @@ class PairCheck:
     def run(self) -> list[Finding]:
         """Verify the SST files of this key range, and return the problems found.
 
-        Raise StorageError if a file cannot be read.
+        Raise StorageError if the storage refuses a read, or cannot be reached.
         """
         for file in self._files:
-            self._check_file(file)
+            try:
+                self._check_file(file)
+            except NotFoundError:
+                self._add_finding(file, "is missing")
+            except UnreadableFileError as e:
+                self._add_finding(file, e.FINDING)
         if self._deep and not self._is_raw and len(self._references) == len(self._files):
             self._check_references()
         return self.findings
@@ -122,12 +127,7 @@ class PairCheck:
         self.findings.append(Finding(file.name, None, what))
 
     def _check_file(self, file: BackupFile) -> None:
-        try:
-            reader = self._backup_dir.open_file(file.name)
-        except NotFoundError:
-            self._add_finding(file, "is missing")
-            return
-        with reader:
+        with self._backup_dir.open_file(file.name) as reader:
             hashing = HashingReader(reader)
             if self._deep:
                 self._check_plain(file, hashing)

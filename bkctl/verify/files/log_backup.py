@@ -33,7 +33,7 @@ from bkctl.repository.catalog.log_backup import (
     read_log_range,
     read_truncation,
 )
-from bkctl.storage.base import NotFoundError, Storage
+from bkctl.storage.base import NotFoundError, Storage, UnreadableFileError
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, table_prefix
 from bkctl.verify.files.file import Finding
 
@@ -130,7 +130,8 @@ class LogChecker:
             return f"{text}; not all of its data files were read"
         return (
             f"{text}; any time in this range can be restored from an earlier backup that also "
-            f"ends in it{', except for restored tables' if self._has_restores else ''}"
+            f"ends in it, except for {'restored tables, ' if self._has_restores else ''}indexes "
+            "and rows that were ingested after that backup"
         )
 
     def _check_files(self, times: LogRange, migrations: Migrations) -> list[DataFile]:
@@ -295,6 +296,8 @@ class LogChecker:
                 self._note_absent(parts)
             else:
                 self._add(path, e.what, min_ts)
+        except UnreadableFileError as e:
+            self._add(path, e.FINDING, min_ts)
         except CorruptionError as e:
             self._report(path, e, min_ts)
 

@@ -38,6 +38,8 @@ def test_a_backup_without_a_quorum_is_never_reported_as_complete(
         stores[2:], repository, "--name", "b", "--end-ts", END, "--allow-minority"
     )
     assert (code, len(json.loads(out)["minority"])) == (7, REGIONS)
+    status = bkctl("status", "--storage", repository, "--json")
+    assert (status.code, status.document["status"]) == (5, "incomplete")
     # What follows is compared with it, so that nothing it lacks stays hidden, and is no better.
     again = ("--incremental", "--end-ts", END + 1, "--name", "c", "--allow-minority")
     code, out, err = back_up(stores[2:], repository, *again)
