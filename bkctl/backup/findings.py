@@ -1,12 +1,12 @@
-"""Act on the repository's findings about replicas, and record what a backup finds itself."""
+"""Act on the repository's findings about replicas, and record corrupt base backups."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
 
-from bkctl.backup.job import Job
 from bkctl.backup.request import BackupRequest
+from bkctl.backup.state import BackupSetup
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS
 from bkctl.repository.backup_dir.encryption import check_key
@@ -26,33 +26,27 @@ from bkctl.storage.base import DeniedError, Storage
 from bkctl.store.datadir.store_ident import StoreIdent
 
 
-class ComparisonNeededError(Exception):
-    """The replicas must be compared before this backup, because they have differed before.
+def follow_replica_findings(
+    request: BackupRequest, source: StoreSource, storage: Storage
+) -> tuple[OpenFinding, ...]:
+    """Save the result of this backup's replica comparison, or return the findings of earlier ones.
 
-    `findings` are the repository's records of those differences.
-    """
-
-    def __init__(self, findings: tuple[OpenFinding, ...]) -> None:
-        self.findings = findings
-
-
-def follow_replica_findings(request: BackupRequest, source: StoreSource, storage: Storage) -> None:
-    """Save the result of this backup's replica comparison, or act on an earlier result.
-
-    If this backup compared no replicas, and the repository records that a replica differed from the
-    majority, raise ComparisonNeededError. A backup of a single store only gets a warning.
+    If there are any, the replicas must be compared before this backup. A backup of a single store
+    only gets a warning.
     """
     cluster_id, notify = source.stores.ident.cluster_id, source.context.notify
-    if request.replicas is not None:
+    if (replicas := source.request.replicas) is not None:
         try:
-            hides_keys = request.cipher is not None
-            request.replicas.record(CheckRecords(storage), cluster_id, hides_keys=hides_keys)
+            replicas.record(
+                CheckRecords(storage), cluster_id, hides_keys=request.cipher is not None
+            )
         except DeniedError as e:
             notify(f"{NOT_RECORDED}: {e}")
     elif len(source.stores.sources) == 1:
         warn_if_outvoted(storage, source.stores.ident, notify)
-    elif findings := _replica_findings(storage, cluster_id, notify):
-        raise ComparisonNeededError(findings)
+    else:
+        return _replica_findings(storage, cluster_id, notify)
+    return ()
 
 
 def warn_if_outvoted(storage: Storage, ident: StoreIdent, notify: Callable[[str], None]) -> None:
@@ -75,31 +69,31 @@ def _replica_findings(
         return ()
 
 
-def record_base_damage(job: Job, message: str, notify: Callable[[str], None]) -> None:
+def record_base_damage(setup: BackupSetup, message: str, notify: Callable[[str], None]) -> None:
     """Warn of the corrupt file of a base backup that `message` names, and record the finding."""
     notify(
         f"{message}. The affected ranges were saved in full, but a restore may still need that "
         "file; take another backup, which will not build on it"
     )
-    for backup in job.base.chain.backups if job.base.chain else ():
+    for backup in setup.base.chain.backups if setup.base.chain else ():
         try:
-            names = _corrupt_files(job, backup, message)
+            names = _corrupt_files(setup, backup, message)
             found = [
                 OpenFinding(FindingKind.FILES, f"{name}: is not valid", time.time(), name)
                 for name in names
             ]
-            CheckRecords(job.storage).update(backup_subject(backup.name, backup.sha256), found)
+            CheckRecords(setup.storage).update(backup_subject(backup.name, backup.sha256), found)
         except (DeniedError, UsageError) as e:
             notify(f"{NOT_RECORDED}: {e}")
 
 
-def _corrupt_files(job: Job, backup: BackupRef, message: str) -> list[str]:
+def _corrupt_files(setup: BackupSetup, backup: BackupRef, message: str) -> list[str]:
     """Return the files of `backup` that `message` names; raise UsageError if the key is wrong."""
     try:
-        files = FileIndex(job.storage, backup).files(ALL_KEYS.ranges[0])
+        files = FileIndex(setup.storage, backup).files(ALL_KEYS.ranges[0])
         named = [file for file in files if file.name in message]
     except CorruptionError:
         return [META_NAME]
-    backup_dir = open_backup(job.storage, backup.name)
-    check_key(backup_dir.where, backup_dir.open_file, named, job.request.cipher)
+    backup_dir = open_backup(setup.storage, backup.name)
+    check_key(backup_dir.where, backup_dir.open_file, named, setup.request.cipher)
     return [file.name for file in named]

@@ -1,11 +1,11 @@
-"""Run all steps of one backup.
+"""Take one backup, in the seven steps of `_run_steps`.
 
-1. open      snapshot the stores and lock the repository
+1. open      snapshot the stores, and lock the repository
 2. check     validate the Regions; if they have changed, snapshot the stores again
 3. base      select the base backup, which determines the time range and the name
 4. plan      compute the key ranges to read
-5. claim     reserve the backup name, or resume an incomplete backup
-6. run       back up the ranges on the workers
+5. claim     reserve the backup's name, or resume an unfinished backup
+6. scan      back up the ranges on the workers, and retry those that fail
 7. publish   write backupmeta, or a report of the errors
 """
 
@@ -15,58 +15,42 @@ import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from msgspec import structs
+from msgspec import Struct, structs
 
-from bkctl.backup.findings import ComparisonNeededError, follow_replica_findings, record_base_damage
+from bkctl.backup.findings import follow_replica_findings, record_base_damage
 from bkctl.backup.incremental.base_selection import (
-    BackupIdentity,
-    find_base,
-    find_base_of_window,
     find_unfinished,
-    key_warnings_of_full,
     with_reached,
 )
-from bkctl.backup.job import Claimed, Job
+from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.publish.br_schemas import find_schemas, with_schemas
 from bkctl.backup.publish.cache_update import update_cache
-from bkctl.backup.publish.cost import explain_cost
+from bkctl.backup.publish.claim import claim_directory
 from bkctl.backup.publish.keyspaces import read_keyspaces, with_keyspaces
 from bkctl.backup.publish.report import (
-    capture_lineages,
     describe_store_problems,
     make_meta,
-    make_report,
     refusal_report,
 )
 from bkctl.backup.publish.resume import (
-    BY_TABLE,
-    build_resume_settings,
-    check_same_settings,
-    lost_settings,
-    was_any_store_reverted,
     was_started_by_table,
 )
+from bkctl.backup.publish.run_summary import summarize_run
 from bkctl.backup.publish.throughput import PaceNotes
 from bkctl.backup.request import BackupRequest
-from bkctl.codec.tso import format_ts
+from bkctl.backup.state import BackupSetup, Claimed
 from bkctl.errors import StorageError
 from bkctl.keys import KeyRange
-from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
-from bkctl.regions.spans import count_completed, span_of
 from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.repository.backupmeta.names import default_backup_name
-from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import key_selector, keys_to_back_up
 from bkctl.repository.retention.base_locks import retain_bases_of
-from bkctl.source.checkpoints import claim_info, keep_finished
 from bkctl.source.gc_check import check_gc
-from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import is_refused
@@ -79,7 +63,7 @@ from bkctl.source.recovery_point import (
     with_store_states,
 )
 from bkctl.source.results import RunResult
-from bkctl.source.stores import StoreSource, opened_stores
+from bkctl.source.stores import Attempts, StoreSource, opened_stores
 from bkctl.source.workers import Executor, backup_workers
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
@@ -88,9 +72,6 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 SUFFIX = "-partial"
 """The name suffix of a backup from which keys are missing because of corruption."""
 
-# A scheduled job may start early by this fraction of its time range. For a day, that is 72 minutes,
-# which includes the change to daylight saving time.
-_SLACK_DIVISOR = 20
 _CLOCK_IS_BEHIND = (
     "the store has writes that are later than this machine's current time, so one of the clocks "
     "is wrong; GC may have removed versions that the backup needs, so it has no recovery point. "
@@ -100,6 +81,36 @@ _WORKER_WAS_LOST = (
     "a worker process was lost, and its ranges were read again; check the hosts for crashes and "
     "for lack of memory"
 )
+
+
+class LockedRepository(Struct, frozen=True):
+    """The repository, which no other backup of these stores writes to while `lock` is held."""
+
+    storage: Storage
+    lock: RepositoryLock
+
+
+class CheckedRegions(Struct, frozen=True):
+    """The requested keys and time range (`scope`), and their Regions in the final snapshots."""
+
+    request: BackupRequest
+    scope: Scope
+    found: CheckedPlan
+
+
+class PlannedBackup(Struct, frozen=True):
+    """A backup's final name and keys (`setup`), and the ranges to read from each store (`read`)."""
+
+    setup: BackupSetup
+    read: ReadPlan
+
+
+class ScannedBackup(Struct, frozen=True):
+    """A backup whose ranges have all been saved or have failed, as `result` lists."""
+
+    plan: PlannedBackup
+    directory: Claimed
+    result: RunResult
 
 
 def take_backup(
@@ -131,154 +142,36 @@ def take_backup(
     request = structs.replace(
         request, select_keys=key_selector(request.tables, request.read_window)
     )
-    notes = PaceNotes()
-    context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
-
-    def attempt(request: BackupRequest) -> Report:
-        compared = _for_comparison(request, context)
-        with opened_stores(compared, context, partial(_take_backup, request, notes)) as report:
-            return report
-
-    try:
-        return attempt(request)
-    except ComparisonNeededError as e:  # Only the opened stores show which cluster this is.
-        outvoted = e.findings
-    return attempt(structs.replace(request, outvoted=outvoted))
-
-
-def _for_comparison(request: BackupRequest, context: RunContext) -> BackupRequest:
-    """Return the request with the end timestamp at which replicas must be compared.
-
-    For a resumed backup, that is the interrupted run's end timestamp: at a later time, a newer
-    version could hide a version that a replica has lost. A request that does not both resume and
-    compare replicas is returned unchanged.
-    """
-    if not ((request.compares_replicas or request.outvoted) and request.resume_newest):
-        return request
-
-    def find_end(source: StoreSource) -> int | None:
-        ident = source.stores.ident
-        scope = _with_named_keys(request, source).checked_of(ident.api_version, source.stores.path)
-        subject = build_backup_identity(request, scope, ident.cluster_id, source.store_id)
-        with counted_storage(request.storage, context.listener.storage_used) as storage:
-            start_ts = find_start(request, scope, subject, storage).start_ts
-            unfinished = find_unfinished(storage, subject, start_ts, request.name)
-        return None if unfinished is None else unfinished.facts.end_ts
-
-    plain = structs.replace(request, compares_replicas=False, outvoted=())
-    with opened_stores(plain, context, find_end) as end_ts:
-        if not end_ts:
-            return request
-    scope = structs.replace(request.scope, start_ts=0, end_ts=end_ts)
-    return structs.replace(request, scope=scope, ends_now=False)
-
-
-def _take_backup(request: BackupRequest, notes: PaceNotes, source: StoreSource) -> Report:
-    context, notify = source.context, source.context.notify
-    request = request.for_stores(source.stores).with_replicas(source.request.replicas)
-    if source.request.ends_now:  # A comparison of the replicas moves the end timestamp.
-        request = structs.replace(request, scope=source.request.scope)
-    with _open_repository(request, source) as (storage, lock):
-        follow_replica_findings(request, source, storage)
-        source.refresh()  # The wait for the repository lock can be long.
-        requested_scope = _with_named_keys(request, source)
-        scope = requested_scope.checked_of(source.stores.ident.api_version, source.stores.path)
-        found = source.check(scope)
-        # Inspect the final store snapshot, so that the findings apply to the data that is read.
-        job = _prepare_job(request, scope, source, storage)
-        if request.tables is not None:
-            job = structs.replace(job, scope=_limit_scope_to_tables(job, source, found))
-        read = source.plan(job, found)
-        job = structs.replace(job, has_schemas=find_schemas(job, read))
-        if read.is_damaged or job.name.endswith(SUFFIX):
-            job = _as_partial(job)
-        if is_refused(job, read):
-            return refusal_report(job, read)
-        if read.refused and read.ranges:
-            notify(_describe_refused_ranges(read))
-        for warning in describe_store_problems(job):
-            notify(warning)
-        read = with_store_states(job, read)
-        job, claimed = _claim(job, read, notify)
-        result = run_plan(job, read, claimed, context)
-        if has_unreadable_keys(job, result):
-            abandoned, was_resumed = claimed.backup_dir, job.resumes
-            job = structs.replace(_as_partial(job), resumes=False)
-            notify(
-                f"some keys cannot be read ({result.failures[0].message}), so the backup starts "
-                f"again without them, as {job.name}"
-            )
-            job, claimed = _claim(job, read, notify)
-            if was_resumed:  # An earlier run may have saved keys that are now unreadable.
-                notify(
-                    f"the incomplete backup {abandoned.name} is kept, and can still be resumed; "
-                    "remove it with bkctl delete if it is not needed"
-                )
-            else:
-                abandoned.delete()
-            result = run_plan(job, read, claimed, context)
-        if result.has_losses and not (result.failures or result.cancelled):
-            notify(_WORKER_WAS_LOST)
-        if is_clock_behind(job, result.newest_ts):
-            notify(_CLOCK_IS_BEHIND)
-        elif not (job.base.name or is_complete_at_end_ts(job, result.newest_ts)):
-            subject = build_backup_identity(
-                request, job.scope, job.stores.ident.cluster_id, job.store_id
-            )
-            job = structs.replace(job, base=with_reached(storage, subject, job.base))
-        report = structs.replace(summarize_run(job, read, claimed, result), pace=notes.pace)
-        return _publish(job, read, claimed, result, report, lock, notify)
-
-
-def run_plan(job: Job, read: ReadPlan, claimed: Claimed, context: RunContext) -> RunResult:
-    """Back up the planned ranges that have no checkpoint, and let the workers exit."""
-    result = scan_plan(job, read, job.output, claimed.spans(job.scope.has_plain_keys), context)
-    if result.base_damage:
-        record_base_damage(job, result.base_damage, context.notify)
-    if not has_unreadable_keys(job, result):  # Otherwise the backup starts again as partial.
-        context.executor.dismiss()
-    return result
-
-
-def _as_partial(job: Job) -> Job:
-    """Return a copy of the backup `job` that may omit unreadable keys, and is named as partial."""
-    return structs.replace(allow_omission(job), name=job.name.removesuffix(SUFFIX) + SUFFIX)
-
-
-def _describe_refused_ranges(read: ReadPlan) -> str:
-    """Return a warning, shown before the backup starts, that some key ranges are sure to fail."""
-    first = read.refused[0]
-    more = f" (and {len(read.refused) - 1:,} more)" if len(read.refused) > 1 else ""
-    return (
-        f"region {first.backup_range.region.id} cannot be backed up{more}, so the backup will not "
-        f"be published: {first.message}. The other regions are backed up now, so that --resume "
-        "can continue from them"
+    pace = PaceNotes()
+    return _run_steps(
+        request, RunContext(executor, Listeners(listener, pace), is_cancelled, notify), pace
     )
 
 
-def _limit_scope_to_tables(job: Job, source: StoreSource, found: CheckedPlan) -> Scope:
-    """Return the backup's time and key range, narrowed to the tables that `--filter` selects."""
-    request = job.request
-    assert request.tables is not None
-    _warn_of_damaged_schemas(source, found)
-    with source.schemas(found, job.scope.end_ts, may_omit=request.skips_damaged) as schemas:
-        keys = keys_to_back_up(schemas, request.tables)
-    return structs.replace(job.scope, keys=keys)
-
-
-def _warn_of_damaged_schemas(source: StoreSource, found: CheckedPlan) -> None:
-    damage = found.regions.assignment
-    if damage is not None and damage.doubtful.within(KeyRange(SCHEMAS, SCHEMAS_END)):
-        source.context.notify(
-            "some of TiDB's schemas are lost or uncertain, so a table may not be found by its "
-            "name; if so, back up all tables, or specify keys by table ID, such as t100_r500"
-        )
+def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> Report:
+    attempts = Attempts(context)
+    while True:  # The only place where a backup starts again. The scan retries its own ranges.
+        with (
+            attempts.retrying(),
+            attempts.open_stores(request, partial(_for_comparison, context=context)) as source,
+            lock_repository(request, source) as repository,
+        ):
+            if outvoted := follow_replica_findings(request, source, repository.storage):
+                request = structs.replace(request, outvoted=outvoted)
+                continue  # The replicas have differed before, so they are compared first.
+            regions = check_regions(request, source)
+            setup = select_base(regions, source, repository)
+            plan = plan_ranges(setup, regions, source)
+            if is_refused(plan.setup, plan.read):
+                return refusal_report(plan.setup, plan.read)
+            directory = claim_directory(plan.setup, plan.read, context.notify)
+            scanned = scan_ranges(plan, directory, context)
+            return publish(scanned, repository, pace, context.notify)
 
 
 @contextlib.contextmanager
-def _open_repository(
-    request: BackupRequest, source: StoreSource
-) -> Iterator[tuple[Storage, RepositoryLock]]:
+def lock_repository(request: BackupRequest, source: StoreSource) -> Iterator[LockedRepository]:
+    """Open the repository, and hold the lock for backups of these stores during the block."""
     context, of = source.context, of_store(source.stores.ident.cluster_id, source.store_id)
     with (
         counted_storage(request.storage, context.listener.storage_used) as storage,
@@ -291,16 +184,28 @@ def _open_repository(
             is_cancelled=context.is_cancelled,
         ) as lock,
     ):
-        yield storage, lock
+        yield LockedRepository(storage, lock)
 
 
-def _prepare_job(
-    request: BackupRequest, scope: Scope, source: StoreSource, storage: Storage
-) -> Job:
-    """Determine a backup's base backup, time range and name, and return them as a Job.
+def check_regions(request: BackupRequest, source: StoreSource) -> CheckedRegions:
+    """Find the Regions of the requested keys, and check them against the stores' own metadata."""
+    request = request.for_stores(source.stores).with_replicas(source.request.replicas)
+    if source.request.ends_now:  # A comparison of the replicas moves the end timestamp.
+        request = structs.replace(request, scope=source.request.scope)
+    source.refresh()  # The wait for the repository lock can be long.
+    scope = _with_named_keys(request, source)
+    scope = scope.checked_of(source.stores.ident.api_version, source.stores.path)
+    return CheckedRegions(request, scope, source.check(scope))
 
-    If requested, also set a service GC safe point.
+
+def select_base(
+    regions: CheckedRegions, source: StoreSource, repository: LockedRepository
+) -> BackupSetup:
+    """Select the base backup, which determines the time range and the name.
+
+    Also check that GC has not passed that time range, and set a service GC safe point if requested.
     """
+    request, scope, storage = regions.request, regions.scope, repository.storage
     stores, store_id, notify = source.stores, source.store_id, source.context.notify
     subject = build_backup_identity(request, scope, stores.ident.cluster_id, store_id)
     base = find_start(request, scope, subject, storage, notify)
@@ -321,7 +226,7 @@ def _prepare_job(
         resumes = bool(name)
     gc = check_gc(request, scope, stores, base)
     name = name or default_backup_name(scope.end_ts, scope.kind)
-    return Job(
+    return BackupSetup(
         request=gc.request,
         scope=scope,
         stores=stores,
@@ -337,171 +242,55 @@ def _prepare_job(
     )
 
 
-def build_backup_identity(
-    request: BackupRequest, scope: Scope, cluster_id: int, store_id: int
-) -> BackupIdentity:
-    """Return the identity used to find earlier backups of the same data.
-
-    `store_id` is 0 for a backup of several stores.
-    """
-    cf = scope.family if scope.is_raw else ""
-    key_check = request.cipher.check_value if request.cipher else ""
-    tables = join_rules(request.filter_rules)
-    return BackupIdentity(
-        store_id,
-        cluster_id,
-        scope.window,
-        scope.mode,
-        cf,
-        scope.api_version,
-        key_check,
-        tables,
-        request.asks_for_plaintext,
-    )
-
-
-def find_start(
-    request: BackupRequest,
-    scope: Scope,
-    subject: BackupIdentity,
-    storage: Storage,
-    notify: Callable[[str], None] = lambda message: None,
-) -> BaseBackup:
-    """Find the earlier backup that a new backup continues from, and so its start timestamp.
-
-    The result has an empty name if there is no such base backup. `subject` identifies the cluster,
-    store and keys being backed up. `notify` receives a warning if the repository is damaged, or if
-    `--start-ts` matches no existing backup.
-    """
-
-    def find(kept: str = "") -> BaseBackup:
-        if not request.incremental:
-            return _find_base_at_start_ts(request, scope, subject, storage, notify, kept)
-        empty = None
-        if scope.has_plain_keys:
-            empty = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
-        return find_base(storage, subject, scope.end_ts, request.full_every, empty, kept)
-
-    base = find()
-    if base.warnings and request.resume and request.name:
-        kept = settings_in(BackupDir(storage, request.name).read_claim() or b"").get("base")
-        if kept and kept != base.name and (base := find(kept)).name == kept:
-            notify(
-                f"{request.name} is resumed on {kept}, whose chain has been found corrupt since, "
-                "so it may not restore; take a new backup afterwards"
-            )
-    for warning in base.warnings:
+def plan_ranges(setup: BackupSetup, regions: CheckedRegions, source: StoreSource) -> PlannedBackup:
+    """Compute the key ranges to read, and warn of the problems that are known before the scan."""
+    request, notify = setup.request, source.context.notify
+    if request.tables is not None:
+        setup = structs.replace(setup, scope=_limit_scope_to_tables(setup, source, regions.found))
+    read = source.plan(setup, regions.found)
+    setup = structs.replace(setup, has_schemas=find_schemas(setup, read))
+    if read.is_damaged or setup.name.endswith(SUFFIX):
+        setup = _as_partial(setup)
+    if is_refused(setup, read):
+        return PlannedBackup(setup, read)
+    if read.refused and read.ranges:
+        notify(_describe_refused_ranges(read))
+    for warning in describe_store_problems(setup):
         notify(warning)
-    return base
+    if setup.resumes:  # Its files are split by table only if those of the interrupted run are.
+        by_table = was_started_by_table(BackupDir(setup.storage, setup.name), request.schemas)
+        setup = structs.replace(setup, has_schemas=by_table)
+    return PlannedBackup(setup, with_store_states(setup, read))
 
 
-def _find_base_at_start_ts(
-    request: BackupRequest,
-    scope: Scope,
-    subject: BackupIdentity,
-    storage: Storage,
-    notify: Callable[[str], None],
-    kept: str,
-) -> BaseBackup:
-    """Return the backup that ends at an explicit `--start-ts`; warn if there is none."""
-    if not (start_ts := scope.start_ts):
-        return BaseBackup(0, "", "", warnings=key_warnings_of_full(storage, subject))
-    slack = (scope.end_ts - start_ts) // _SLACK_DIVISOR if request.start_by_clock else None
-    base = find_base_of_window(storage, subject, start_ts, slack, kept)
-    if base.start_ts and not base.name:
-        notify(
-            f"no complete backup of this data ends at --start-ts {start_ts} "
-            f"({format_ts(start_ts)}), so this incremental backup has no base and cannot be "
-            "restored alone; use --incremental instead of --start-ts to continue from the newest "
-            "backup"
-        )
-    return base
+def scan_ranges(plan: PlannedBackup, directory: Claimed, context: RunContext) -> ScannedBackup:
+    """Back up the ranges into `directory`. `scan_plan` retries locked and failed ranges."""
+    scanned = ScannedBackup(plan, directory, run_plan(plan.setup, plan.read, directory, context))
+    if has_unreadable_keys(plan.setup, scanned.result):
+        scanned = _scan_again_as_partial(scanned, context)
+    result = scanned.result
+    if result.has_losses and not (result.failures or result.cancelled):
+        context.notify(_WORKER_WAS_LOST)
+    return scanned
 
 
-def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Job, Claimed]:
-    """Reserve the name of a new backup, or reopen the incomplete backup that is being resumed.
-
-    Return the job, and the reserved backup directory with its reusable checkpoints. A resumed
-    backup splits its files by table only if the original run did.
-    """
-    request = job.request
-    backup_dir = BackupDir(job.storage, job.name)
-    if job.resumes:
-        job = structs.replace(job, has_schemas=was_started_by_table(backup_dir, request.schemas))
-    settings = build_resume_settings(
-        request, job.scope, job.stores.ident.cluster_id, job.store_id, job.base.name
-    )
-    if job.has_schemas:
-        settings[BY_TABLE] = True
-    if read.lost or read.uncertain:
-        settings |= lost_settings((*read.lost, *read.uncertain))
-    if not job.resumes:
-        lineages = capture_lineages(job)
-        backup_dir.claim(claim_info("backup", settings, lineages, store=str(job.stores.path)))
-        return job, Claimed(backup_dir, [], lineages)
-    check_same_settings(backup_dir, settings)
-    was_reverted = was_any_store_reverted(backup_dir.read_claim(), job.stores)
-    if was_reverted:
-        notify(
-            f"the store {job.stores.path} was replaced with an older copy after backup {job.name} "
-            "started, so the interrupted backup's progress is discarded and the entire store is "
-            "read again"
-        )
-    finished = keep_finished(
-        job.storage,
-        backup_dir,
-        () if was_reverted else read.plan.ranges,
-        job.scope.has_plain_keys,
-        replica_statuses=job.stores.replica_statuses,
-        written_at=max(source.written_at for source in job.stores.sources),
-    )
-    return job, Claimed(backup_dir, finished, () if finished else capture_lineages(job))
-
-
-def summarize_run(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Report:
-    """Build a backup's report, counting both this run and any interrupted runs that it resumed.
-
-    `result` holds the files and failures of this run. It is modified: the work that the interrupted
-    runs finished (`claimed.finished`) is added to it.
-    """
-    ranges, done = read.plan.ranges, claimed.spans(job.scope.has_plain_keys)
-    for record in claimed.finished:
-        result.files += record.files
-        result.decided_locks += record.decided_locks
-        if record.is_in_full:
-            result.in_full.append(KeyRange(record.start_key, record.end_key))
-        if record.content:
-            keys = KeyRange(record.start_key, record.end_key)
-            result.contents.append(ContentDigest(keys, record.content))
-        if record.is_unchanged:
-            result.unchanged.append(KeyRange(record.start_key, record.end_key))
-    # Count the plan's ranges, each of which may have been backed up in several pieces.
-    resumed = count_completed(ranges, done)
-    result.done = count_completed(ranges, [*done, *map(span_of, result.done_ranges)])
-    newest = (record.newest_ts for record in claimed.finished)
-    result.newest_ts = max((result.newest_ts, *newest))
-    report = make_report(job, read, result, resumed)
-    return structs.replace(
-        report, held_back_bytes=result.held_back_bytes, cost=explain_cost(job, result)
-    )
-
-
-def _publish(
-    job: Job,
-    read: ReadPlan,
-    claimed: Claimed,
-    result: RunResult,
-    report: Report,
-    lock: RepositoryLock,
+def publish(
+    scanned: ScannedBackup,
+    repository: LockedRepository,
+    pace: PaceNotes,
     notify: Callable[[str], None],
 ) -> Report:
-    """Write and return the backup's report, and publish the backup if all ranges succeeded."""
+    """Write and return the backup's report, and publish the backup if all ranges have succeeded."""
+    claimed, result = scanned.directory, scanned.result
+    setup = _with_confirmed_time(scanned.plan.setup, result, notify)
+    report = summarize_run(setup, scanned.plan.read, claimed, result)
+    report = structs.replace(report, pace=pace.pace)
     is_partial = report.is_damaged and not (result.failures or result.cancelled)
     if report.status != "ok" and not is_partial:
         claimed.backup_dir.write_report(report)
         return report
-    meta, request = make_meta(job, result, is_partial=is_partial), job.request
-    if job.has_schemas and not job.storage.discards:
+    meta, request = make_meta(setup, result, is_partial=is_partial), setup.request
+    if setup.has_schemas and not setup.storage.discards:
         meta, notes = with_schemas(
             claimed.backup_dir,
             meta,
@@ -513,17 +302,126 @@ def _publish(
         )
         report = structs.replace(report, notes=(*report.notes, *notes))
     report = structs.replace(report, lineages=claimed.lineages)
-    report = with_keyspaces(report, read_keyspaces(job, notify), job.base, meta.api_version)
-    retain_bases_of(job.storage, report)
-    report = claimed.backup_dir.publish(meta, report, lock.check)
+    report = with_keyspaces(report, read_keyspaces(setup, notify), setup.base, meta.api_version)
+    retain_bases_of(setup.storage, report)
+    report = claimed.backup_dir.publish(meta, report, repository.lock.check)
     if request.gc_hold is not None:
         request.gc_hold.move_on()
     with contextlib.suppress(StorageError):  # the backup is already published
         claimed.backup_dir.remove_unnamed({file.name for file in meta.files})
     with contextlib.suppress(StorageError):
-        remove_checkpoints(job.storage, job.name)
+        remove_checkpoints(setup.storage, setup.name)
     update_cache(claimed.backup_dir, report)
     return report
+
+
+def run_plan(
+    setup: BackupSetup, read: ReadPlan, claimed: Claimed, context: RunContext
+) -> RunResult:
+    """Back up the planned ranges that have no checkpoint, and let the workers exit."""
+    result = scan_plan(
+        setup, read, setup.output, claimed.spans(setup.scope.has_plain_keys), context
+    )
+    if result.base_damage:
+        record_base_damage(setup, result.base_damage, context.notify)
+    if not has_unreadable_keys(setup, result):  # Otherwise the backup starts again as partial.
+        context.executor.dismiss()
+    return result
+
+
+def _scan_again_as_partial(failed: ScannedBackup, context: RunContext) -> ScannedBackup:
+    """Back up the ranges again under a partial backup's name, omitting the unreadable keys."""
+    earlier, read, abandoned = failed.plan.setup, failed.plan.read, failed.directory.backup_dir
+    setup = structs.replace(_as_partial(earlier), resumes=False)
+    context.notify(
+        f"some keys cannot be read ({failed.result.failures[0].message}), so the backup starts "
+        f"again without them, as {setup.name}"
+    )
+    directory = claim_directory(setup, read, context.notify)
+    if earlier.resumes:  # An earlier run may have saved keys that are now unreadable.
+        context.notify(
+            f"the incomplete backup {abandoned.name} is kept, and can still be resumed; "
+            "remove it with bkctl delete if it is not needed"
+        )
+    else:
+        abandoned.delete()
+    return ScannedBackup(
+        PlannedBackup(setup, read), directory, run_plan(setup, read, directory, context)
+    )
+
+
+def _with_confirmed_time(
+    setup: BackupSetup, result: RunResult, notify: Callable[[str], None]
+) -> BackupSetup:
+    """Add the newest timestamp in earlier backups to `setup`, if the recovery point needs it."""
+    if is_clock_behind(setup, result.newest_ts):
+        notify(_CLOCK_IS_BEHIND)
+    elif not (setup.base.name or is_complete_at_end_ts(setup, result.newest_ts)):
+        cluster_id = setup.stores.ident.cluster_id
+        subject = build_backup_identity(setup.request, setup.scope, cluster_id, setup.store_id)
+        return structs.replace(setup, base=with_reached(setup.storage, subject, setup.base))
+    return setup
+
+
+def _for_comparison(request: BackupRequest, context: RunContext) -> BackupRequest:
+    """Return the request with the end timestamp at which replicas must be compared.
+
+    For a resumed backup, that is the interrupted run's end timestamp: at a later time, a newer
+    version could hide a version that a replica has lost. Any other request is returned unchanged.
+    """
+    if not request.resume_newest:
+        return request
+
+    def find_end(source: StoreSource) -> int | None:
+        ident = source.stores.ident
+        scope = _with_named_keys(request, source).checked_of(ident.api_version, source.stores.path)
+        subject = build_backup_identity(request, scope, ident.cluster_id, source.store_id)
+        with counted_storage(request.storage, context.listener.storage_used) as storage:
+            start_ts = find_start(request, scope, subject, storage).start_ts
+            unfinished = find_unfinished(storage, subject, start_ts, request.name)
+        return None if unfinished is None else unfinished.facts.end_ts
+
+    plain = structs.replace(request, compares_replicas=False, outvoted=())
+    with opened_stores(plain, context, find_end) as end_ts:
+        if not end_ts:
+            return request
+    scope = structs.replace(request.scope, start_ts=0, end_ts=end_ts)
+    return structs.replace(request, scope=scope, ends_now=False)
+
+
+def _as_partial(setup: BackupSetup) -> BackupSetup:
+    """Return a copy of `setup` that may omit unreadable keys, and is named as partial."""
+    return structs.replace(allow_omission(setup), name=setup.name.removesuffix(SUFFIX) + SUFFIX)
+
+
+def _describe_refused_ranges(read: ReadPlan) -> str:
+    """Return a warning, shown before the backup starts, that some key ranges are sure to fail."""
+    first = read.refused[0]
+    more = f" (and {len(read.refused) - 1:,} more)" if len(read.refused) > 1 else ""
+    return (
+        f"region {first.backup_range.region.id} cannot be backed up{more}, so the backup will not "
+        f"be published: {first.message}. The other regions are backed up now, so that --resume "
+        "can continue from them"
+    )
+
+
+def _limit_scope_to_tables(setup: BackupSetup, source: StoreSource, found: CheckedPlan) -> Scope:
+    """Return the backup's time and key range, narrowed to the tables that `--filter` selects."""
+    request = setup.request
+    assert request.tables is not None
+    _warn_of_damaged_schemas(source, found)
+    with source.schemas(found, setup.scope.end_ts, may_omit=request.skips_damaged) as schemas:
+        keys = keys_to_back_up(schemas, request.tables)
+    return structs.replace(setup.scope, keys=keys)
+
+
+def _warn_of_damaged_schemas(source: StoreSource, found: CheckedPlan) -> None:
+    damage = found.regions.assignment
+    if damage is not None and damage.doubtful.within(KeyRange(SCHEMAS, SCHEMAS_END)):
+        source.context.notify(
+            "some of TiDB's schemas are lost or uncertain, so a table may not be found by its "
+            "name; if so, back up all tables, or specify keys by table ID, such as t100_r500"
+        )
 
 
 def _with_named_keys(request: BackupRequest, source: StoreSource) -> Scope:

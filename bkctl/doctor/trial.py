@@ -200,35 +200,35 @@ def _read(
     scope = source.request.scope.checked_of(source.stores.ident.api_version, source.stores.path)
     found = source.check(scope)
     gc = check_gc(source.request, scope, source.stores)
-    job = replace(source.reading(scope), request=gc.request, knows_gc=gc.is_known)
-    read = source.plan(job, found)
-    if is_refused(job, read):
-        return refusal_outcome(job, read), None
+    reading = replace(source.reading(scope), request=gc.request, knows_gc=gc.is_known)
+    read = source.plan(reading, found)
+    if is_refused(reading, read):
+        return refusal_outcome(reading, read), None
     if not scans:
-        return outcome_of(job, read, RunResult(failures=list(read.refused))), None
+        return outcome_of(reading, read, RunResult(failures=list(read.refused))), None
     has_tables = trial.names is not None and not scope.is_raw
-    rows = FirstPass(source, found, job, read) if has_tables else None
+    rows = FirstPass(source, found, reading, read) if has_tables else None
     if read.is_damaged:
-        job = allow_omission(job)
+        reading = allow_omission(reading)
     with contextlib.nullcontext() if rows is None else rows.summing(source.context) as consumer:
-        result = _scan(job, read, source.context, consumer)
-        if has_unreadable_keys(job, result):
-            job = allow_omission(job)
-            result = _scan(job, read, source.context, consumer)
+        result = _scan(reading, read, source.context, consumer)
+        if has_unreadable_keys(reading, result):
+            reading = allow_omission(reading)
+            result = _scan(reading, read, source.context, consumer)
     trial.newest_ts = 0 if result.newest_ts == MAX_TS else result.newest_ts
-    outcome = outcome_of(job, read, result)
+    outcome = outcome_of(reading, read, result)
     if rows is not None and (totals := rows.take(result, trial.newest_ts)):
         outcome = replace(outcome, total_kvs=totals[0], total_bytes=totals[1])
     return outcome, rows
 
 
 def _scan(
-    job: Reading, read: ReadPlan, context: RunContext, consumer: Consumer | None
+    reading: Reading, read: ReadPlan, context: RunContext, consumer: Consumer | None
 ) -> RunResult:
     """Scan the planned ranges and discard the output. Raise an error for a host or disk failure."""
     with open_storage(_NOWHERE) as storage:
         output = ScanOutput(storage, _NOWHERE, "trial", sst=TEMPORARY_SST, consumer=consumer)
-        result = scan_plan(job, read, output, (), context)
+        result = scan_plan(reading, read, output, (), context)
     if result.cancelled:
         raise CancelledError(0)
     for failure in result.failures:

@@ -29,7 +29,7 @@ class BackupRange(msgspec.Struct, frozen=True, gc=False):
 
     - `start_key`, `end_key`: encoded as in the Region map, and known to be decodable. An empty
       key means unbounded.
-    - `view`: the position of the store to read from in the list of stores, if there are several.
+    - `store_index`: the position of the store to read from, in the list of stores.
     - `as_of`: identifies the state of the replica that is read; may be empty.
 
     The other fields apply to incremental backups:
@@ -45,7 +45,7 @@ class BackupRange(msgspec.Struct, frozen=True, gc=False):
     end_key: bytes
     is_raw: bool
     takes_all: bool = False
-    view: int = 0
+    store_index: int = 0
     as_of: tuple[int, ...] = ()
     content: bytes = b""
     is_compared: bool = False

@@ -36,7 +36,7 @@ def group_by_store(ranges: Iterable[BackupRange], stores: int) -> list[list[Back
     """Group ranges by the index of the store they are read from, preserving their order."""
     own: list[list[BackupRange]] = [[] for _ in range(stores)]
     for brange in ranges:
-        own[brange.view].append(brange)
+        own[brange.store_index].append(brange)
     return own
 
 

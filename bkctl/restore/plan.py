@@ -169,13 +169,8 @@ def make_restore_plan(
         salvage = ChainSalvage(ChainReader(loaded, request.backup.cipher), salvage_dir)
         findings, file_findings = [], findings
     if request.tables is not None and not findings:
-        reader, lost = (None, []) if salvage is None else salvage.schema_reader()
-        if reader is not None and lost and not reader.tables():
-            raise DamagedBackupError(
-                "--filter: cannot select tables, because TiDB's schemas are lost "
-                f"({lost[0].reason}) and backupmeta has none; omit --filter"
-            )
-        requested &= _keys_of_tables(storage, request, loaded if reader is None else reader.chain)
+        selected, lost = _select_tables(storage, request, loaded, salvage)
+        requested &= selected
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         raise UsageError(
@@ -197,16 +192,8 @@ def make_restore_plan(
         lost += losses_within(() if report is None else report.uncertain, requested)
         loaded, copies = salvage.reader().chain, salvage.repairs.replacements
         coverage = loaded.coverage
-    files: list[PlannedFile] = []
-    left_out = 0
-    for each, usable, own_copies in zip(loaded.backups, keys_to_take(loaded), copies, strict=True):
-        wanted, is_plain = usable & requested, _has_plain_keys(each)
-        for file in sorted(each.meta.files, key=lambda f: (file_column_family(f), f.start_key)):
-            parts = plan_parts(each.backup_dir, file, wanted, len(files), is_raw=is_plain)
-            left_out += not parts
-            files += (replace(part, repaired=own_copies.get(file.name)) for part in parts)
-            for part in parts:
-                findings += _check_family(part, each.meta.is_raw_kv)
+    files, left_out, invalid = _plan_files(loaded, copies, requested)
+    findings += invalid
     unrepaired = {each.shown_name for each in files if each.repaired is None}
     findings += (each for each in file_findings if each.file in unrepaired)
     return RestorePlan(
@@ -227,6 +214,38 @@ def make_restore_plan(
         losses=chain_damage(loaded, unreadable),
         repairs=None if salvage is None else salvage.repairs,
     )
+
+
+def _select_tables(
+    storage: Storage, request: RestoreRequest, loaded: LoadedChain, salvage: ChainSalvage | None
+) -> tuple[KeySet, list[Loss]]:
+    """Return the keys of the tables that --filter selects, and the meta keys that are lost."""
+    reader, lost = (None, []) if salvage is None else salvage.schema_reader()
+    if reader is not None and lost and not reader.tables():
+        raise DamagedBackupError(
+            "--filter: cannot select tables, because TiDB's schemas are lost "
+            f"({lost[0].reason}) and backupmeta has none; omit --filter"
+        )
+    return _keys_of_tables(storage, request, loaded if reader is None else reader.chain), lost
+
+
+def _plan_files(
+    loaded: LoadedChain, copies: Sequence[Mapping[str, Replacement | None]], requested: KeySet
+) -> tuple[list[PlannedFile], int, list[Finding]]:
+    """Return (the parts of files to restore, the number of unneeded files, invalid files).
+
+    `copies` has, for each backup, the repaired copies of its corrupt files by name.
+    """
+    files, left_out, findings = list[PlannedFile](), 0, list[Finding]()
+    for each, usable, own_copies in zip(loaded.backups, keys_to_take(loaded), copies, strict=True):
+        wanted, is_plain = usable & requested, _has_plain_keys(each)
+        for file in sorted(each.meta.files, key=lambda f: (file_column_family(f), f.start_key)):
+            parts = plan_parts(each.backup_dir, file, wanted, len(files), is_raw=is_plain)
+            left_out += not parts
+            files += (replace(part, repaired=own_copies.get(file.name)) for part in parts)
+            for part in parts:
+                findings += _check_family(part, each.meta.is_raw_kv)
+    return files, left_out, findings
 
 
 def is_in_metadata(finding: Finding) -> bool:

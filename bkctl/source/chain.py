@@ -21,7 +21,7 @@ from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss
 from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
-from bkctl.source.dispatch.dispatcher import BackupRun, FairShares
+from bkctl.source.dispatch.dispatcher import BackupRun, RangeQueue
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE, Sizes, balance
 from bkctl.source.model.scope import Scope
 from bkctl.source.results import RunResult
@@ -90,7 +90,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
                 return BackupRun(
                     executor,
                     task,
-                    FairShares(ranges, executor, self.size_of),
+                    RangeQueue(ranges, executor, self.size_of),
                     listener,
                     is_cancelled=context.is_cancelled,
                     numbers=context.numbers,

@@ -1,4 +1,4 @@
-"""Check that GC has kept the versions that a backup reads, and hold it back from them."""
+"""Check that GC has kept the versions that a backup reads, and set a service safe point."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sum up a scan: what it has read, and which keys are missing, lost or uncertain.
+"""Sum up a scan: its record counts, and the missing, lost and uncertain keys.
 
 A backup's report and the doctor's prediction of it are both made from this.
 """
@@ -40,7 +40,7 @@ class ScanOutcome(Struct, frozen=True, kw_only=True):
     total_bytes: int = 0
 
 
-def outcome_of(job: Reading, read: ReadPlan, result: RunResult) -> ScanOutcome:
+def outcome_of(reading: Reading, read: ReadPlan, result: RunResult) -> ScanOutcome:
     """Summarize which keys of the plan `read` were scanned, and which are missing or damaged."""
     lost = disjoint_lost_keys((*read.lost, *result.lost), ALL_KEYS)
     return ScanOutcome(
@@ -52,20 +52,20 @@ def outcome_of(job: Reading, read: ReadPlan, result: RunResult) -> ScanOutcome:
         minority=read.minority,
         errors=failures_to_errors(result.failures),
         repairs=tuple(dict.fromkeys((*read.repairs, *result.repairs))),
-        notes=(*read.notes, *absent_store_notes(job.stores)),
+        notes=(*read.notes, *absent_store_notes(reading.stores)),
         total_kvs=sum(file.total_kvs for file in result.files),
         total_bytes=sum(file.total_bytes for file in result.files),
     )
 
 
-def is_refused(job: Reading, read: ReadPlan) -> bool:
+def is_refused(reading: Reading, read: ReadPlan) -> bool:
     """Return whether no scan may start, because the stores lack keys that the user requires."""
-    return bool(read.cover.uncovered) and not job.request.allow_gaps
+    return bool(read.cover.uncovered) and not reading.request.allow_gaps
 
 
-def refusal_outcome(job: Reading, read: ReadPlan) -> ScanOutcome:
+def refusal_outcome(reading: Reading, read: ReadPlan) -> ScanOutcome:
     """Return the outcome of a plan that is not scanned, because the stores lack required keys."""
-    outcome = outcome_of(job, read, RunResult(failures=list(read.refused)))
+    outcome = outcome_of(reading, read, RunResult(failures=list(read.refused)))
     return replace(outcome, errors=(*uncovered_to_errors(outcome.uncovered), *outcome.errors))
 
 

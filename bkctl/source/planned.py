@@ -1,4 +1,4 @@
-"""Define what a consumer sees of a planned source, and provide it for stores.
+"""Define the interface of a planned source for its consumers, and implement it for stores.
 
 `bkctl.source.chain` provides it for a backup chain.
 """
@@ -47,7 +47,7 @@ class Estimates:
     def of(self, brange: BackupRange) -> int:
         """Return the approximate size of a key range in bytes."""
         from_files = self._file_sizes.of(brange)
-        if from_files >= _LARGE or self._reads.view.place:
+        if from_files >= _LARGE or self._reads.snapshot.place:
             return from_files
         lower, upper = brange.data_start_key, brange.data_end_key
         found = sum(self._block_bytes(family, lower, upper) for family in ("write", "default"))
@@ -63,7 +63,7 @@ class Estimates:
     def _block_bytes(self, family: str, lower: bytes, upper: bytes) -> int:
         """Return the total size of the SST blocks that may contain keys in `[lower, upper)`."""
         if self._tables is None:
-            self._tables = Tables(self._reads.view.db_dir)
+            self._tables = Tables(self._reads.snapshot.db_dir)
         found = 0
         for run in self._tables.runs(family, lower, upper):
             for file in run.files:
@@ -78,7 +78,7 @@ class Estimates:
         """Scan `[lower, upper)`, and return the total size of its keys and values."""
         if self._inspector is None:
             self._inspector = SnapshotInspector()
-            self._inspector.open(self._reads.view.db_dir, self._reads.view.source)
+            self._inspector.open(self._reads.snapshot.db_dir, self._reads.snapshot.source)
         return sum(self._inspector.size(family, lower, upper) for family in ("write", "default"))
 
 
@@ -122,18 +122,18 @@ class PlannedStores:
     The caller must call `close` if it has estimated the sizes of ranges.
     """
 
-    def __init__(self, job: Reading, read: ReadPlan) -> None:
-        self._job, self._read = job, read
-        self.scope, self.ranges, self.refused = job.scope, read.ranges, read.refused
+    def __init__(self, reading: Reading, read: ReadPlan) -> None:
+        self._reading, self._read = reading, read
+        self.scope, self.ranges, self.refused = reading.scope, read.ranges, read.refused
         self.lost, self.uncertain = read.lost, read.uncertain
         self.omitted: Sequence[UncoveredKeys] = ()
         self._estimates = [Estimates(each) for each in read.reads]
 
     def size_of(self, brange: BackupRange) -> int:
-        return self._estimates[brange.view].of(brange)
+        return self._estimates[brange.store_index].of(brange)
 
     def scan(self, output: ScanOutput, finished: Iterable[Span], context: RunContext) -> RunResult:
-        return scan_plan(self._job, self._read, output, finished, context)
+        return scan_plan(self._reading, self._read, output, finished, context)
 
     def close(self) -> None:
         """Close the files that were opened to estimate sizes."""

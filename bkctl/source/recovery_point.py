@@ -65,35 +65,35 @@ _MAX_CLOCK_ERROR = (86400 * 1000) << LOGICAL_BITS
 
 
 def with_recovery_points(
-    covered: Iterable[CoveredKeys], job: Reading, read: ReadPlan, newest_commit_ts: int
+    covered: Iterable[CoveredKeys], reading: Reading, read: ReadPlan, newest_commit_ts: int
 ) -> tuple[CoveredKeys, ...]:
     """Add a recovery point to each key range that a backup covers, and return the ranges.
 
     The recovery point is the latest timestamp up to which the range has no missing writes.
     """
-    end_ts, limited_ranges = _limits(job, read, newest_commit_ts)
+    end_ts, limited_ranges = _limits(reading, read, newest_commit_ts)
     recovery_points = RecoveryPoints.of(
         [(end_ts, ALL_KEYS), *((limit, KeySet.of([keys])) for keys, limit in limited_ranges)]
     )
     return recovery_points.annotate(covered)
 
 
-def with_store_states(job: Reading, read: ReadPlan) -> ReadPlan:
+def with_store_states(reading: Reading, read: ReadPlan) -> ReadPlan:
     """Mark the planned key ranges that a resumed backup can reuse only if no store has changed.
 
     A range is marked if writes from before the backup's end timestamp may still arrive in it. The
     mark is a digest of the stores' current state, which a resumed backup compares with their state
     at that time. Return a copy of the plan `read` with these marks.
     """
-    scope = job.scope
-    end_ts, limited_ranges = _limits(job, read, MAX_TS)
+    scope = reading.scope
+    end_ts, limited_ranges = _limits(reading, read, MAX_TS)
     if not scope.has_plain_keys and end_ts >= scope.end_ts:
         incomplete = KeySet.of(keys for keys, _ in limited_ranges)
         if not incomplete:
             return read
     else:
         incomplete = ALL_KEYS
-    state = (_store_state_digest(job),)
+    state = (_store_state_digest(reading),)
 
     def marked(brange: BackupRange) -> BackupRange:
         keys = brange.raw_keys
@@ -103,104 +103,104 @@ def with_store_states(job: Reading, read: ReadPlan) -> ReadPlan:
     return replace(read, plan=plan)
 
 
-def _store_state_digest(job: Reading) -> int:
+def _store_state_digest(reading: Reading) -> int:
     """Return a 64-bit digest that changes when any of the stores is written to or replaced."""
     digest = hashlib.sha256()
-    for source in job.stores.sources:
+    for source in reading.stores.sources:
         file_state = "" if source.place else state_of_files(source.path)
         digest.update(f"{source.ident} {file_state or time.time_ns()}\n".encode())
     return int.from_bytes(digest.digest()[:8], "big")
 
 
-def is_complete_at_end_ts(job: Reading, newest_commit_ts: int) -> bool:
+def is_complete_at_end_ts(reading: Reading, newest_commit_ts: int) -> bool:
     """Return whether the stores are guaranteed to contain every write up to the end timestamp."""
-    return _guaranteed_end_ts(job, newest_commit_ts) >= job.scope.end_ts
+    return _guaranteed_end_ts(reading, newest_commit_ts) >= reading.scope.end_ts
 
 
-def has_last_writes(job: Reading, read: ReadPlan, newest_commit_ts: int) -> bool:
+def has_last_writes(reading: Reading, read: ReadPlan, newest_commit_ts: int) -> bool:
     """Return whether all stores are stopped, and the plan has every write that they acknowledged.
 
     Even then, the backup is not known to be complete up to its end timestamp: the stores may be
     copies, whose cluster kept running.
     """
-    stores = job.stores
-    if any(source.is_live for source in stores.sources) or job.is_part:
+    stores = reading.stores
+    if any(source.is_live for source in stores.sources) or reading.is_part:
         return False
     replicas = [each for each in stores.replica_statuses if each.has_data]
     is_alone = bool(replicas) and all(len(each.voters) == 1 for each in replicas)
     return (
         (stores.is_final if stores.choices is not None else is_alone)
-        and not (read.lost or read.uncertain or _recovery_points_by_region(job, read))
-        and newest_commit_ts <= job.scope.end_ts
-        and not is_clock_behind(job, newest_commit_ts)
-        and not is_older_than_base(stores, job.base)
+        and not (read.lost or read.uncertain or _recovery_points_by_region(reading, read))
+        and newest_commit_ts <= reading.scope.end_ts
+        and not is_clock_behind(reading, newest_commit_ts)
+        and not is_older_than_base(stores, reading.base)
     )
 
 
-def _guaranteed_end_ts(job: Reading, newest_commit_ts: int) -> int:
+def _guaranteed_end_ts(reading: Reading, newest_commit_ts: int) -> int:
     """Return the timestamp up to which the backup is sure to contain every committed write.
 
     The result is at most the backup's end timestamp. It can be earlier, for example if a store was
     stopped before that time.
     """
-    scope = job.scope
+    scope = reading.scope
     end_ts = scope.end_ts
     if scope.has_plain_keys:
         return end_ts  # unversioned data is as of the time of reading, whatever `end_ts` is
-    if is_clock_behind(job, newest_commit_ts):
+    if is_clock_behind(reading, newest_commit_ts):
         # `end_ts` may be far older than it seems, and GC may have removed its versions.
         return UNKNOWN_TIME
-    snapshot_ts = compose(int(job.start_time * 1000))
+    snapshot_ts = compose(int(reading.start_time * 1000))
     active_ts = min(
-        (last_active_ts(source, job.start_time) for source in job.stores.sources),
+        (last_active_ts(source, reading.start_time) for source in reading.stores.sources),
         default=snapshot_ts,
     )
-    if len(job.stores.sources) == 1:
+    if len(reading.stores.sources) == 1:
         # A copy's file times are unreliable.
         active_ts = max(active_ts, min(newest_commit_ts, snapshot_ts))
     # GC may have removed the newest commits, so earlier backups also show what time was reached.
     earlier_backups_ts, trusted_clock_ts = (
-        max(job.base.reached, job.base.through.least(job.base.covered_keys)),
+        max(reading.base.reached, reading.base.through.least(reading.base.covered_keys)),
         snapshot_ts - _MAX_CLOCK_ERROR,
     )
-    if is_older_than_base(job.stores, job.base):
+    if is_older_than_base(reading.stores, reading.base):
         earlier_backups_ts = trusted_clock_ts = 0
     confirmed_ts = max(newest_commit_ts - IN_FLIGHT, earlier_backups_ts)
     if end_ts <= min(active_ts - IN_FLIGHT, max(confirmed_ts, trusted_clock_ts)):
         return end_ts
-    reached_ts = max(min(active_ts - IN_FLIGHT, confirmed_ts), _inherited_ts(job))
+    reached_ts = max(min(active_ts - IN_FLIGHT, confirmed_ts), _inherited_ts(reading))
     return max(UNKNOWN_TIME, min(end_ts, reached_ts))
 
 
-def _inherited_ts(job: Reading) -> int:
+def _inherited_ts(reading: Reading) -> int:
     """Return the timestamp up to which the base backup is known to have every write.
 
     Return 0 if the stores may have lost writes since that backup. The result matters if TiKV
     crashed less than `IN_FLIGHT` after the base backup: the stopped stores alone then guarantee
     only an earlier timestamp.
     """
-    base = job.base
+    base = reading.base
     sequences = {each.store_id: each.lineage.last_sequence for each in base.lineages}
     has_advanced = all(
         source.lineage is not None
         and source.ident.store_id in sequences
         and source.lineage.last_sequence >= sequences[source.ident.store_id]
-        for source in job.stores.sources
+        for source in reading.stores.sources
     )
     return base.through.least(base.covered_keys) if has_advanced else 0
 
 
-def is_clock_behind(job: Reading, newest_commit_ts: int) -> bool:
+def is_clock_behind(reading: Reading, newest_commit_ts: int) -> bool:
     """Return whether the local clock lags the stores' last write by more than the GC life time.
 
     If so, a backup timestamp taken from this clock may be so old that GC has removed its versions.
     """
-    if job.knows_gc or job.scope.has_plain_keys:
+    if reading.knows_gc or reading.scope.has_plain_keys:
         return False
-    written_at = [source.written_at for source in job.stores.sources]
+    written_at = [source.written_at for source in reading.stores.sources]
     if newest_commit_ts != MAX_TS:
         written_at.append(physical_ms(newest_commit_ts) / 1000)
-    return max(written_at) > job.start_time + _GC_LIFE_TIME
+    return max(written_at) > reading.start_time + _GC_LIFE_TIME
 
 
 def is_older_than_base(stores: Stores, base: BaseBackup) -> bool:
@@ -223,15 +223,18 @@ def last_active_ts(source: OpenStore, started_at: float) -> int:
 
 
 def _limits(
-    job: Reading, read: ReadPlan, newest_commit_ts: int
+    reading: Reading, read: ReadPlan, newest_commit_ts: int
 ) -> tuple[int, list[tuple[KeyRange, int]]]:
     """Return the backup's general recovery point, and the planned key ranges with an earlier one.
 
     Each range comes with its recovery point, the latest timestamp up to which it has all writes.
     """
-    guaranteed_ts, settled = _guaranteed_end_ts(job, newest_commit_ts), settled_regions(job, read)
-    end_ts = job.scope.end_ts if settled else guaranteed_ts
-    by_region = _recovery_points_by_region(job, read)
+    guaranteed_ts, settled = (
+        _guaranteed_end_ts(reading, newest_commit_ts),
+        settled_regions(reading, read),
+    )
+    end_ts = reading.scope.end_ts if settled else guaranteed_ts
+    by_region = _recovery_points_by_region(reading, read)
     limited = [(each.keys, 0) for each in read.uncertain]
     for brange in (*read.plan.ranges, *read.plan.unchanged):
         recovery_point = by_region.get(brange.region.id, by_region.get(0, end_ts))
@@ -242,18 +245,18 @@ def _limits(
     return end_ts, limited
 
 
-def _recovery_points_by_region(job: Reading, read: ReadPlan) -> Mapping[int, int]:
+def _recovery_points_by_region(reading: Reading, read: ReadPlan) -> Mapping[int, int]:
     """Return the recovery point of each Region whose backup may lack recent writes, by Region ID.
 
     A recovery point is the timestamp up to which no write is missing. A recovery point of 0 means
     that any write may be missing. An entry for Region ID 0 applies to all unlisted Regions.
     """
-    stores = job.stores
+    stores = reading.stores
     # A store that is read without its Raft log beside others supplies only uncertain keys.
     if all(source.is_log_ignored for source in stores.sources):
         return {0: 0}
     by_region = dict.fromkeys(read.minority, 0)
-    if job.is_part:
+    if reading.is_part:
         return by_region  # every entry that replica selection found to be committed is applied
     if stores.choices is not None:
         for choice in stores.choices.values():

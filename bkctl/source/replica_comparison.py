@@ -127,7 +127,7 @@ class _Rounds:
             stores = opened.stores
             is_live = any(source.is_live for source in stores.sources)
             narrows = not (is_live and self._unscreened)
-            job = Reading(
+            reading = Reading(
                 request=request,
                 scope=replace(scope, start_ts=0, end_ts=_timestamp(request, stores, started_at)),
                 stores=stores,
@@ -137,7 +137,7 @@ class _Rounds:
             )
             output = ScanOutput(stack.enter_context(open_storage(_NOWHERE)), _NOWHERE, "replicas")
             staging = stack.enter_context(output.staging(request.source.work_dir))
-            comparison = SnapshotComparison(job, regions, context, output, staging)
+            comparison = SnapshotComparison(reading, regions, context, output, staging)
             sets = partial(replica_sets, stores, regions, is_raw=scope.has_plain_keys)
             if self._unscreened:
                 self._screen(comparison, list(sets(self._unscreened & scope.asked)))
@@ -151,10 +151,12 @@ class _Rounds:
         self._of_all_voters |= KeySet.of(each.keys for each in sets if each.has_all_voters)
         for each in sets:
             region_id = each.brange.region.id
-            self._regions[region_id] = self._regions.get(region_id, False) or len(each.views) > 1
+            self._regions[region_id] = (
+                self._regions.get(region_id, False) or len(each.store_indexes) > 1
+            )
         try:
             for each, agrees in comparison.screen(
-                [each for each in sets if len(each.views) > 1 and not each.absent]
+                [each for each in sets if len(each.store_indexes) > 1 and not each.absent]
             ):
                 (screened if agrees else suspect).append(each.keys)
             self._unscreened = NO_KEYS
@@ -171,8 +173,8 @@ class _Rounds:
         is_last: bool,
     ) -> None:
         done: list[KeyRange] = []
-        alone = (RangeComparison(each) for each in sets if len(each.views) < 2)
-        narrowed = comparison.narrow([each for each in sets if len(each.views) > 1])
+        alone = (RangeComparison(each) for each in sets if len(each.store_indexes) < 2)
+        narrowed = comparison.narrow([each for each in sets if len(each.store_indexes) > 1])
         in_regions = KeySet.of(each.keys for each in sets)
         self._not_compared += (
             UncoveredKeys(keys, 0, "the stores no longer have a replica of these keys")

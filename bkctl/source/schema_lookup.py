@@ -57,32 +57,32 @@ _FOLDER, _NAME = "bkctl-schemas-", "schemas"
 
 @contextlib.contextmanager
 def open_store_schemas(
-    job: Reading,
+    reading: Reading,
     regions: Regions,
     context: RunContext,
     window: tuple[bytes, bytes] = (SCHEMAS, SCHEMAS_END),
     note_omitted: Callable[[list[UncoveredKeys]], None] = lambda keys: None,
 ) -> Iterator[SchemaReader]:
-    """Yield a reader of TiDB's table definitions in the stores, as of the end of `job.scope`.
+    """Yield a reader of TiDB's table definitions in the stores, as of the end of `reading.scope`.
 
     `window` is the range of TiDB meta keys to read. Raise SourceError if the stores lack part of
     that range, KeyIsLockedError if a transaction has locked a key in it, and CorruptionError if its
-    data is corrupt. With `job.may_omit`, `note_omitted` receives such keys instead.
+    data is corrupt. With `reading.may_omit`, `note_omitted` receives such keys instead.
     """
     if not context.executor.reaches_local_files:
         raise UsageError(
             "table names cannot be resolved for stores on other machines with --executor; use "
             "--topology, or remove --filter and specify keys by table ID, such as t100_r500"
         )
-    job = replace(job, scope=Scope(job.scope.end_ts, 0, *window), keeps_files=True)
-    read, cipher = _plan(job, regions, window), _cipher(job.stores)
+    reading = replace(reading, scope=Scope(reading.scope.end_ts, 0, *window), keeps_files=True)
+    read, cipher = _plan(reading, regions, window), _cipher(reading.stores)
     context = RunContext(context.executor, Listener(), context.is_cancelled, context.notify)
-    with PrivateFolder(_FOLDER, job.request.source.work_dir) as folder:
+    with PrivateFolder(_FOLDER, reading.request.source.work_dir) as folder:
         spec = StorageSpec("local", path=str(folder / "files"))
         with open_storage(spec) as storage:
             output = ScanOutput(storage, spec, _NAME, sst=TEMPORARY_SST, cipher=cipher)
             with phase("reading the table definitions"):
-                result = scan_plan(job, read, output, (), context, renews=False)
+                result = scan_plan(reading, read, output, (), context, renews=False)
             _check(result)
             for message in dict.fromkeys(result.repairs):
                 context.notify(message)
@@ -96,9 +96,9 @@ def open_store_schemas(
             yield SchemaReader(BackupSnapshot(BackupDir(storage, _NAME), files, cipher).pairs)
 
 
-def _plan(job: Reading, regions: Regions, window: tuple[bytes, bytes]) -> ReadPlan:
+def _plan(reading: Reading, regions: Regions, window: tuple[bytes, bytes]) -> ReadPlan:
     """Plan the scan of the TiDB meta keys in `window`; raise SourceError if some are missing."""
-    stores, damage = job.stores, regions.assignment
+    stores, damage = reading.stores, regions.assignment
     store_id = stores.ident.store_id or None
     plan = plan_regions(regions, window, store_id, is_raw=False)
     refused = find_refused(plan, regions, stores, store_id)
@@ -112,7 +112,7 @@ def _plan(job: Reading, regions: Regions, window: tuple[bytes, bytes]) -> ReadPl
             f"with the prefix 'm') cannot be read from this store: {reason}; specify keys by "
             "table ID instead, such as t100_r500"
         )
-    read = plan_reads(job, CheckedPlan(regions, plan, ()), lost=damage.lost if damage else ())
+    read = plan_reads(reading, CheckedPlan(regions, plan, ()), lost=damage.lost if damage else ())
     # Dividing the other files among the workers would only take time.
     lower, upper = to_data_bounds(*window, False)
     reads = tuple(

@@ -2,7 +2,8 @@
 
     (compare the replicas) → open → check the Regions → read the schemas → plan → scan
 
-A consumer calls `opened_stores`, and takes the steps that it needs with the `StoreSource`.
+A consumer gets a `StoreSource` from `Attempts` or `opened_stores`, and takes the steps
+that it needs.
 """
 
 from __future__ import annotations
@@ -15,19 +16,26 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
+from bkctl.errors import LowSpaceError
 from bkctl.raft.salvaged_stores import (
     SalvagedStores,
     open_salvaged_stores,
 )
 from bkctl.source.dispatch.local_executor import check_store
-from bkctl.source.dispatch.lost_readers import despite_lost_readers
+from bkctl.source.dispatch.lost_readers import LostReaders, ReaderLostError
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.plan.build_plan import CheckedPlan, plan_reads
 from bkctl.source.plan.damaged_store import find_corruption_losses
 from bkctl.source.plan.open_stores import RenewableStores, open_request
 from bkctl.source.plan.proof_scope import UnaskedKeysError, require_asked
 from bkctl.source.plan.replan import plan_and_check
-from bkctl.source.scan.renewal import despite_releases, have_released, require_gc_held
+from bkctl.source.scan.renewal import (
+    STALLED,
+    Renewals,
+    UnprotectedError,
+    have_released,
+    require_gc_held,
+)
 from bkctl.store.open_store import SourceOptions
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
@@ -39,6 +47,7 @@ if TYPE_CHECKING:
     from bkctl.tidb.schema.meta_reader import SchemaReader
 
 _T = TypeVar("_T")
+_Request = TypeVar("_Request", bound="SourceRequest")
 
 
 class StoreSource:
@@ -120,23 +129,23 @@ class StoreSource:
         # Imported late, because it loads NumPy.
         from bkctl.source.schema_lookup import open_store_schemas
 
-        job = self.reading(replace(self.request.scope, start_ts=0, end_ts=end_ts))
+        reading = self.reading(replace(self.request.scope, start_ts=0, end_ts=end_ts))
         return open_store_schemas(
-            replace(job, may_omit=may_omit),
+            replace(reading, may_omit=may_omit),
             found.regions,
             self.context,
             window,
             self._omitted.extend,
         )
 
-    def plan(self, job: Reading, found: CheckedPlan) -> ReadPlan:
+    def plan(self, reading: Reading, found: CheckedPlan) -> ReadPlan:
         """Decide where each key is read, and which keys are missing, lost or uncertain."""
         if self.request.select_keys is not None:
-            require_asked(self.stores.proof, job.scope)
+            require_asked(self.stores.proof, reading.scope)
         if self._is_renewed:
-            require_gc_held(job, self.stores, is_claimed=False)
-        found, lost = find_corruption_losses(job, found)
-        return plan_reads(job, found, (*lost, *self._omitted))
+            require_gc_held(reading, self.stores, is_claimed=False)
+        found, lost = find_corruption_losses(reading, found)
+        return plan_reads(reading, found, (*lost, *self._omitted))
 
 
 @contextlib.contextmanager
@@ -152,40 +161,80 @@ def holding_gc(request: SourceRequest) -> Iterator[int]:
         yield hold.reserve((request.scope.start_ts, request.scope.end_ts))
 
 
+class Attempts:
+    """Opens a command's stores, and decides whether the command starts again after a failure.
+
+        while True:
+            with attempts.retrying(), attempts.open_stores(request) as source:
+                ...
+                return result
+
+    The block is repeated, so it must write no output before it starts a scan. A scan handles the
+    same failures itself.
+    """
+
+    def __init__(self, context: RunContext) -> None:
+        self._context = context
+        self._renewals = Renewals(context.notify, has_plain_keys=False)
+        self._lost_readers = LostReaders(context.notify)
+        self._compared: SourceRequest | None = None
+        self._low_space, self._asks_about_all_keys = "", False
+
+    def open_stores(
+        self, request: _Request, for_comparison: Callable[[_Request], _Request] = lambda same: same
+    ) -> contextlib.closing[StoreSource]:
+        """Snapshot the stores for a `with` block, after comparing their replicas if requested.
+
+        They are compared only in the first attempt, with the request that `for_comparison` returns.
+        """
+        wanted: SourceRequest = request
+        if (request.compares_replicas or request.outvoted) and request.replicas is None:
+            wanted = self._compared = self._compared or self._compare(for_comparison(request))
+        if self._asks_about_all_keys:
+            wanted = replace(wanted, select_keys=None)
+        source = StoreSource(wanted, self._context, is_renewed=bool(self._low_space))
+        return contextlib.closing(source)
+
+    @contextlib.contextmanager
+    def retrying(self) -> Iterator[None]:
+        """Suppress an error of the block if new snapshots can help, and attempts are left."""
+        try:
+            yield
+        except UnaskedKeysError:  # The cluster has proved too few Regions to be current.
+            self._asks_about_all_keys = True
+        except ReaderLostError as e:
+            self._lost_readers.allow_retry(e)
+        except LowSpaceError as e:  # The snapshots have released their files.
+            self._low_space = str(e)
+            if not self._renewals.begin(self._low_space, has_progressed=False):
+                raise LowSpaceError(f"{e}; {STALLED}") from None
+        except UnprotectedError as e:
+            cause = self._low_space or "a store's volume is low on space"
+            raise LowSpaceError(f"{cause}; {e}") from None
+
+    def _compare(self, request: SourceRequest) -> SourceRequest:
+        from bkctl.source.replica_comparison import after_comparison, compare_replicas
+
+        check = compare_replicas(request, self._context)
+        if check.gaps:
+            self._context.notify(check.gaps)
+        return after_comparison(request.with_replicas(check))
+
+
 @contextlib.contextmanager
 def opened_stores(
     request: SourceRequest, context: RunContext, prepare: Callable[[StoreSource], _T]
 ) -> Iterator[_T]:
     """Open the stores, call `prepare` with them, and yield its result; close them on exit.
 
-    If low disk space ends a snapshot or a host is lost during `prepare`, the stores are opened
-    again, and `prepare` is repeated. It must therefore write no output before it starts a scan; a
-    scan handles these events itself.
+    `prepare` can be repeated, as `Attempts` describes. The caller's block is not.
     """
-    if (request.compares_replicas or request.outvoted) and request.replicas is None:
-        from bkctl.source.replica_comparison import after_comparison, compare_replicas
-
-        check = compare_replicas(request, context)
-        if check.gaps:
-            context.notify(check.gaps)
-        request = after_comparison(request.with_replicas(check))
-
-    def attempt(is_renewed: bool) -> tuple[_T, contextlib.ExitStack]:
-        def prepared(request: SourceRequest) -> tuple[_T, contextlib.ExitStack]:
-            with contextlib.ExitStack() as stack:
-                source = StoreSource(request, context, is_renewed=is_renewed)
-                stack.callback(source.close)
-                return prepare(source), stack.pop_all()
-
-        try:
-            return prepared(request)
-        except UnaskedKeysError:
-            return prepared(replace(request, select_keys=None))
-
-    notify = context.notify
-    prepared, held = despite_releases(
-        lambda is_renewed: despite_lost_readers(partial(attempt, is_renewed), notify), notify
-    )
+    attempts = Attempts(context)
+    while True:
+        with attempts.retrying(), contextlib.ExitStack() as stack:
+            prepared = prepare(stack.enter_context(attempts.open_stores(request)))
+            held = stack.pop_all()
+            break
     with held:
         yield prepared
 

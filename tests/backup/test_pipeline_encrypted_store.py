@@ -247,7 +247,7 @@ def test_staged_file_is_decrypted_in_memory(tmp_path: Path) -> None:
 
 def test_task_repr_hides_the_encryption_key(tmp_path: Path) -> None:
     task = ScanTask(
-        views=(),
+        snapshots=(),
         start_ts=0,
         end_ts=1,
         is_raw=False,

@@ -96,7 +96,9 @@ def test_a_backup_after_the_checkpoint_is_passed_over(repo: Path, tmp_path: Path
         assert f"not compared with backup {name}" in found["notices"][-1]
 
 
-def test_what_prevents_a_comparison_is_no_finding(repo: Path, tmp_path: Path) -> None:
+def test_a_short_log_or_a_missing_key_skips_the_comparison_without_a_finding(
+    repo: Path, tmp_path: Path
+) -> None:
     code, found = verify(repo, "--log", log_of(tmp_path / "short", lacks=(2,), end_ts=150))
     assert (code, "spans no two backups" in found["notices"][-1]) == (0, True)
     log = log_of(tmp_path / "secret", lacks=(2,), key=bytes(32))

@@ -76,7 +76,7 @@ def test_one_proved_store_is_enough(cluster, tmp_path):
     assert pairs_in(tmp_path / "r") == PAIRS
 
 
-def test_each_region_is_read_from_a_store_that_has_its_target(cluster, tmp_path):
+def test_each_region_is_read_from_a_store_that_applied_its_target_index(cluster, tmp_path):
     for store_id, key in enumerate((b"a", b"h", b"q"), 1):
         cluster.state.cut_off = {store_id}
         put(cluster, key, b"2")

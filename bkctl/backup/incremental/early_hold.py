@@ -1,4 +1,4 @@
-"""Hold back GC from the moment that a backup has its timestamp, while its stores are being opened.
+"""Hold back GC as soon as a backup's end timestamp is known, before its stores are opened.
 
 Which backup is continued or resumed is known only once the stores are open. Until then, the service
 safe point covers the newest candidate of each store. It does not simply cover all that GC has left:

@@ -177,7 +177,7 @@ class Gathered(Struct, frozen=True):
     """The combined progress of a backup in which each store is backed up separately (`--part`).
 
     - `result`: the files of the finished key ranges.
-    - `left`: the key ranges that are not backed up yet. The `view` of each is the index of the
+    - `left`: the key ranges that are not backed up yet. The `store_index` of each selects the
       store that must back it up.
     - `refused`: the key ranges that are unsafe to read from any store, each with the reason.
     - `total`: the number of key ranges that must be read.

@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator
 
 from msgspec import Struct, structs
 
-from bkctl.backup.job import Claimed, Job
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint, as_final, read_finished
 from bkctl.backup.parts.gc_age import describe_unknown_safe_point, may_be_collected
 from bkctl.backup.parts.incremental_notes import describe_incremental
@@ -27,10 +26,12 @@ from bkctl.backup.parts.register import Joined, Joining, noting_gc, was_taken_in
 from bkctl.backup.parts.replica_selection import Waiting
 from bkctl.backup.parts.state import AsOf, PartState
 from bkctl.backup.parts.table_keys import record_table_keys
-from bkctl.backup.pipeline import run_plan, summarize_run
+from bkctl.backup.pipeline import run_plan
 from bkctl.backup.publish.br_schemas import is_for_tables
 from bkctl.backup.publish.keyspaces import read_keyspaces
+from bkctl.backup.publish.run_summary import summarize_run
 from bkctl.backup.request import BackupRequest
+from bkctl.backup.state import BackupSetup, Claimed
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
 from bkctl.errors import CancelledError, LowSpaceError, ShortageError, UsageError
 from bkctl.keys import KeyRange, KeySet
@@ -276,7 +277,7 @@ class _ShareRun:
                         part, quorum=structs.replace(part.quorum, preferred=store_id)
                     )
                 quorum = part.quorum
-                job = Job(
+                setup = BackupSetup(
                     request=request,
                     scope=part.scope,
                     stores=stores,
@@ -300,18 +301,18 @@ class _ShareRun:
                 keys = (
                     None if request.tables is None else parts_folder.read_table_keys() or META_KEYS
                 )
-                read, claimed, result = _run(source, job, part, keys, attempt)
+                read, claimed, result = _run(source, setup, part, keys, attempt)
                 is_elected = quorum.is_elected_for(store_id)
                 may_go_on = is_elected or attempt.takes_over
                 if keys is META_KEYS and may_go_on and not (result.failures or result.cancelled):
-                    keys = _wait_for_table_keys(job, part, waiting)
+                    keys = _wait_for_table_keys(setup, part, waiting)
                     if keys is not None:
                         whole = structs.replace(attempt, only=None)
-                        read, claimed, result = _run(source, job, part, keys, whole)
-                self._note_locks(result, job, context.executor, others)
-                report = summarize_run(job, read, claimed, result)
+                        read, claimed, result = _run(source, setup, part, keys, whole)
+                self._note_locks(result, setup, context.executor, others)
+                report = summarize_run(setup, read, claimed, result)
                 if not result.cancelled:
-                    report = structs.replace(report, keyspaces=read_keyspaces(job, self._notify))
+                    report = structs.replace(report, keyspaces=read_keyspaces(setup, self._notify))
             parts_folder.write_report(store_id, report)
         left = tuple(_describe_remaining_work(part.quorum, part.state))
         if request.tables is not None and (keys is None or keys is META_KEYS):
@@ -321,7 +322,9 @@ class _ShareRun:
             is_elected = False
         return PartOutcome(report, left, is_elected)
 
-    def _note_locks(self, result: RunResult, job: Job, executor: Executor, others: object) -> None:
+    def _note_locks(
+        self, result: RunResult, setup: BackupSetup, executor: Executor, others: object
+    ) -> None:
         """Start to watch the transaction locks on which key ranges of `result` have failed.
 
         If the cluster can be asked to resolve the locks, its answers are added to those failures.
@@ -332,10 +335,10 @@ class _ShareRun:
         if not self._locked:
             return
         if self._others is None:
-            request, ident, end_ts = job.request, job.stores.ident, job.scope.end_ts
+            request, ident, end_ts = setup.request, setup.stores.ident, setup.scope.end_ts
             self._ask = cluster_asker(request, ident, end_ts, self._notify, self._is_cancelled)
-            self._others = _OtherStores(job)
-            watches = executor.watch_locks(job.stores.first), self._others
+            self._others = _OtherStores(setup)
+            watches = executor.watch_locks(setup.stores.first), self._others
             self._gate = open_gate(watches, request, end_ts, self._ask, lambda brange: {0, 1})
         self._others.signature = others
         if self._ask is not None:
@@ -350,9 +353,9 @@ class _OtherStores:
     stopped stores lets the outcome of a transaction be inferred.
     """
 
-    def __init__(self, job: Job) -> None:
-        self._folder = PartsFolder(open_storage(job.request.storage), job.name)
-        self._store_id = job.store_id
+    def __init__(self, setup: BackupSetup) -> None:
+        self._folder = PartsFolder(open_storage(setup.request.storage), setup.name)
+        self._store_id = setup.store_id
         self.signature: object = None
 
     def look(self, query: LockQuery) -> LockNews:
@@ -365,63 +368,65 @@ class _OtherStores:
 
 
 def _run(
-    source: StoreSource, job: Job, part: Joined, keys: KeySet | None, attempt: Attempt
+    source: StoreSource, setup: BackupSetup, part: Joined, keys: KeySet | None, attempt: Attempt
 ) -> tuple[ReadPlan, Claimed, RunResult]:
     """Back up the store's unfinished share of `keys`, or of all keys if that is None.
 
     Return (the store's plan, the backup directory with its reused checkpoints, the scan's result).
     """
-    folder, is_plain = part.folder, job.scope.has_plain_keys
-    whole = _plan_cluster(job, part.quorum, keys)
-    own = _own_share(job, part, whole)
+    folder, is_plain = part.folder, setup.scope.has_plain_keys
+    whole = _plan_cluster(setup, part.quorum, keys)
+    own = _own_share(setup, part, whole)
     own_keys = KeySet.of(KeyRange(*span_of(brange)) for brange in own.ranges)
     finished = read_finished(
         folder,
         part.quorum,
         whole.ranges,
         is_plain,
-        lambda each: each.store_id == job.store_id or bool(own_keys.within(KeyRange(*each.span))),
+        lambda each: each.store_id == setup.store_id or bool(own_keys.within(KeyRange(*each.span))),
     )
-    mine = [each for each in finished if each.store_id == job.store_id]
+    mine = [each for each in finished if each.store_id == setup.store_id]
     kept = [each.record for each in mine if not each.is_skipped]
-    folder.keep(job.store_id, kept)
-    elsewhere = [each.span for each in finished if each.store_id != job.store_id or each.is_skipped]
+    folder.keep(setup.store_id, kept)
+    elsewhere = [
+        each.span for each in finished if each.store_id != setup.store_id or each.is_skipped
+    ]
     own = structs.replace(own, ranges=tuple(subtract_spans(own.ranges, elsewhere)))
     if attempt.only is not None:
         done = KeySet.of(KeyRange(record.start_key, record.end_key) for record in kept)
         own = limited_to(own, attempt.only | done, is_plain)
-    read, claimed = _plan_share(source, job, part.quorum, own), Claimed(folder.backup_dir, kept)
+    read, claimed = _plan_share(source, setup, part.quorum, own), Claimed(folder.backup_dir, kept)
     if read.plan.unchanged or any(subtract_spans(read.ranges, claimed.spans(is_plain))):
-        _check_gc(job, part, source.context.notify)
+        _check_gc(setup, part, source.context.notify)
     skipped = [each.record for each in mine if each.is_skipped]
-    folder.write_unchanged(job.store_id, [*skipped, *map(_unchanged, read.plan.unchanged)])
-    job = structs.replace(job, keeps_files=keys is META_KEYS)
-    return read, claimed, run_plan(job, read, claimed, source.context)
+    folder.write_unchanged(setup.store_id, [*skipped, *map(_unchanged, read.plan.unchanged)])
+    setup = structs.replace(setup, keeps_files=keys is META_KEYS)
+    return read, claimed, run_plan(setup, read, claimed, source.context)
 
 
-def _check_gc(job: Job, part: Joined, notify: Callable[[str], None]) -> None:
+def _check_gc(setup: BackupSetup, part: Joined, notify: Callable[[str], None]) -> None:
     """Raise UsageError if GC has passed the end timestamp, and warn if that cannot be ruled out."""
-    scope = job.scope
+    scope = setup.scope
     with noting_gc(part.folder):
-        is_known = check_snapshot_safe_point(job, job.stores)
-    if job.split_factor:
+        is_known = check_snapshot_safe_point(setup, setup.stores)
+    if setup.split_factor:
         try:
-            require_gc_held(job, job.stores)
+            require_gc_held(setup, setup.stores)
         except UnprotectedError as e:
             raise ShortageError(
-                f"{job.stores.path}: the store's volume is low on space; {e}"
+                f"{setup.stores.path}: the store's volume is low on space; {e}"
             ) from None
     has_gc = part.state.is_live and not scope.is_raw
-    if has_gc and not is_known and may_be_collected(scope.end_ts, job.start_time):
+    if has_gc and not is_known and may_be_collected(scope.end_ts, setup.start_time):
         notify(describe_unknown_safe_point(scope.end_ts))
 
 
-def _wait_for_table_keys(job: Job, part: Joined, waiting: Waiting) -> KeySet | None:
+def _wait_for_table_keys(setup: BackupSetup, part: Joined, waiting: Waiting) -> KeySet | None:
     """Return the keys that `--filter` selects, once the stores have backed up TiDB's schemas.
 
     Return None if the timer `waiting` expires first.
     """
-    ranges = _plan_cluster(job, part.quorum, META_KEYS).ranges
+    ranges = _plan_cluster(setup, part.quorum, META_KEYS).ranges
 
     def is_meta(checkpoint: StoreCheckpoint) -> bool:
         return bool(
@@ -430,7 +435,7 @@ def _wait_for_table_keys(job: Job, part: Joined, waiting: Waiting) -> KeySet | N
 
     while (keys := part.folder.read_table_keys()) is None:
         finished = read_finished(part.folder, part.quorum, ranges, False, is_meta)
-        keys = record_table_keys(job, part.folder, list(filter(is_meta, finished)))
+        keys = record_table_keys(setup, part.folder, list(filter(is_meta, finished)))
         if keys is not None or not waiting.pause():
             break
     return keys
@@ -451,42 +456,42 @@ def open_shared(request: BackupRequest, listener: Listener) -> Iterator[Storage]
         yield storage
 
 
-def _plan_cluster(job: Job, quorum: Quorum, keys: KeySet | None) -> Plan:
+def _plan_cluster(setup: BackupSetup, quorum: Quorum, keys: KeySet | None) -> Plan:
     """Plan the key ranges of all stores, limited to `keys` unless that is None."""
-    scope = job.scope
+    scope = setup.scope
     window = scope.start_key, scope.end_key
     plan = plan_regions(_regions(quorum), window, None, is_raw=scope.has_plain_keys)
     return plan if keys is None else limited_to(plan, keys, scope.has_plain_keys)
 
 
-def _own_share(job: Job, part: Joined, whole: Plan) -> Plan:
+def _own_share(setup: BackupSetup, part: Joined, whole: Plan) -> Plan:
     """Return the ranges whose selected replica is on this store, each with its Raft state."""
     quorum, state = part.quorum, part.state
     chosen, number = quorum.regions, quorum.number_of(state.store_id)
     # Inferred transaction outcomes remain valid only while the same replicas are selected.
-    mark = (quorum.mark,) if job.request.resolve_locks and quorum.is_dead else ()
+    mark = (quorum.mark,) if setup.request.resolve_locks and quorum.is_dead else ()
     are_states_sound = all(
         each.ident.cluster_id == state.ident.cluster_id
-        and was_taken_in_time(each, part.folder, job.scope.end_ts)
+        and was_taken_in_time(each, part.folder, setup.scope.end_ts)
         for each in quorum.states
     )
     nothing = ReadPlan(Plan((), (), ()), (), Cover((), ()))
-    settled = settled_regions(job, nothing)
-    unsettled_job = structs.replace(job, running_quorums=frozenset())
+    settled = settled_regions(setup, nothing)
+    unsettled_job = structs.replace(setup, running_quorums=frozenset())
     (unsettled,) = with_recovery_points(
-        (CoveredKeys(job.scope.window, 0),), unsettled_job, nothing, 0
+        (CoveredKeys(setup.scope.window, 0),), unsettled_job, nothing, 0
     )
 
     def as_of(region_id: int) -> AsOf:
         if are_states_sound and quorum.is_final_for(region_id):
-            if region_id in settled or job.scope.has_plain_keys:
-                return as_final(state.as_of(region_id), job.scope.end_ts)
+            if region_id in settled or setup.scope.has_plain_keys:
+                return as_final(state.as_of(region_id), setup.scope.end_ts)
             latest = compose(state.pinned_ms) - IN_FLIGHT
             return as_final(state.as_of(region_id), unsettled.through or 0, latest)
         return (*state.as_of(region_id), *mark)
 
     ranges = tuple(
-        structs.replace(brange, view=0, as_of=as_of(brange.region.id))
+        structs.replace(brange, store_index=0, as_of=as_of(brange.region.id))
         for brange in whole.ranges
         if chosen.numbers.get(brange.region.id) == number and brange.region.id not in chosen.refused
     )
@@ -498,14 +503,14 @@ def _regions(quorum: Quorum) -> Regions:
     return Regions(chosen.region_map, chosen.skipped, chosen)
 
 
-def _plan_share(source: StoreSource, job: Job, quorum: Quorum, own: Plan) -> ReadPlan:
+def _plan_share(source: StoreSource, setup: BackupSetup, quorum: Quorum, own: Plan) -> ReadPlan:
     """Decide how to read the key ranges `own`, which are this store's share of the backup."""
-    read = source.plan(job, CheckedPlan(_regions(quorum), own, ()))
+    read = source.plan(setup, CheckedPlan(_regions(quorum), own, ()))
     return structs.replace(
         read,
         cover=Cover(read.cover.covered, ()),  # Other stores may cover the remaining keys.
         replicas=chosen_notes(own, quorum.choices, quorum.states),
-        notes=describe_incremental(read.plan, job.base),
+        notes=describe_incremental(read.plan, setup.base),
     )
 
 
@@ -523,7 +528,7 @@ def _unchanged(brange: BackupRange) -> FinishedRange:
 
 
 def _describe_remaining_work(quorum: Quorum, state: PartState) -> Iterator[str]:
-    """Yield messages about what other stores must do before a `--part` backup can be published."""
+    """Yield the steps that other stores must take before a `--part` backup can be published."""
     chosen, own = quorum.regions, quorum.number_of(state.store_id)
     elsewhere: dict[int, int] = {}
     for region in chosen.region_map.regions:

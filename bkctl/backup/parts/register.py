@@ -13,15 +13,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.findings import warn_if_outvoted
+from bkctl.backup.incremental.start import (
+    build_backup_identity,
+    find_start,
+)
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
 from bkctl.backup.parts.settings import ROUND_SETTING
 from bkctl.backup.parts.state import PartState, settings_digest
-from bkctl.backup.pipeline import (
-    build_backup_identity,
-    find_start,
-)
 from bkctl.backup.publish.resume import build_resume_settings, check_same_settings
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts, physical_ms
@@ -124,7 +124,7 @@ class Joining:
         candidate.finish()
 
     def joined(self, api_version: int) -> Joined:
-        """Return what this store agreed with the other stores when it joined the `--part` backup.
+        """Return the settings that this store accepted when it joined the `--part` backup.
 
         That is the time range, the key range, the base backup and the replicas to back up.
         `api_version` is the store's actual API version; the store's state file is corrected if it

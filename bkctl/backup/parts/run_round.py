@@ -17,13 +17,13 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.parts.open_round import Round, find_rounds, open_round
 from bkctl.backup.parts.part import Attempt, PartOutcome, check_request, open_shared, take_share
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.register import CLOCK_SKEW_MS
 from bkctl.backup.parts.seal import SealOutcome, StoreJoinedError, seal
 from bkctl.backup.parts.settings import find_round_settings
-from bkctl.backup.pipeline import build_backup_identity, find_start
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import (

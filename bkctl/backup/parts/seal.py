@@ -128,7 +128,7 @@ def seal(
     notify: Callable[[str], None] = lambda message: None,
     wait_lock: float = 0.0,
 ) -> SealOutcome:
-    """Publish backup `name` if its per-store backups are complete, or report what is missing.
+    """Publish backup `name` if its per-store backups are complete, or list the missing keys.
 
     Hold the repository lock and every store's lock, waiting up to `wait_lock` seconds for each.
     Raise UsageError if no `--part` backup has that name, RepositoryLockedError if another run holds
@@ -345,7 +345,7 @@ class _Sealing:
             )
         reports: dict[int, Report | None] = {}
         for brange in gathered.left:
-            state = quorum.states[brange.view]
+            state = quorum.states[brange.store_index]
             if state.store_id not in reports:
                 reports[state.store_id] = self._folder.read_report(state.store_id)
             keys = brange.raw_start_key, brange.raw_end_key

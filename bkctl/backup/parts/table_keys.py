@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from bkctl.backup.job import Job
 from bkctl.backup.parts.finished_ranges import StoreCheckpoint
 from bkctl.backup.parts.parts_dir import PartsFolder
+from bkctl.backup.state import BackupSetup
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.spans import keys_span
@@ -24,30 +24,30 @@ from bkctl.tidb.tablecodec import META_KEYS
 
 
 def record_table_keys(
-    job: Job, folder: PartsFolder, finished: Sequence[StoreCheckpoint]
+    setup: BackupSetup, folder: PartsFolder, finished: Sequence[StoreCheckpoint]
 ) -> KeySet | None:
     """Record and return the keys that `--filter` selects, or None if meta keys are still missing.
 
     Raise UsageError if the filter matches no table.
     """
-    request = job.request
+    request = setup.request
     assert request.tables is not None
     meta = KeySet.of([KeyRange(*keys_span(META_KEYS.ranges[0], False))])
     if meta - KeySet.of(KeyRange(*each.span) for each in finished):
         return None
     files = [file for each in finished for file in each.record.files]
     layers = [(BackupSnapshot(folder.backup_dir, files, request.cipher), META_KEYS)]
-    if (chain := job.base.chain) is not None:
+    if (chain := setup.base.chain) is not None:
         in_full = (each.record for each in finished if each.record.is_in_full)
         needed = META_KEYS - KeySet.of(KeyRange(each.start_key, each.end_key) for each in in_full)
-        for each in ChainFiles(job.storage, chain.backups).newest_first(
+        for each in ChainFiles(setup.storage, chain.backups).newest_first(
             needed & chain.complete_keys
         ):
-            folder_of_base = each.directory(job.storage)
+            folder_of_base = each.directory(setup.storage)
             layers.insert(
                 0, (BackupSnapshot(folder_of_base, each.files, request.cipher), each.usable)
             )
-    elif job.scope.start_ts:
+    elif setup.scope.start_ts:
         raise UsageError(
             "cannot find the tables that --filter selects: with --part, an incremental backup "
             "needs the schemas in its base backup, and no backup of these tables ends at "

@@ -42,20 +42,20 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END, part_of, table_of, table_prefix
 
 if TYPE_CHECKING:
-    from bkctl.backup.job import Job
+    from bkctl.backup.state import BackupSetup
     from bkctl.codec.cipher import Cipher
     from bkctl.source.model.context import ReadPlan
 
 _MAX_LISTED = 5
 
 
-def find_schemas(job: Job, read: ReadPlan) -> bool:
+def find_schemas(setup: BackupSetup, read: ReadPlan) -> bool:
     """Return whether the backup will include table schemas for br.
 
     This requires a full backup of all TiDB meta keys. Raise UsageError if `--schemas` was specified
     but this is not possible.
     """
-    request, scope = job.request, job.scope
+    request, scope = setup.request, setup.scope
     # Table names and definitions would be stored in plaintext next to the encrypted data.
     if request.schemas is False or (request.schemas is None and request.cipher):
         return False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from bkctl.backup.job import Job
+from bkctl.backup.state import BackupSetup
 from bkctl.mvcc.scan.changed_scan import ChainRead
 from bkctl.repository.backup_dir.report import Cost
 from bkctl.source.results import RunResult
@@ -34,21 +34,21 @@ _DESPITE_HOLD = (
 )
 
 
-def explain_cost(job: Job, result: RunResult) -> Cost | None:
+def explain_cost(setup: BackupSetup, result: RunResult) -> Cost | None:
     """Return why an incremental backup has read the chain or saved ranges in full."""
-    if job.base.chain is None:
+    if setup.base.chain is None:
         return None
     downloads = ""
-    if job.scope.is_raw and not job.scope.has_plain_keys:
+    if setup.scope.is_raw and not setup.scope.has_plain_keys:
         downloads = "RawKV data is always compared with the chain. Full backups download nothing"
     for cause, _ in Counter(result.chain_reads).most_common(1):
-        is_held = cause is ChainRead.REWRITTEN and job.request.holds_gc_afterwards
+        is_held = cause is ChainRead.REWRITTEN and setup.request.holds_gc_afterwards
         downloads = _DESPITE_HOLD if is_held else _CAUSES[cause]
     uploads = result.no_base
-    if uploads and job.request.storage.is_archive:
+    if uploads and setup.request.storage.is_archive:
         uploads = "the chain is in an archive storage class, and cannot be read for a comparison"
     if uploads:
         uploads += ". Keep the current chain in a class that can be read at once"
-        if not (job.request.holds_gc_afterwards or job.scope.is_raw):
+        if not (setup.request.holds_gc_afterwards or setup.scope.is_raw):
             uploads += ", or hold GC between backups with --pd and --gc-ttl 25h"
-    return Cost(job.base.chain.full_size, downloads, uploads)
+    return Cost(setup.base.chain.full_size, downloads, uploads)

@@ -1,4 +1,4 @@
-"""Record the names and IDs of an API V2 cluster's keyspaces, which only PD has."""
+"""Record the names and IDs of an API V2 cluster's keyspaces, which only PD stores."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec import structs
 
-from bkctl.backup.job import Job
+from bkctl.backup.state import BackupSetup
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import Keyspace, merge_keyspaces
 from bkctl.repository.backup_dir.report import Report
@@ -14,12 +14,12 @@ from bkctl.source.model.base import BaseBackup
 from bkctl.store.datadir.store_ident import API_V2
 
 
-def read_keyspaces(job: Job, notify: Callable[[str], None]) -> tuple[Keyspace, ...]:
+def read_keyspaces(setup: BackupSetup, notify: Callable[[str], None]) -> tuple[Keyspace, ...]:
     """Return the cluster's keyspaces, or none if they are unknown; warn if PD fails.
 
     PD never renames a keyspace or reuses an ID, so the list also holds for an earlier time.
     """
-    cluster, ident = job.request.cluster, job.stores.ident
+    cluster, ident = setup.request.cluster, setup.stores.ident
     if cluster is None or ident.api_version != API_V2:
         return ()
     from bkctl.clients.keyspace_names import check_cluster_id, fetch_keyspaces

@@ -11,8 +11,8 @@ from msgspec import structs
 from bkctl import __version__
 from bkctl.backup.incremental.content_digests import since_base
 from bkctl.backup.incremental.lineage import capture_lineage
-from bkctl.backup.job import Job
 from bkctl.backup.request import BackupRequest
+from bkctl.backup.state import BackupSetup
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.mvcc.format.lock_summary import summarize_locks
 from bkctl.regions.plan import to_raw_key
@@ -37,20 +37,20 @@ from bkctl.source.results import RunResult
 from bkctl.store.open_store import Source
 
 
-def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Report:
+def make_report(setup: BackupSetup, read: ReadPlan, result: RunResult, resumed: int) -> Report:
     """Build the report of a backup: its status, key ranges, statistics and errors.
 
     `read` is the backup's plan, and `result` holds the files written and the failures. `resumed` is
     the number of key ranges finished before the backup was resumed. Ranges are counted as planned,
     even if they were backed up in several pieces.
     """
-    request, scope, plan = job.request, job.scope, read.plan
+    request, scope, plan = setup.request, setup.scope, read.plan
     failed_in = [
         find_containing_range(span_of(f.backup_range), plan.ranges) for f in result.failures
     ]
     failed = len({span_of(planned) for planned in failed_in if planned is not None})
     done = result.done
-    outcome = outcome_of(job, read, result)
+    outcome = outcome_of(setup, read, result)
     is_partial = bool(outcome.lost or outcome.uncertain) and status_of(result) == "ok"
     if is_partial:
         done = len(plan.ranges)  # finished, except for the lost keys
@@ -58,30 +58,30 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         without_lost_keys(read.cover.covered, result.lost), result.unchanged, scope.start_ts
     )
     covered = taken_in_full(covered, result.in_full)
-    covered = with_recovery_points(covered, job, read, result.newest_ts)
-    complete_through = job.base.through.after(covered).least(scope.asked)
+    covered = with_recovery_points(covered, setup, read, result.newest_ts)
+    complete_through = setup.base.through.after(covered).least(scope.asked)
     report = Report(
-        name=job.name,
+        name=setup.name,
         status="partial" if is_partial else status_of(result),
         mode=scope.mode,
         start_ts=scope.start_ts,
         end_ts=scope.end_ts,
-        store_id=job.store_id,
-        cluster_id=job.stores.ident.cluster_id,
+        store_id=setup.store_id,
+        cluster_id=setup.stores.ident.cluster_id,
         ranges=RangeCounts(len(plan.ranges), done, failed, len(plan.skipped)),
         storage=str(request.storage),
         codec=request.sst.compression.codec,
-        started_at=job.start_time,
+        started_at=setup.start_time,
         resumed=resumed,
-        base=job.base.name,
-        base_end_ts=job.base.start_ts if job.base.name else 0,
-        base_sha256=job.base.sha256,
-        note=job.base.note,
+        base=setup.base.name,
+        base_end_ts=setup.base.start_ts if setup.base.name else 0,
+        base_sha256=setup.base.sha256,
+        note=setup.base.note,
         filter=request.filter_rules,
         covered=covered,
-        contents=_contents(job, result),
+        contents=_contents(setup, result),
         complete_through=complete_through,
-        stopped=bool(complete_through) and has_last_writes(job, read, result.newest_ts),
+        stopped=bool(complete_through) and has_last_writes(setup, read, result.newest_ts),
         lost=outcome.lost,
         uncertain=outcome.uncertain,
         repairs=outcome.repairs,
@@ -89,8 +89,8 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         replicas=read.replicas,
         notes=(
             *outcome.notes,
-            *proof_notes(job.stores.sources, job.request.source.prover),
-            *(() if job.request.replicas is None else job.request.replicas.notes),
+            *proof_notes(setup.stores.sources, setup.request.source.prover),
+            *(() if setup.request.replicas is None else setup.request.replicas.notes),
         ),
         minority=outcome.minority,
         skipped=plan.skipped,
@@ -105,44 +105,44 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
     return with_statistics(report, result)
 
 
-def describe_store_problems(job: Job) -> tuple[str, ...]:
+def describe_store_problems(setup: BackupSetup) -> tuple[str, ...]:
     """Return warnings about the stores that are missing or stopped."""
-    is_live = {source.ident.store_id: source.is_live for source in job.stores.sources}
-    return *absent_store_notes(job.stores), *describe_stopped_stores(is_live)
+    is_live = {source.ident.store_id: source.is_live for source in setup.stores.sources}
+    return *absent_store_notes(setup.stores), *describe_stopped_stores(is_live)
 
 
-def _contents(job: Job, result: RunResult) -> tuple[ContentDigest, ...]:
+def _contents(setup: BackupSetup, result: RunResult) -> tuple[ContentDigest, ...]:
     """Return a digest of the data in each backed-up key range, to be recorded with the backup.
 
     The next incremental backup uses the digests to recognize unchanged ranges. The result is empty
     for a RawKV backup, which records a digest with each file instead.
     """
-    if job.scope.is_raw:
+    if setup.scope.is_raw:
         return ()
     return tuple(sorted(result.contents, key=lambda each: each.keys.start_key))
 
 
-def capture_lineages(job: Job) -> tuple[StoreLineage, ...]:
+def capture_lineages(setup: BackupSetup) -> tuple[StoreLineage, ...]:
     """Record the current RocksDB state of each local store, for the next incremental backup.
 
     That backup compares the state with the store to determine what was written in between.
     """
-    if job.scope.is_raw:
+    if setup.scope.is_raw:
         return ()
     return tuple(
         StoreLineage(source.ident.store_id, capture_lineage(source))
-        for source in job.stores.sources
+        for source in setup.stores.sources
         if isinstance(source, Source)
     )
 
 
-def refusal_report(job: Job, read: ReadPlan) -> Report:
+def refusal_report(setup: BackupSetup, read: ReadPlan) -> Report:
     """Build the failure report of a backup that was rejected before any data was read.
 
     This happens if some of the requested keys are in no Region that can be read from the stores.
     """
-    report = make_report(job, read, RunResult(failures=list(read.refused)), 0)
-    return structs.replace(report, status="failed", errors=refusal_outcome(job, read).errors)
+    report = make_report(setup, read, RunResult(failures=list(read.refused)), 0)
+    return structs.replace(report, status="failed", errors=refusal_outcome(setup, read).errors)
 
 
 def status_of(result: RunResult) -> str:
@@ -187,12 +187,12 @@ def failed_report(request: BackupRequest, error: BkctlError, start_time: float) 
     )
 
 
-def make_meta(job: Job, result: RunResult, *, is_partial: bool = False) -> BackupMeta:
+def make_meta(setup: BackupSetup, result: RunResult, *, is_partial: bool = False) -> BackupMeta:
     """Build the backup metadata (backupmeta) once all key ranges are backed up.
 
     Keys that were lost to corruption may be missing from the backup.
     """
-    scope, ident = job.scope, job.stores.ident
+    scope, ident = setup.scope, setup.stores.ident
     raw_ranges = (RawRange(scope.start_key, scope.end_key, scope.family),) if scope.is_raw else ()
     return BackupMeta(
         cluster_id=ident.cluster_id,

@@ -210,7 +210,8 @@ def _log_uncovered(report: Report) -> None:
         )
     else:
         message = (
-            f"keys {keys} would not be in the backup ({reasons}); fetch the Region map again, "
-            "back up the stores that lead those Regions, or accept the gaps with --allow-gaps"
+            f"keys {keys} would not be in the backup ({reasons}); back up all of the cluster's "
+            "stores, with --topology or a --db for each, or fetch the Region map again. Only an "
+            "incomplete backup is possible without them, with --allow-gaps"
         )
     log.warning("gaps", message, gaps=len(keys.ranges))

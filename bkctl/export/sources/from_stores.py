@@ -77,8 +77,8 @@ class StoreContents(Contents):
         self._is_now = export.is_now
         if self.tables.has_schemas or self.tables.skips_meta:
             scope = replace(scope, keys=self.tables.keys)
-        job = replace(source.reading(scope), may_omit=request.skips_damaged)
-        read = source.plan(job, found)
+        reading = replace(source.reading(scope), may_omit=request.skips_damaged)
+        read = source.plan(reading, found)
         self._planned_losses = self.lost = (
             *self._lost(read.lost),
             *self._lost(read.uncertain, "uncertain keys"),
@@ -86,8 +86,8 @@ class StoreContents(Contents):
         )
         self.notes += read.repairs
         self.notes += [*read.notes, *self._gaps(read.cover.uncovered, request)]
-        self.minority, self._stores = read.minority, job.stores
-        self.source = PlannedStores(job, with_store_states(job, read))
+        self.minority, self._stores = read.minority, reading.stores
+        self.source = PlannedStores(reading, with_store_states(reading, read))
         self.settings = {
             "stores": sorted(source.ident.store_id for source in stores.sources),
             "cluster_id": stores.ident.cluster_id,

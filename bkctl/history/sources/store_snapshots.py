@@ -35,23 +35,23 @@ class StoreSnapshots:
         found = source.check(scope)
         self._refusals = {} if found.regions.chosen is None else found.regions.chosen.refused
         # No file is left out, because a key's value before the time range can be in any of them.
-        job = self.job = replace(
+        reading = self.reading = replace(
             source.reading(scope),
             reads_all=True,
             keeps_files=True,
             is_resumable=False,
             checks_start=False,
         )
-        read = self.plan = source.plan(job, found)
+        read = self.plan = source.plan(reading, found)
         self._ranges = sorted(read.ranges, key=attrgetter("start_key"))
         usable = replace(read.plan, ranges=tuple(self._ranges))
-        self._changed = plan_changes(usable, job.stores, scope.start_ts, MAX_TS).ranges
+        self._changed = plan_changes(usable, reading.stores, scope.start_ts, MAX_TS).ranges
         self._sizes = [Sizes(each.files, each.blobs) for each in read.reads]
 
     @property
     def is_live(self) -> bool:
         """Whether TiKV is running on any of the stores."""
-        return any(source.is_live for source in self.job.stores.sources)
+        return any(source.is_live for source in self.reading.stores.sources)
 
     def first_portion(
         self, wanted: Iterable[KeyRange], *, takes_all: bool
@@ -71,7 +71,7 @@ class StoreSnapshots:
                         taken.append(KeyRange(keys.start_key, brange.raw_start_key))
                     return KeySet.of(taken), ranges
                 ranges.append(replace(brange, takes_all=takes_all))
-                size += self._sizes[brange.view].of(brange)
+                size += self._sizes[brange.store_index].of(brange)
             taken.append(keys)
         return KeySet.of(taken), ranges
 
@@ -89,7 +89,7 @@ class StoreSnapshots:
         )
         plan = replace(self.plan.plan, ranges=tuple(ranges))
         read = replace(self.plan, plan=plan, reads=reads, refused=())
-        return scan_plan(self.job, read, output, (), context)
+        return scan_plan(self.reading, read, output, (), context)
 
     def missing(self, wanted: KeySet) -> Iterator[tuple[KeyRange, BkctlError]]:
         """Yield the key ranges that overlap `wanted` and cannot be read, each with its error."""

@@ -174,7 +174,7 @@ class StoreHistory:
         self._expected: list[KeyRange] = []
         self._portions, self._stack = RecentPortions(), contextlib.ExitStack()
         self._snapshots = self._open()
-        self.end_ts = self._snapshots.job.scope.end_ts
+        self.end_ts = self._snapshots.reading.scope.end_ts
 
     def close(self) -> None:
         """Release the store snapshots and the temporary files."""
@@ -232,7 +232,7 @@ class StoreHistory:
         With `takes_all`, return all keys as of `start_ts`. Otherwise return the changed keys, and
         read ahead into the key ranges that `expect` announced.
         """
-        if not self._is_stale and have_released(self._snapshots.job.stores):
+        if not self._is_stale and have_released(self._snapshots.reading.stores):
             self._is_stale = self._has_released = True
         if self._is_stale:
             self._snapshots = self._open()
@@ -261,7 +261,7 @@ class StoreHistory:
         """Renew the store snapshots or mark them stale, so later scans avoid the same retries."""
         snapshots = self._snapshots
         self._is_stale = result.has_losses or (snapshots.is_live and not result.repairs)
-        is_salvaged = isinstance(snapshots.job.stores, SalvagedStores)
+        is_salvaged = isinstance(snapshots.reading.stores, SalvagedStores)
         if result.repairs and not is_salvaged and can_repair(self._request):
             self._request, self._is_stale = replace(self._request, repairs=True), True
         if snapshots.is_live:
@@ -296,7 +296,7 @@ class StoreHistory:
         self._check_gc(stores)
         snapshots = StoreSnapshots(source, scope)
         if self._has_released:
-            require_gc_held(snapshots.job, source.stores)
+            require_gc_held(snapshots.reading, source.stores)
         self._note(*snapshots.plan.repairs, *snapshots.plan.notes)
         for each in source.stores.sources:
             if not each.place and (each.path / RECORD_NAME).exists():

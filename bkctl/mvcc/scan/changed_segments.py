@@ -1,4 +1,4 @@
-"""Encodes what a backup records about a key range, so that the next one can find its changes.
+"""Encodes a key range's digests and file states, from which the next backup finds its changes.
 
 A range is divided into segments, and each is checked separately (`bkctl.mvcc.scan.changed_scan`).
 

@@ -1,4 +1,4 @@
-"""Lists the records of a key range's small SST files (the overlay) that decide what a reader sees.
+"""Lists the records in a key range's small SST files (the overlay) that affect visible values.
 
 For a reader at a timestamp, a key's deciding records run from that timestamp down to its first put
 or delete in the overlay. Of several records with the same key and timestamp, the one with the
@@ -129,7 +129,7 @@ class OverlayRecords:
         return ordered
 
     def _describe(self, values: ByteStrings) -> tuple[U64, U64]:
-        """Return a hash of what each write record shows to a reader, and the record's role."""
+        """Return a hash of each write record's visible value, and the record's role."""
         try:
             records = WriteRecords.read(values)
         except DamagedRecordError as e:

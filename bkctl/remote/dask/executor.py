@@ -131,13 +131,13 @@ class DaskExecutor:
 
     @property
     def free(self) -> int:
-        return sum(self.room_in(view) for view in range(len(self._readers)))
+        return sum(self.room_in(store_index) for store_index in range(len(self._readers)))
 
-    def jobs_in(self, view: int) -> int:
-        return max(1, self._readers[view].slots)
+    def jobs_in(self, store_index: int) -> int:
+        return max(1, self._readers[store_index].slots)
 
-    def room_in(self, view: int) -> int:
-        own = self._readers[view]
+    def room_in(self, store_index: int) -> int:
+        own = self._readers[store_index]
         slots = max(1, sum(agent.slots for agent in own.agents))
         taken = sum(map(self._sent.running_on, own.agents))
         return max(0, slots - taken - len(own.waiting))
@@ -154,7 +154,9 @@ class DaskExecutor:
         return max(1, min(sum(own.slots for own in self._readers), parts))
 
     def submit(self, job: RangeJob | StoreJob) -> None:
-        own = self._readers[job.view if isinstance(job, StoreJob) else job.ranges[0][1].view]
+        own = self._readers[
+            job.store_index if isinstance(job, StoreJob) else job.ranges[0][1].store_index
+        ]
         own.waiting.append(job)
         self._dispatch(own)
 

@@ -243,10 +243,10 @@ class HostPool:
 
         map_concurrently(send, self._agents)
 
-    def jobs_in(self, view: int) -> int:
+    def jobs_in(self, store_index: int) -> int:
         return max(1, sum(agent.slots for agent in self._agents))
 
-    def room_in(self, view: int) -> int:
+    def room_in(self, store_index: int) -> int:
         return self.free
 
     def staff(self, parts: int) -> int:
@@ -256,7 +256,7 @@ class HostPool:
         """Queue a job for `wait` to start, if possible on the host of one of the stores `near`.
 
         `near` has store addresses as PD reports them. A `StoreJob` reads no store here, so its
-        `view` is 0 and its `place` is "".
+        `store_index` is 0 and its `place` is "".
         """
         self._queue.add(job, near)
 

@@ -84,7 +84,7 @@ def _find_store(routes: Sequence[BackupRange], sources: Sequence[RemoteSource]) 
     found = Routes.of(routes)
 
     def find_store(raw_key: bytes) -> RemoteSource | None:
-        view = found.view_of(raw_key)
-        return None if view is None else sources[view]
+        store_index = found.store_index_of(raw_key)
+        return None if store_index is None else sources[store_index]
 
     return find_store

@@ -230,7 +230,7 @@ class WorkerStore:
 
         The known outcomes are in `job.decided`.
         """
-        task = self._local_task(job.task, job.ranges[0][1].view)
+        task = self._local_task(job.task, job.ranges[0][1].store_index)
         return list_undecided_keys(structs.replace(job, task=task), self._is_cancelled)
 
     def owns_file(self, path: Path) -> bool:
@@ -266,7 +266,7 @@ class WorkerStore:
                 return structs.replace(job, job=structs.replace(job.job, work_dir=self._folder))
             return job
         if self._tasks is None or self._tasks[0] != job.task:
-            self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)
+            self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].store_index)
         return structs.replace(job, task=self._tasks[1])
 
     def _with_copies(self, settings: _Settings) -> _Settings:
@@ -286,18 +286,18 @@ class WorkerStore:
             return self._writing_here(task, self._folder, self._folder)
         source = self._source
         source.rest()
-        view = task.views[number]
-        if view.place != self._place:
+        snapshot = task.snapshots[number]
+        if snapshot.place != self._place:
             # The task refers to another agent's snapshot; this agent's full snapshot is equivalent.
-            view = structs.replace(
-                view, db_dir=source.db_dir, source=source.path, deciding_dir=source.db_dir
+            snapshot = structs.replace(
+                snapshot, db_dir=source.db_dir, source=source.path, deciding_dir=source.db_dir
             )
-        views = (*task.views[:number], view, *task.views[number + 1 :])
+        snapshots = (*task.snapshots[:number], snapshot, *task.snapshots[number + 1 :])
         if task.storage.scheme != "local" and source.is_encrypted and task.cipher is None:
             from bkctl.codec.cipher import random_cipher
 
             task = structs.replace(task, staging_cipher=random_cipher())
-        task = structs.replace(task, views=views)
+        task = structs.replace(task, snapshots=snapshots)
         return self._writing_here(task, source.db_dir.parent, source.options.work_dir)
 
     def _writing_here(self, task: ScanTask, own: Path, work_dir: Path | None) -> ScanTask:

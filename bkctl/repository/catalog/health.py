@@ -236,7 +236,7 @@ def _age(backup: BackupSummary, request: StatusRequest) -> tuple[float | None, s
 
 
 def _incompleteness(backups: Sequence[BackupSummary], newest: BackupSummary, now: float) -> str:
-    """Return what is missing in the backup `newest`, or in a later one that `latest` skips."""
+    """Describe the data missing from `newest`, or from a later backup that `latest` skips."""
     later = (e for e in backups if e.as_of > newest.as_of and not e.is_in_future(now))
     last = max(later, key=lambda each: each.as_of, default=newest)
     return next(

@@ -87,7 +87,7 @@ class LoadedChain:
             check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, cipher)
 
     def summary(self, backup: LoadedBackup) -> BackupSummary:
-        """Return what the repository's catalog knows about one backup of the chain."""
+        """Return the catalog's summary of one backup of the chain."""
         return self._summaries.get(backup.name) or summarize(self._storage, backup.backup_dir)
 
     def _read_link(self, backup: LoadedBackup) -> ChainLink:

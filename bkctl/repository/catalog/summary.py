@@ -220,7 +220,7 @@ class BackupFacts(Struct, frozen=True):
 
 
 class BackupSummary(Struct, frozen=True):
-    """What a repository listing knows about one backup directory.
+    """The state and the metadata of one backup directory in a repository listing.
 
     - `remark`: why the backup is corrupt or otherwise unusual; normally empty.
     - `claim`: the contents of backup.lock, which records who started the backup, or None.

@@ -67,7 +67,7 @@ class Timing(Struct, frozen=True):
 
 
 class Lockable(Struct, frozen=True):
-    """Describes what a repository lock protects, and which other locks conflict with it.
+    """The scope of a repository lock, which determines the locks that conflict with it.
 
     `name` is the name of the lock file, and `what` describes the protected resource in messages.
     `rivals` is the name of a conflicting lock file, or of a directory of them (ending in `/`).

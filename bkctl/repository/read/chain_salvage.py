@@ -1,4 +1,4 @@
-"""Save what survives in a damaged backup chain, and determine exactly which keys are lost.
+"""Save the readable records of a damaged backup chain, and determine the lost keys.
 
 This is `--skip-damaged` for `export`, `restore` and `scan`. The files that have the wanted
 keys are checked, and damaged ones are replaced by local copies of their surviving records.
@@ -179,7 +179,7 @@ def salvaging(
 
 
 def _not_replaced(reader: ChainReader, number: int, loss: Loss) -> Iterator[Loss]:
-    """Yield what remains of a lost key range without the keys that newer backups put or delete.
+    """Yield the parts of a lost key range without the keys that newer backups put or delete.
 
     `number` is the chain position of the backup with the loss. If newer backups have more than
     `_MAX_CUTS` such keys, the entire range is yielded, with a remark in its reason.

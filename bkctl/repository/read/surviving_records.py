@@ -63,7 +63,7 @@ class _StoredFile(RandomReader):
 
 
 def describe_damage(backup_dir: BackupDir, file: BackupFile, cipher: Cipher | None) -> str:
-    """Read a backup file, and return what is wrong with it, or "" if it is intact.
+    """Read a backup file, and describe its corruption; return "" if it is intact.
 
     Raise StorageError if the file exists but cannot be opened, and BkctlError if the storage
     denies reading it or cannot be reached.

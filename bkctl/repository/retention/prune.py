@@ -43,7 +43,7 @@ _ACTIVE_PART_SECONDS = 600
 
 
 class DirectoryKind(str, Enum):
-    """What a directory in a repository holds, which determines how `bkctl prune` treats it."""
+    """The kind of a directory in a repository, which determines how `bkctl prune` treats it."""
 
     BACKUP = "backup"
     DAMAGED = "damaged"

@@ -33,7 +33,7 @@ def how_to_resume(what: RestoreRequest, plan: RestorePlan) -> str:
 def warn_of_stopped_stores(
     pd: str, tls: Tls | None, warn: Callable[[str], None], failure: BaseException | None = None
 ) -> None:
-    """Say what to do about stores that are down, before a restore or after its `failure`."""
+    """Print the remedy for stores that are down, before a restore or after its `failure`."""
     if failure is not None and not isinstance(failure, ClusterError):
         return
     # PD does not show whether a store that is being removed still runs.

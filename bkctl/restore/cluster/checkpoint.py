@@ -314,7 +314,7 @@ def _default_place() -> StorageSpec:
 def open_file_checkpoint(
     cluster_id: int, plan: RestorePlan, request: ClusterRequest, warn: Callable[[str], None] | None
 ) -> AbstractContextManager[Checkpoint[Numbers]]:
-    """Open the checkpoint of `restore --pd`, which has the numbers of the ingested files.
+    """Open the checkpoint of `restore --pd`, which lists the ingested files by number.
 
     It has a state once an attempt has started writing. `warn` is None for a read-only dry run.
     """

@@ -35,7 +35,7 @@ def checkpoint_lock(
     *,
     is_shared: bool,
 ) -> Iterator[RepositoryLock]:
-    """Lock the checkpoint `name`, or raise UsageError if another run has it.
+    """Lock the checkpoint `name`, or raise UsageError if another run holds the lock.
 
     `folder` is the storage's directory, if it is one. If it `is_shared`, other machines may hold a
     `flock` that this one does not see.

@@ -1,4 +1,4 @@
-"""Determine which TiDB tables a backup's damage affects, and what it does to their indexes.
+"""Determine which TiDB tables and indexes a backup's damage affects.
 
 rows are missing                        the index has dangling entries
 entries are missing                     the index is incomplete
@@ -28,7 +28,7 @@ DATABASE_LIST = KeyRange(*hash_range(b"DBs"))
 
 
 class TableDamage(Struct, frozen=True):
-    """What a backup's damage does to one table.
+    """The effect of a backup's damage on one table.
 
     - `ranges`: the damage among the table's rows and index entries.
     - `rows`: the damage among its rows.

@@ -1,4 +1,4 @@
-"""Keeps a host that a restore has lost from ingesting data after the restore has gone on.
+"""Fences off an unreachable host, so that it cannot ingest files after the restore continues.
 
 Such a host may be cut off or frozen, and continue its job at any time. Its file would then replace
 a later backup of the chain, or rows that users have changed since. Jobs therefore carry a lease in

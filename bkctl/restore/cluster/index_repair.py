@@ -107,7 +107,7 @@ class IndexRepair:
 
     @property
     def report(self) -> RepairReport:
-        """The damaged tables, and what has been done about them so far."""
+        """The damaged tables, and the repairs made so far."""
         return RepairReport(tuple(self._tables), tuple(dict.fromkeys(self._problems)))
 
     def remove_dangling_entries(self, loader: Loader, folder: Path) -> None:

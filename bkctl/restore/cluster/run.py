@@ -283,6 +283,34 @@ class _ClusterRestore:
         self, validator: SstValidator, advance: Advance, started_at: float
     ) -> ClusterResult:
         """Take all steps that change the cluster, and return the outcome."""
+        settings, findings = self._ingest(validator, advance)
+        for message in (*self._bypassed, *self._queued_jobs):
+            self._warn(message)
+        result = self.result(started_at, findings)
+        if findings:
+            return result
+        self._table_ids.check_again(self._pd, self._layout)
+        if self._settings is not None:
+            self._settings.disable_ttl(self._layout)
+        result = replace(result, settings=settings)
+        if self._request.read_back:
+            result = self._read_back(result)
+            if result.differences:
+                return result
+        if self._repair is not None:
+            with PrivateFolder(_TEMPORARY, self._request.what.fetching.work_dir) as folder:
+                self._repair.remove_dangling_entries(self._loader(folder), folder)
+            result = replace(result, repair=self._repair.report)
+        with interrupts.settling():
+            # The checkpoint is kept after a failure, so that `resume` can try the settings again.
+            if not result.has_failed_settings:
+                self._checkpoint.finish()
+        return replace(result, seconds=round(time.monotonic() - started_at, 3))
+
+    def _ingest(
+        self, validator: SstValidator, advance: Advance
+    ) -> tuple[SettingsReport | None, tuple[Finding, ...]]:
+        """Restore PD's settings, split the Regions, and load the files; say how to resume."""
         request, work_dir = self._request, self._request.what.fetching.work_dir
         self._fence.expire("the earlier run's workers")
         if not request.resume:
@@ -300,28 +328,7 @@ class _ClusterRestore:
                 f"To continue, {how_to_resume(request.what, self._plan)}"
             )
             raise
-        for message in (*self._bypassed, *self._queued_jobs):
-            self._warn(message)
-        result = self.result(started_at, findings)
-        if findings:
-            return result
-        self._table_ids.check_again(self._pd, self._layout)
-        if self._settings is not None:
-            self._settings.disable_ttl(self._layout)
-        result = replace(result, settings=settings)
-        if request.read_back:
-            result = self._read_back(result)
-            if result.differences:
-                return result
-        if self._repair is not None:
-            with PrivateFolder(_TEMPORARY, work_dir) as folder:
-                self._repair.remove_dangling_entries(self._loader(folder), folder)
-            result = replace(result, repair=self._repair.report)
-        with interrupts.settling():
-            # The checkpoint is kept after a failure, so that `resume` can try the settings again.
-            if not result.has_failed_settings:
-                self._checkpoint.finish()
-        return replace(result, seconds=round(time.monotonic() - started_at, 3))
+        return settings, findings
 
     def _loader(self, folder: Path) -> Loader:
         return self._request.loader(self._stores, self._layout, folder, self._checkpoint.guard)

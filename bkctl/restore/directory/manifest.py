@@ -82,7 +82,7 @@ class RestoredBackup(Struct, frozen=True):
 
 
 class RestoredContents(Struct, frozen=True):
-    """Describes what a restored directory contains: a backup chain and a range of raw user keys.
+    """The contents of a restored directory: a backup chain and a range of raw user keys.
 
     The backups are ordered oldest first.
     """

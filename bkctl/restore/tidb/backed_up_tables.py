@@ -1,4 +1,4 @@
-"""The tables that `restore --tidb` selects in a backup, and what the backup has of them."""
+"""The tables that `restore --tidb` selects in a backup, and their sizes and missing keys."""
 
 from __future__ import annotations
 

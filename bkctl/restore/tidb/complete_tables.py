@@ -197,7 +197,7 @@ class TableCompleter:
             if count != rows and each.new_name in self._tables.in_place:
                 self.changed.append(
                     f"table {each.display_name} has {count:,} rows, but {rows:,} were restored; "
-                    "check what other clients have written to it during the restore"
+                    "check the rows that other clients wrote to it during the restore"
                 )
             elif count != rows:
                 return f"the restored table has {count:,} rows, but the backup has {rows:,}"

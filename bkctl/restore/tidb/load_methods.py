@@ -51,7 +51,7 @@ class LoadMethods(Struct, frozen=True):
                     "--rename with a name that it does not replicate, or use bkctl export"
                 )
             elif feed:
-                # Ingestion would silently overwrite what the application has written meanwhile.
+                # Ingestion would silently overwrite the application's concurrent writes.
                 record.is_in_place = record.is_logged = True
                 self.tables.in_place.add(name)
             else:

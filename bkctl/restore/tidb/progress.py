@@ -1,4 +1,4 @@
-"""What the checkpoint of `restore --tidb` records about each table.
+"""Defines each table's progress in the checkpoint of `restore --tidb`.
 
 A step that cannot simply be repeated is stored before it begins: the temporary names before any
 table is created, LOADED before any index is replaced, and PUBLISHED before the tables are renamed.

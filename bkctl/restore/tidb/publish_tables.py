@@ -1,4 +1,4 @@
-"""Gives the checked tables of a restore their final names, and adds what refers to those names."""
+"""Gives the checked tables of a restore their final names, and adds foreign keys and views."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides what `restore --tidb --resume` keeps of an earlier run's tables, and loads the rest.
+"""Decides which loaded rows `restore --tidb --resume` keeps, and which it loads again.
 
 A temporary table is kept if it has the recorded IDs and definition, and if TiKV finds no commit in
 its loaded rows after the recorded timestamp. Otherwise it is restored again. A write to other keys

@@ -215,7 +215,7 @@ class _TableRestore:
             )
 
     def _take_over(self) -> None:
-        """Find what an earlier run has left in the cluster, and decide what to keep of it."""
+        """Find an earlier run's tables in the cluster, and decide which of them to keep."""
         tables = self._tables
         names = [name for e in tables.remaining for name in (e.new_name, tables.temporary_name(e))]
         if not self._is_dry_run:
@@ -325,7 +325,7 @@ class _TableRestore:
         return ". ".join(advice)
 
     def _begin(self) -> None:
-        """Record the temporary names and the databases to create, and drop what cannot be kept."""
+        """Record the temporary names and the databases to create, and drop unusable tables."""
         missing = set(self._tables.missing_databases())
         places = {each.new_name[0]: place for place, each in enumerate(self._tables.chosen)}
         databases = {*self._progress.databases, *(places[name] for name in missing)}

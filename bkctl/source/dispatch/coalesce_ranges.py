@@ -98,7 +98,7 @@ def _read_mode(brange: BackupRange) -> tuple[int, bool, bool]:
     These are the store index, whether the range is backed up in full, and whether it is compared
     with the base backup.
     """
-    return brange.view, brange.takes_all, brange.is_compared
+    return brange.store_index, brange.takes_all, brange.is_compared
 
 
 def _joined(group: Sequence[BackupRange]) -> BackupRange:

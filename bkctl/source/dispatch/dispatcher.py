@@ -57,7 +57,7 @@ _MOST_SMALL = 512
 _SMALL_BYTES = 16 << 20
 
 
-class FairShares:
+class RangeQueue:
     """A queue that hands out the key ranges of a backup to workers in batches.
 
     Batches shrink towards the end, so that all workers finish at about the same time. All ranges of
@@ -78,34 +78,35 @@ class FairShares:
         self._executor, self._size_of = executor, size_of
         self._left: dict[int, deque[BackupRange]] = {}
         for brange in ranges:
-            self._left.setdefault(brange.view, deque()).append(brange)
+            self._left.setdefault(brange.store_index, deque()).append(brange)
         self._bytes_left = {
-            view: sum(map(size_of, left)) if size_of else 0 for view, left in self._left.items()
+            store_index: sum(map(size_of, left)) if size_of else 0
+            for store_index, left in self._left.items()
         }
 
-    def forward(self, limit: int) -> list[BackupRange]:
+    def take(self, limit: int) -> list[BackupRange]:
         """Return the next key ranges for a worker: up to `limit`, or more if they are small.
 
         Return an empty list if no ranges are left, or if no worker is free for the stores that have
         them.
         """
-        for view, left in self._left.items():
-            if left and self._executor.room_in(view):
-                return self._take(view, limit)
+        for store_index, left in self._left.items():
+            if left and self._executor.room_in(store_index):
+                return self._take(store_index, limit)
         return []
 
-    def _take(self, view: int, limit: int) -> list[BackupRange]:
-        """Dequeue and return the next batch of key ranges of the store with index `view`.
+    def _take(self, store_index: int, limit: int) -> list[BackupRange]:
+        """Dequeue and return the next batch of key ranges of the store at `store_index`.
 
         The batch has at least one range, and exceeds `limit` only if its ranges are small. It is
         limited to a fraction of the store's remaining ranges and bytes, to leave work for the other
         workers.
         """
-        left, shares = self._left[view], self._executor.jobs_in(view) * _SHARES
+        left, shares = self._left[store_index], self._executor.jobs_in(store_index) * _SHARES
         fair = -(-len(left) // shares)
         if self._size_of is None:
             return [left.popleft() for _ in range(min(limit, fair))]
-        fair_bytes = self._bytes_left[view] // shares
+        fair_bytes = self._bytes_left[store_index] // shares
         taken = [left.popleft()]
         size = self._size_of(taken[0])
         while len(taken) < min(fair, max(limit, _MOST_SMALL)):
@@ -114,7 +115,7 @@ class FairShares:
                 break
             size = larger
             taken.append(left.popleft())
-        self._bytes_left[view] -= size
+        self._bytes_left[store_index] -= size
         return taken
 
 
@@ -136,7 +137,7 @@ class BackupRun:
         self,
         pool: Runner,
         task: ScanTask,
-        progress: FairShares,
+        queue: RangeQueue,
         listener: Listener,
         *,
         batch_size: int = DEFAULT_BATCH_SIZE,
@@ -146,12 +147,12 @@ class BackupRun:
         chain: Excerpts | None = None,
         resolves_locks: bool = False,
     ) -> None:
-        """Prepare to scan the key ranges that `progress` hands out, on the workers of `pool`.
+        """Prepare to scan the key ranges that `queue` hands out, on the workers of `pool`.
 
         `chain` finds each job's files, if a backup chain is read instead of stores.
         `resolves_locks` says that the cluster will be asked about the ranges that fail on locks.
         """
-        self._pool, self._task, self._progress = pool, task, progress
+        self._pool, self._task, self._queue = pool, task, queue
         self._needed, self._chain, self._resolves_locks = needed, chain, resolves_locks
         self._listener = listener
         self._batch_size = batch_size
@@ -174,10 +175,13 @@ class BackupRun:
 
     def _jobs(self) -> Iterator[RangeJob | None]:
         """Yield a job for each batch of ranges, and None while no batch is available."""
-        while (ranges := self._progress.forward(self._batch_size)) or self._pool.busy:
+        while (ranges := self._queue.take(self._batch_size)) or self._pool.busy:
             if not ranges:
                 yield None
-            elif self._needed and (release := self._needed.release_of(ranges[0].view)) is not None:
+            elif (
+                self._needed
+                and (release := self._needed.release_of(ranges[0].store_index)) is not None
+            ):
                 self._result.failures += (
                     RangeFailure(member, LowSpaceError.kind, release.reason)
                     for brange in ranges
@@ -280,7 +284,10 @@ class BackupRun:
         self._listener.range_done(worker, done)
 
     def _note_omitted(self, omitted: Omitted, backup_range: BackupRange) -> None:
-        source, region_id = self._task.views[backup_range.view].source, backup_range.region.id
+        source, region_id = (
+            self._task.snapshots[backup_range.store_index].source,
+            backup_range.region.id,
+        )
         why = f"{source}: the values of these keys are missing or corrupt"
         self._result.lost += (UncoveredKeys(keys, region_id, why) for keys in omitted.lost)
         if omitted.rest is not None:

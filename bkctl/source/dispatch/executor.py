@@ -30,14 +30,14 @@ class NotTheStoreError(SourceError):
 class StoreJob(Struct, frozen=True):
     """Work other than a backup that must run on the machine of a store.
 
-    - `view`: the store's index.
+    - `store_index`: the store's index.
     - `place`: identifies the remote store snapshot whose paths `job` contains.
     - `run`: the function that a worker process calls with `job`, as in a `WorkerPool`.
     - `job`: a struct, whose `StorageSpec` fields are adapted to the store's machine. In a
       `HostPool`, a field `work_dir` becomes a directory there that is removed after the run.
     """
 
-    view: int
+    store_index: int
     place: str
     run: Callable[[Any, Callable[[Any], None], Callable[[], bool]], None]
     job: Any
@@ -52,11 +52,11 @@ class Workers(Runner, Protocol):
     def share_file(self, path: Path) -> None:
         """Make the local file `path` readable by the workers whose jobs refer to that path."""
 
-    def jobs_in(self, view: int) -> int:
-        """Return how many jobs can run concurrently for the store with index `view`, at least 1."""
+    def jobs_in(self, store_index: int) -> int:
+        """Return how many jobs can run concurrently for the store at `store_index`, at least 1."""
 
-    def room_in(self, view: int) -> int:
-        """Return how many more jobs can start now for the store with index `view`.
+    def room_in(self, store_index: int) -> int:
+        """Return how many more jobs can start now for the store at `store_index`.
 
         The result is at least 1 if no job is running for that store.
         """

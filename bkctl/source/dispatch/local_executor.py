@@ -58,7 +58,7 @@ def has_store_files(path: Path) -> bool:
 
 def list_undecided_keys(job: RangeJob, is_cancelled: Callable[[], bool]) -> list[KeyRange]:
     """Return the keys in the job's ranges whose locks cannot be resolved, from a subprocess."""
-    source = job.task.views[job.ranges[0][1].view].source
+    source = job.task.snapshots[job.ranges[0][1].store_index].source
     return [keys for batch in ask_reader(_lock_finder, job, source, is_cancelled) for keys in batch]
 
 
@@ -152,10 +152,10 @@ class LocalExecutor:
         assert isinstance(source, RaftSource)
         return LockWatch(source.options, source.mark)
 
-    def jobs_in(self, view: int) -> int:
+    def jobs_in(self, store_index: int) -> int:
         return self._jobs
 
-    def room_in(self, view: int) -> int:
+    def room_in(self, store_index: int) -> int:
         return self.pool.free
 
     def staff(self, parts: int) -> int:

@@ -15,6 +15,20 @@ class ReaderLostError(WorkerDiedError):
     """The process that held a store's snapshot on another machine is gone, or its host is."""
 
 
+class LostReaders:
+    """Counts the lost readers of remote stores, to end a run that keeps losing them."""
+
+    def __init__(self, notify: Callable[[str], None]) -> None:
+        self._notify, self._retries = notify, 0
+
+    def allow_retry(self, error: ReaderLostError) -> None:
+        """Announce that the stores are opened again, or raise WorkerDiedError after too many."""
+        if self._retries == _RETRIES:
+            raise WorkerDiedError(f"{error}; check the host, and run the command again") from None
+        self._retries += 1
+        self._notify(f"{error}; bkctl opens the stores again and continues")
+
+
 def despite_lost_readers(attempt: Callable[[], _T], notify: Callable[[str], None]) -> _T:
     """Return the result of `attempt`, retrying it if a process that reads a remote store is lost.
 
@@ -23,12 +37,9 @@ def despite_lost_readers(attempt: Callable[[], _T], notify: Callable[[str], None
     WorkerDiedError if such processes keep being lost; an enclosing call of this function does not
     retry on that error.
     """
-    retries = 0
+    losses = LostReaders(notify)
     while True:
         try:
             return attempt()
         except ReaderLostError as e:
-            if retries == _RETRIES:
-                raise WorkerDiedError(f"{e}; check the host, and run the command again") from None
-            notify(f"{e}; bkctl opens the stores again and continues")
-        retries += 1
+            losses.allow_retry(e)

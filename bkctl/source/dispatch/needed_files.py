@@ -54,7 +54,10 @@ class UnfinishedRanges:
         self._sources, self._keeps_all = sources, keeps_all
         self._families = families
         self._outputs = outputs
-        self._left = [_keys(r for r in ranges if r.view == view) for view in range(len(sources))]
+        self._left = [
+            _keys(r for r in ranges if r.store_index == store_index)
+            for store_index in range(len(sources))
+        ]
         self._ended: list[BackupRange] = []
         self._primaries: list[tuple[int, KeyRange, KeyRange]] = []
         self._releases: dict[int, ReleaseCause] = {}
@@ -70,7 +73,7 @@ class UnfinishedRanges:
         MVCC versions of its primary key). Remote stores are skipped, because their locks are
         resolved before the scan.
         """
-        for view, (source, left) in enumerate(zip(self._sources, self._left, strict=True)):
+        for store_index, (source, left) in enumerate(zip(self._sources, self._left, strict=True)):
             if source.place or not left:
                 continue
             found: dict[bytes, KeyRange] = {}
@@ -82,20 +85,20 @@ class UnfinishedRanges:
                         found[lock.primary] = KeyRange(first, key + b"\0")
             for primary, locked in found.items():
                 prefix = versioned_key(primary, MAX_TS)[:-TS_SIZE]
-                yield view, locked, KeyRange(prefix, prefix + b"\xff" * (TS_SIZE + 1))
+                yield store_index, locked, KeyRange(prefix, prefix + b"\xff" * (TS_SIZE + 1))
 
     def end(self, brange: BackupRange) -> None:
         """Note that a range has finished or failed, and is not read from these snapshots again."""
         self._ended.append(brange)
 
-    def release_of(self, view: int) -> ReleaseCause | None:
-        """Return why the snapshot of store `view` gave up its files to free disk space, or None.
+    def release_of(self, store_index: int) -> ReleaseCause | None:
+        """Return why a store's snapshot gave up its files to free disk space, or None.
 
         The answer is as of the last `update`. If this command's own output has filled any store's
         volume, that cause is returned for every store.
         """
         final = (each for each in self._releases.values() if not each.is_renewable)
-        return next(final, self._releases.get(view))
+        return next(final, self._releases.get(store_index))
 
     def poll(self) -> None:
         """Tell the store snapshots which keys are still needed, unless that was done recently."""
@@ -105,17 +108,22 @@ class UnfinishedRanges:
     def update(self) -> None:
         """Send each snapshot the keys that are still needed."""
         started_at, (ended, self._ended) = time.monotonic(), (self._ended, [])
-        for view in {brange.view for brange in ended}:
-            self._left[view] -= _keys(brange for brange in ended if brange.view == view)
+        for store_index in {brange.store_index for brange in ended}:
+            self._left[store_index] -= _keys(
+                brange for brange in ended if brange.store_index == store_index
+            )
         self._primaries = [each for each in self._primaries if self._left[each[0]].meets(each[1])]
         primaries = KeySet.of(primary for _, _, primary in self._primaries)
-        for view, source in enumerate(self._sources):
-            keys = self._left[view] | primaries if primaries else self._left[view]
+        for store_index, source in enumerate(self._sources):
+            keys = self._left[store_index] | primaries if primaries else self._left[store_index]
             spans = [(each.start_key, each.end_key) for each in keys.ranges]
             # The primary lock of a transaction can be in any store.
             needs = Needs(self._families, spans, ("lock",), self._outputs, self._keeps_all)
-            if view not in self._releases and (release := source.keep_only(needs)) is not None:
-                self._releases[view] = release
+            if (
+                store_index not in self._releases
+                and (release := source.keep_only(needs)) is not None
+            ):
+                self._releases[store_index] = release
         now = time.monotonic()
         pause = (now - started_at) * _REST_RATIO if self._is_live else _LONGEST_PAUSE
         self._update_at = now + min(max(_SHORTEST_PAUSE, pause), _LONGEST_PAUSE)

@@ -100,7 +100,7 @@ class StoreReads(Struct, frozen=True):
     `blobs` are the Titan blob files that hold values of those SST files.
     """
 
-    view: StoreSnapshotRef
+    snapshot: StoreSnapshotRef
     files: list[LiveFile]
     blobs: tuple[BlobFileMeta, ...] = ()
 

@@ -1,4 +1,4 @@
-"""Describe what the workers do with the batches of records that they scan."""
+"""Describe the destination and the format of the records that the workers scan."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class ScanOutput(Struct, frozen=True):
         if self.rate_limit is not None:
             spec = replace(spec, rate_limit=RateLimit(self.rate_limit, limit_dir / "rate-limit"))
         return ScanTask(
-            views=(),
+            snapshots=(),
             start_ts=scope.start_ts,
             end_ts=scope.end_ts,
             is_raw=scope.is_raw,

@@ -159,7 +159,7 @@ class ReplicaCheck(Struct, frozen=True):
                 yield UncoveredKeys(each.keys, each.region_id, str(each))
 
     def last_resort(self, store_id: int) -> KeySet:
-        """Return the keys that should be read from this store only if no other replica has them.
+        """Return the keys that should be read from this store only if no other replica is usable.
 
         The comparison found the store's replica unreadable or different there. Where no majority
         agrees, the store with the newest versions is exempt.

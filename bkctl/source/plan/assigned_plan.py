@@ -32,8 +32,10 @@ def reassigned(
     if not moved:
         return plan
     ranges = list(limited_to(plan, ALL_KEYS - moved, is_raw).ranges)
-    for view, keys in enumerate(assignment.moved):
-        ranges += (replace(each, view=view) for each in limited_to(plan, keys, is_raw).ranges)
+    for store_index, keys in enumerate(assignment.moved):
+        ranges += (
+            replace(each, store_index=store_index) for each in limited_to(plan, keys, is_raw).ranges
+        )
     return replace(plan, ranges=tuple(sorted(ranges, key=lambda each: each.start_key)))
 
 
@@ -51,7 +53,7 @@ def refuse_doubtful(plan: Plan, assignment: Assignment) -> Iterator[Mismatch]:
 
 NO_REPLICA = (
     "no other store has a current, undamaged replica of these keys. Run bkctl doctor with the same "
-    "--db or --topology for details, or add --skip-damaged to save what can be read"
+    "--db or --topology for details, or add --skip-damaged to save the readable keys"
 )
 
 

@@ -393,7 +393,7 @@ class _Assigner:
         for number in range(self._stores.elected, len(self._stores.sources)):
             yield number, keys
         for number, statuses in enumerate(self._statuses):
-            if region_id not in statuses:  # Its record of the Region may be what was lost.
+            if region_id not in statuses:  # The store may have lost the Region's metadata.
                 yield number, keys & self._unsure_in[number]
 
     def _replicas_near(self, keys: KeySet) -> Iterable[_Replica]:

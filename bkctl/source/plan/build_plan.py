@@ -89,7 +89,7 @@ def plan_regions(
     ranges: Iterable[BackupRange] = plan.ranges
     if chosen is not None:
         ranges = (
-            structs.replace(brange, view=chosen.numbers.get(brange.region.id, 0))
+            structs.replace(brange, store_index=chosen.numbers.get(brange.region.id, 0))
             for brange in ranges
         )
     plan = structs.replace(plan, ranges=tuple(ranges), skipped=(*regions.skipped, *plan.skipped))
@@ -98,7 +98,9 @@ def plan_regions(
     return reassigned(plan, regions.assignment, window, is_raw=is_raw)
 
 
-def plan_reads(job: Reading, found: CheckedPlan, lost: Sequence[UncoveredKeys] = ()) -> ReadPlan:
+def plan_reads(
+    reading: Reading, found: CheckedPlan, lost: Sequence[UncoveredKeys] = ()
+) -> ReadPlan:
     """Determine which key ranges and SST files the backup must read from each store.
 
     An incremental backup without a base skips the ranges that have no commit in its time range.
@@ -106,7 +108,7 @@ def plan_reads(job: Reading, found: CheckedPlan, lost: Sequence[UncoveredKeys] =
     - `found`: the planned key ranges. Those that were found unsafe to read become failures.
     - `lost`: the keys to skip because corruption has made them unreadable.
     """
-    scope, stores, base = job.scope, job.stores, job.base
+    scope, stores, base = reading.scope, reading.stores, reading.base
     regions, plan = found.regions, found.plan
     asked = scope.asked
     if scope.keys is not None:
@@ -122,7 +124,7 @@ def plan_reads(job: Reading, found: CheckedPlan, lost: Sequence[UncoveredKeys] =
             plan, choices = prefer_base_stores(plan, choices, stores.sources, base.sums)
         replicas = chosen_notes(plan, choices, stores.sources)
     else:
-        replicas = replica_notes(plan, stores.replica_statuses, job.store_id or None)
+        replicas = replica_notes(plan, stores.replica_statuses, reading.store_id or None)
     planned = {brange.region.id for brange in plan.ranges}
     minority = [] if chosen is None else [each for each in chosen.minority if each in planned]
     if regions.assignment is not None:
@@ -132,7 +134,7 @@ def plan_reads(job: Reading, found: CheckedPlan, lost: Sequence[UncoveredKeys] =
         ranges = (structs.replace(brange, takes_all=True) for brange in plan.ranges)
         plan = structs.replace(plan, ranges=tuple(ranges))
     elif base.name:
-        in_base, check = base.covered_keys, job.request.replicas
+        in_base, check = base.covered_keys, reading.request.replicas
         if check is not None:  # The chain may have been read from the replica that differs.
             in_base -= check.differing_keys
         plan = since_base(plan, in_base, scope.has_plain_keys)
@@ -145,11 +147,11 @@ def plan_reads(job: Reading, found: CheckedPlan, lost: Sequence[UncoveredKeys] =
     if unreadable := KeySet.of(each.keys for each in lost_keys if each.region_id):
         asked -= unreadable
         plan = limited_to(plan, asked, scope.has_plain_keys)
-    plan, reads = plan_store_reads(plan, job)
+    plan, reads = plan_store_reads(plan, reading)
     cover = compute_coverage(plan, asked, scope.start_ts, scope.has_plain_keys)
     cover = structs.replace(cover, covered=without_lost_keys(cover.covered, lost_keys))
     read = ReadPlan(plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), lost_keys)
-    return _with_damage(read, job, regions)
+    return _with_damage(read, reading, regions)
 
 
 def _is_needed(failure: RangeFailure, asked: KeySet) -> bool:
@@ -157,9 +159,9 @@ def _is_needed(failure: RangeFailure, asked: KeySet) -> bool:
     return failure.kind != CorruptionError.kind or asked.meets(failure.backup_range.raw_keys)
 
 
-def _with_damage(read: ReadPlan, job: Reading, regions: Regions) -> ReadPlan:
+def _with_damage(read: ReadPlan, reading: Reading, regions: Regions) -> ReadPlan:
     """Return the plan `read`, adding the stores' damage and the keys that may be outdated."""
-    uncertain = list(job.request.uncertain)
+    uncertain = list(reading.request.uncertain)
     if (found := regions.assignment) is not None:
         uncertain = [*(found.uncertain if regions.skips_damaged else ()), *uncertain]
         read = structs.replace(
@@ -196,14 +198,16 @@ def may_have_schemas_in(stores: Stores) -> bool:
     )
 
 
-def plan_store_reads(plan: Plan, job: Reading) -> tuple[Plan, tuple[StoreReads, ...]]:
+def plan_store_reads(plan: Plan, reading: Reading) -> tuple[Plan, tuple[StoreReads, ...]]:
     """Decide which SST files a backup must read from each store.
 
     Return the plan without its unchanged key ranges, and each store's snapshot and files.
     """
-    scope, stores = job.scope, job.stores
+    scope, stores = reading.scope, reading.stores
     families = (scope.family,) if scope.is_raw else ("write", "default")
-    skips_unchanged = scope.kind == "incr" and not (job.reads_all or scope.is_raw or job.base.name)
+    skips_unchanged = scope.kind == "incr" and not (
+        reading.reads_all or scope.is_raw or reading.base.name
+    )
     parts: list[Plan] = []
     reads: list[StoreReads] = []
     for source, own in zip(
@@ -217,15 +221,15 @@ def plan_store_reads(plan: Plan, job: Reading) -> tuple[Plan, tuple[StoreReads, 
             left_out = set(unread)
             files = [file for file in files if file not in left_out]
             db_dir = source.without(unread) if unread else db_dir
-        own_id = source.ident.store_id if len(stores.sources) > 1 else job.store_id
+        own_id = source.ident.store_id if len(stores.sources) > 1 else reading.store_id
         parts.append(part)
         blobs = source.blob_files if BLOB_FAMILY in families else ()
-        view = structs.replace(view_of(source, own_id), db_dir=db_dir)
-        reads.append(StoreReads(view, files, blobs))
+        snapshot = structs.replace(snapshot_ref_of(source, own_id), db_dir=db_dir)
+        reads.append(StoreReads(snapshot, files, blobs))
     return _joined(plan, parts), tuple(reads)
 
 
-def view_of(source: OpenStore, store_id: int) -> StoreSnapshotRef:
+def snapshot_ref_of(source: OpenStore, store_id: int) -> StoreSnapshotRef:
     """Return the reference that workers use to open a store snapshot with all of its files."""
     return StoreSnapshotRef(source.db_dir, source.path, store_id, source.db_dir, source.place)
 
@@ -329,7 +333,7 @@ def prefer_base_stores(
         if place == len(spans) or (choice := choices.get(brange.region.id)) is None:
             continue
         number = numbers.get(decode_segments(sums[place].digest, *spans[place]).store_id)
-        if number is None or number == brange.view:
+        if number is None or number == brange.store_index:
             continue
         status = statuses[number].get(choice.region_id)
         if status is not None and is_identical(choice, number, status):
@@ -339,5 +343,8 @@ def prefer_base_stores(
 
 def _read_from(plan: Plan, moved: Mapping[int, Choice]) -> Plan:
     numbers = {region: each.best.number for region, each in moved.items() if each.best is not None}
-    ranges = (replace(each, view=numbers.get(each.region.id, each.view)) for each in plan.ranges)
+    ranges = (
+        replace(each, store_index=numbers.get(each.region.id, each.store_index))
+        for each in plan.ranges
+    )
     return replace(plan, ranges=tuple(ranges))

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def find_corruption_losses(
-    job: Reading, found: CheckedPlan
+    reading: Reading, found: CheckedPlan
 ) -> tuple[CheckedPlan, tuple[UncoveredKeys, ...]]:
     """Find the keys of a corrupt store that a backup with `--skip-damaged` must omit.
 
@@ -33,7 +33,7 @@ def find_corruption_losses(
     (updated plan, omitted keys). The updated plan no longer lists those Regions as failures.
     Without `--skip-damaged`, return the plan unchanged and no keys.
     """
-    if not job.request.skips_damaged or found.regions.assignment is None:
+    if not reading.request.skips_damaged or found.regions.assignment is None:
         return found, ()
     lost = list(found.regions.assignment.lost)
     refused = []
@@ -56,8 +56,8 @@ def digest_of_keys(lost: Iterable[UncoveredKeys]) -> str:
     return digest.hexdigest()[:16]
 
 
-def hide(lost: Iterable[Span], job: Reading, executor: Executor, name: str = "hidden") -> Path:
+def hide(lost: Iterable[Span], reading: Reading, executor: Executor, name: str = "hidden") -> Path:
     """Write the key ranges `lost` to a file, so that workers skip them; return the file's path."""
     from bkctl.store.scan.excluded_keys import HiddenKeys
 
-    return executor.add_file(job.stores, name, HiddenKeys(lost, job.scope.families).write())
+    return executor.add_file(reading.stores, name, HiddenKeys(lost, reading.scope.families).write())

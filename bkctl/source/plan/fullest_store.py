@@ -1,4 +1,4 @@
-"""Rank stores that have lost WAL writes by what they still have, one key range at a time.
+"""Rank stores that have lost WAL writes by their remaining records, one key range at a time.
 
 Neither a Raft index nor a file's age says how much such a store has: each column family ends at its
 own last flush. The store that knows the most keys of a range comes first. A deleted key is known,

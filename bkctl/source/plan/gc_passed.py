@@ -1,4 +1,4 @@
-"""Read what is left of a time that GC has passed, if the user accepts an uncertain result.
+"""Read the versions that remain before the GC safe point, if the user accepts uncertain rows.
 
 Old versions often stay on disk until compaction, but nothing shows which of them are gone. A row
 can therefore be missing, or have an older value, and all keys are uncertain.

@@ -16,20 +16,20 @@ if TYPE_CHECKING:
     from bkctl.source.model.context import Reading, ReadPlan
 
 
-def settled_regions(job: Reading, read: ReadPlan) -> frozenset[int]:
+def settled_regions(reading: Reading, read: ReadPlan) -> frozenset[int]:
     """Return the IDs of the Regions that have no commits in flight at the end timestamp."""
-    cluster, stores = job.request.cluster, job.stores
+    cluster, stores = reading.request.cluster, reading.stores
     settled = None if cluster is None else cluster.settled
     if (
         settled is None
         or settled.cluster_id != stores.ident.cluster_id
-        or settled.ts < job.scope.end_ts
+        or settled.ts < reading.scope.end_ts
     ):
         return frozenset()
-    if job.running_quorums is not None:
-        return job.running_quorums
+    if reading.running_quorums is not None:
+        return reading.running_quorums
     running = {source.ident.store_id for source in stores.sources if source.is_live}
-    if job.is_part:
+    if reading.is_part:
         planned = (*read.plan.ranges, *read.plan.unchanged) if running else ()
         return frozenset(brange.region.id for brange in planned)
     if stores.choices is not None:

@@ -65,7 +65,7 @@ def stored_safe_point(stores: Stores) -> int | None:
     if not _may_have_safe_point(stores):
         return None
     table = None
-    # The backup itself reports corruption; what cannot be read is skipped here.
+    # The backup itself reports corruption; unreadable keys are skipped here.
     with contextlib.suppress(CorruptionError):
         table = _find_table(SchemaReader(partial(latest_pairs, stores.sources)))
     safe_points: list[int | None] = []
@@ -99,12 +99,12 @@ def fallback_safe_point(request: SourceRequest, scope: Scope, stores: Stores) ->
     return stored_safe_point(stores)
 
 
-def check_snapshot_safe_point(job: Reading, stores: Stores) -> bool:
-    """Raise UsageError if GC may have removed versions that `job` needs from `stores`.
+def check_snapshot_safe_point(reading: Reading, stores: Stores) -> bool:
+    """Raise UsageError if GC may have removed versions that `reading` needs from `stores`.
 
     Return False if nothing shows how far GC had come when the store snapshots were taken.
     """
-    request, scope = job.request, job.scope
+    request, scope = reading.request, reading.scope
     if has_accepted_gc(request):
         return True
     if request.cluster is not None:
@@ -112,9 +112,9 @@ def check_snapshot_safe_point(job: Reading, stores: Stores) -> bool:
         request = replace(request, gc_safe_point=None, gc_hold=None)
     point = stores.pd_safe_point or fallback_safe_point(request, scope, stores)
     if point is not None:
-        needs_start = job.checks_start and not job.base.name
+        needs_start = reading.checks_start and not reading.base.name
         check_gc_safe_point(point, scope.start_ts if needs_start else 0, scope.end_ts)
-    is_held = job.request.gc_hold is not None and job.request.gc_hold.is_set
+    is_held = reading.request.gc_hold is not None and reading.request.gc_hold.is_set
     return is_held or any(
         e is not None for e in (point, stores.pd_safe_point, request.gc_safe_point)
     )

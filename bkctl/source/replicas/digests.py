@@ -106,7 +106,7 @@ def summarize_replica(
     locks = _locks(task, brange, database)
     suffix = 0 if brange.is_raw else TS_SIZE
     if detail is Detail.KEYS:
-        return ReplicaSummary(brange.view, keys=_key_states(batches, lost, locks, suffix))
+        return ReplicaSummary(brange.store_index, keys=_key_states(batches, lost, locks, suffix))
     digests, hasher = [_Digest(brange.data_start_key)], KeySum()
     for batch in batches:
         start = 0
@@ -121,7 +121,7 @@ def summarize_replica(
     for data_key, lock in locks:
         number = bisect_right(digests, data_key, key=attrgetter("start")) - 1
         digests[number].add_lock(data_key, lock)
-    return ReplicaSummary(brange.view, chunks=[each.chunk() for each in digests])
+    return ReplicaSummary(brange.store_index, chunks=[each.chunk() for each in digests])
 
 
 def _counted(batches: Iterator[_Batch], advance: Callable[[int, int], None]) -> Iterator[_Batch]:

@@ -1,4 +1,4 @@
-"""Define what a worker reports about its store's replica of a key range."""
+"""Define the digests and key lists with which a worker describes a replica of a key range."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ class ReplicaKeyState(Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReplicaSummary(Struct, frozen=True, array_like=True):
-    """A worker's description of one key range in the store with index `view`.
+    """A worker's description of one key range in the store at `store_index`.
 
     It has either `keys` or `chunks`, depending on the requested `Detail`.
     """
 
-    view: int
+    store_index: int
     chunks: list[Chunk] = []
     keys: list[ReplicaKeyState] = []

@@ -39,7 +39,7 @@ class ReplicaSet(Struct, frozen=True):
     absent: tuple[int, ...] = ()
 
     @property
-    def views(self) -> tuple[int, ...]:
+    def store_indexes(self) -> tuple[int, ...]:
         """The indexes of all stores that have a replica of the key range."""
         return tuple(sorted((*self.level, *self.others)))
 
@@ -47,7 +47,9 @@ class ReplicaSet(Struct, frozen=True):
     def has_all_voters(self) -> bool:
         """Whether there are as many replicas as the Region has voters with data."""
         peers = self.brange.region.peers
-        return len(self.views) >= sum(e.role != "Learner" and not e.is_witness for e in peers)
+        return len(self.store_indexes) >= sum(
+            e.role != "Learner" and not e.is_witness for e in peers
+        )
 
     @property
     def keys(self) -> KeyRange:
@@ -64,16 +66,18 @@ def replica_sets(
     """
     plan = plan_regions(replace(regions, assignment=None), (b"", b""), None, is_raw=is_raw)
     statuses = [{each.region_id: each for each in own.replica_statuses} for own in stores.sources]
-    numbers = {source.ident.store_id: view for view, source in enumerate(stores.sources)}
+    numbers = {
+        source.ident.store_id: store_index for store_index, source in enumerate(stores.sources)
+    }
     findings = () if regions.assignment is None else regions.assignment.stores
     damaged = [KeySet.of(e.keys for e in (*each.lost, *each.uncertain)) for each in findings]
     for brange in limited_to(plan, wanted, is_raw).ranges:
-        selected = statuses[brange.view].get(brange.region.id)
+        selected = statuses[brange.store_index].get(brange.region.id)
         peers = () if selected is None else selected.peer_ids
         own = {
-            view: statuses[view].get(brange.region.id)
+            store_index: statuses[store_index].get(brange.region.id)
             for store_id, _ in peers
-            if (view := numbers.get(store_id)) is not None
+            if (store_index := numbers.get(store_id)) is not None
         }
         for piece, unusable in _by_damage(brange, damaged):
             yield _replica_set(piece, own, unusable)
@@ -88,16 +92,18 @@ def _by_damage(
     """
     whole = brange.raw_keys
     pieces: dict[frozenset[int], KeySet] = {frozenset(): KeySet((whole,))}
-    for view, keys in enumerate(damaged):
+    for store_index, keys in enumerate(damaged):
         if own := keys.within(whole):
-            hit = {views | {view}: each & own for views, each in pieces.items()}
-            pieces = {views: each - own for views, each in pieces.items()} | hit
+            hit = {
+                store_indexes | {store_index}: each & own for store_indexes, each in pieces.items()
+            }
+            pieces = {store_indexes: each - own for store_indexes, each in pieces.items()} | hit
     if len(pieces) == 1:
         yield brange, frozenset()
         return
-    for views, keys in pieces.items():
+    for store_indexes, keys in pieces.items():
         for piece in limited_to(Plan((brange,), (), ()), keys, brange.is_raw).ranges:
-            yield piece, views
+            yield piece, store_indexes
 
 
 def _replica_set(
@@ -105,16 +111,16 @@ def _replica_set(
 ) -> ReplicaSet:
     by_index: defaultdict[tuple[int, int], list[int]] = defaultdict(list)
     absent = []
-    for view, status in sorted(statuses.items()):
-        if view in damaged or (status is not None and status.role == "witness"):
+    for store_index, status in sorted(statuses.items()):
+        if store_index in damaged or (status is not None and status.role == "witness"):
             continue
         if status is not None and status.has_data and not status.trouble and _has(status, brange):
-            by_index[status.version, status.applied_to].append(view)
+            by_index[status.version, status.applied_to].append(store_index)
         else:
-            absent.append(view)
+            absent.append(store_index)
     newest_first = (by_index[index] for index in sorted(by_index, reverse=True))
     level, *rest = sorted(newest_first, key=len, reverse=True) or [[]]
-    others = tuple(view for views in rest for view in views)
+    others = tuple(store_index for store_indexes in rest for store_index in store_indexes)
     return ReplicaSet(brange, tuple(level), others, tuple(absent))
 
 
@@ -125,4 +131,4 @@ def _has(status: ReplicaStatus, brange: BackupRange) -> bool:
 
 def with_same_stores(sets: Sequence[ReplicaSet]) -> Iterator[list[ReplicaSet]]:
     """Yield the runs of consecutive ranges whose replicas are on the same stores."""
-    return (list(run) for _, run in groupby(sets, key=lambda each: each.views))
+    return (list(run) for _, run in groupby(sets, key=lambda each: each.store_indexes))

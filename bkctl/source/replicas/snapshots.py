@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
 
 _T = TypeVar("_T")
-# These limit what the command holds in memory while it narrows differences down.
+# These limit the command's memory while it searches for the keys that differ.
 _RANGES_AT_A_TIME, _SPANS_AT_A_TIME = 64, 8
 
 _KEYSPACE_PREFIX = 4
@@ -128,40 +128,47 @@ class _ReplicaAnswers(Struct):
 
 
 class SnapshotComparison:
-    """Compares the replicas in the open stores of `job`, at its end timestamp.
+    """Compares the replicas in the open stores of `reading`, at its end timestamp.
 
     Its generators raise LowSpaceError or ReaderLostError after their last result, if the snapshots
     cannot be read any longer.
     """
 
     def __init__(
-        self, job: Reading, regions: Regions, context: RunContext, output: ScanOutput, staging: Path
+        self,
+        reading: Reading,
+        regions: Regions,
+        context: RunContext,
+        output: ScanOutput,
+        staging: Path,
     ) -> None:
-        self._job, self._context = job, context
-        self._store_ids = [source.ident.store_id for source in job.stores.sources]
-        plan = make_plan(None, b"", b"", regions.region_map, job.scope.has_plain_keys)
-        _, reads = plan_store_reads(replace(plan, ranges=()), job)
+        self._reading, self._context = reading, context
+        self._store_ids = [source.ident.store_id for source in reading.stores.sources]
+        plan = make_plan(None, b"", b"", regions.region_map, reading.scope.has_plain_keys)
+        _, reads = plan_store_reads(replace(plan, ranges=()), reading)
         self._sizes = [Sizes(each.files, each.blobs) for each in reads]
-        task = build_task(job, ReadPlan(plan, reads, Cover((), ())), output, staging)
+        task = build_task(reading, ReadPlan(plan, reads, Cover((), ())), output, staging)
         self._task = replace(task, decides_locks=False)
-        covered = KeySet.of(each.raw_keys for each in plan.ranges if not job.scope.is_raw)
-        self._dropped = DroppedTables(job.stores.sources, job.scope.end_ts, covered)
+        covered = KeySet.of(each.raw_keys for each in plan.ranges if not reading.scope.is_raw)
+        self._dropped = DroppedTables(reading.stores.sources, reading.scope.end_ts, covered)
 
     def screen(self, sets: Sequence[ReplicaSet]) -> Iterator[tuple[ReplicaSet, bool]]:
         """Compare replicas by digest, and yield (key range, whether all of its replicas agree)."""
         joined: list[tuple[BackupRange, list[ReplicaSet]]] = []
         for run in with_same_stores(sets):
-            view, members = run[0].views[0], iter(run)
-            ranges = [replace(each.brange, view=view) for each in run]
-            for each in join(ranges, self._sizes[view], self._context.executor.jobs_in(view)):
+            store_index, members = run[0].store_indexes[0], iter(run)
+            ranges = [replace(each.brange, store_index=store_index) for each in run]
+            for each in join(
+                ranges, self._sizes[store_index], self._context.executor.jobs_in(store_index)
+            ):
                 joined.append((as_one(each), list(islice(members, len(members_of(each))))))
-        answers = self._ask(Detail.RANGE, [(each, own[0].views) for each, own in joined])
+        answers = self._ask(Detail.RANGE, [(each, own[0].store_indexes) for each, own in joined])
         for brange, own in joined:
             summaries, corrupt = (
                 answers.summaries[brange.raw_keys],
                 answers.corrupt[brange.raw_keys],
             )
-            if len(summaries) + len(corrupt) == len(own[0].views):
+            if len(summaries) + len(corrupt) == len(own[0].store_indexes):
                 agrees = not corrupt and len({e.chunks[0] for e in summaries.values()}) == 1
                 yield from ((each, agrees) for each in own)
         if answers.interruption is not None:
@@ -170,10 +177,12 @@ class SnapshotComparison:
     def narrow(self, sets: Sequence[ReplicaSet]) -> Iterator[RangeComparison]:
         """Find the keys in which replicas differ, and yield the result for each key range."""
         for batch in _batches(sets, _RANGES_AT_A_TIME):
-            answers = self._ask(Detail.CHUNKS, [(each.brange, each.views) for each in batch])
+            answers = self._ask(
+                Detail.CHUNKS, [(each.brange, each.store_indexes) for each in batch]
+            )
             for each in batch:
                 summaries, corrupt = answers.summaries[each.keys], answers.corrupt[each.keys]
-                if len(summaries) + len(corrupt) == len(each.views):
+                if len(summaries) + len(corrupt) == len(each.store_indexes):
                     yield self._verdict(each, summaries, corrupt)
             if answers.interruption is not None:
                 raise answers.interruption
@@ -183,14 +192,14 @@ class SnapshotComparison:
     ) -> RangeComparison:
         brange, ids = replicas.brange, self._store_ids
         unreadable = [
-            Difference(brange.region.id, replicas.keys, 0, (ids[view],), (), error=message)
-            for view, message in sorted(corrupt.items())
+            Difference(brange.region.id, replicas.keys, 0, (ids[store_index],), (), error=message)
+            for store_index, message in sorted(corrupt.items())
         ]
-        level = tuple(view for view in replicas.level if view in summaries)
-        others = tuple(view for view in replicas.others if view in summaries)
+        level = tuple(store_index for store_index in replicas.level if store_index in summaries)
+        others = tuple(store_index for store_index in replicas.others if store_index in summaries)
         if not level:
             return RangeComparison(replicas, tuple(unreadable), others)
-        chunks = {view: each.chunks for view, each in summaries.items()}
+        chunks = {store_index: each.chunks for store_index, each in summaries.items()}
         tally = VoteCollector(ReplicaSet(brange, level, others), ids, self._dropped.has)
         spans = (
             replace(brange, start_key=start[1:], end_key=end[1:])
@@ -206,7 +215,11 @@ class SnapshotComparison:
                 raise CorruptionError(message)
             for each in kept:
                 tally.add({n: own.keys for n, own in answers.summaries[each.raw_keys].items()})
-        unequal = (view for view in others if all(chunks[view] != chunks[n] for n in level))
+        unequal = (
+            store_index
+            for store_index in others
+            if all(chunks[store_index] != chunks[n] for n in level)
+        )
         differences = (*unreadable, *tally.differences())
         return RangeComparison(replicas, differences, tuple(unequal), tally.has_dropped)
 
@@ -217,20 +230,28 @@ class SnapshotComparison:
 
         `wanted` has pairs of a key range and the indexes of the stores in which to read it.
         """
-        ranges = [replace(brange, view=view) for brange, views in wanted for view in views]
+        ranges = [
+            replace(brange, store_index=store_index)
+            for brange, store_indexes in wanted
+            for store_index in store_indexes
+        ]
         answers = _ReplicaAnswers()
         if not ranges:
             return answers
-        ranges.sort(key=lambda each: (each.view, each.start_key))
+        ranges.sort(key=lambda each: (each.store_index, each.start_key))
         task = replace(self._task, consumer=ReplicaSummarizer(detail))
         result = scan_once(
-            self._job, task, ranges, self._context, lambda each: self._sizes[each.view].of(each)
+            self._reading,
+            task,
+            ranges,
+            self._context,
+            lambda each: self._sizes[each.store_index].of(each),
         )
         if result.cancelled:
             raise CancelledError(0)
         for content in result.contents:
             summary = msgpack.decode(content.digest, type=ReplicaSummary)
-            answers.summaries[content.keys][summary.view] = summary
+            answers.summaries[content.keys][summary.store_index] = summary
         for failure in result.failures:
             brange, message = failure.backup_range, failure.message
             if failure.kind == LowSpaceError.kind:
@@ -238,7 +259,7 @@ class SnapshotComparison:
             elif failure.is_host_lost:
                 answers.interruption = ReaderLostError(message)
             elif failure.kind == CorruptionError.kind:
-                answers.corrupt[brange.raw_keys][brange.view] = message
+                answers.corrupt[brange.raw_keys][brange.store_index] = message
             else:
                 error = failure.host_error or BkctlError
                 raise error(f"cannot compare the replicas of Region {brange.region.id}: {message}")

@@ -34,7 +34,7 @@ def differing_spans(
             (chunk.start, end, chunk.digest)
             for chunk, end in zip(own, (*(each.start for each in own[1:]), upper), strict=True)
         }
-        for own in (chunks[view] for view in level)
+        for own in (chunks[store_index] for store_index in level)
     ]
     agreed = {start: end for start, end, _ in set.intersection(*spans)}
     cuts = sorted({chunk.start for own in chunks.values() for chunk in own})
@@ -76,16 +76,16 @@ class VoteCollector:
         `listed` has the state of each key in that range, by store index.
         """
         level = self._replicas.level
-        sets = [set(listed[view]) for view in level]
+        sets = [set(listed[store_index]) for store_index in level]
         unequal = {each.key for each in set.union(*sets) - set.intersection(*sets)}
         states = {
-            view: {each.key: each for each in own if each.key in unequal}
-            for view, own in listed.items()
+            store_index: {each.key: each for each in own if each.key in unequal}
+            for store_index, own in listed.items()
         }
         for key in sorted(unequal):
             nothing = ReplicaKeyState(key)
-            own = {view: each.get(key, nothing) for view, each in states.items()}
-            if len({own[view].shown for view in level}) == 1:
+            own = {store_index: each.get(key, nothing) for store_index, each in states.items()}
+            if len({own[store_index].shown for store_index in level}) == 1:
                 continue
             raw_key = key[1:] if self._replicas.brange.is_raw else decode_data_key(key)
             if self._is_dropped(raw_key):
@@ -108,13 +108,17 @@ class VoteCollector:
         run.last, run.count = raw_key, run.count + 1
         run.differing |= differing
         run.majority = (run.majority | majority) - run.differing
-        newest = max(states[view].newest_ts for view in level)
-        run.newest.update(view for view in level if states[view].newest_ts == newest)
+        newest = max(states[store_index].newest_ts for store_index in level)
+        run.newest.update(
+            store_index for store_index in level if states[store_index].newest_ts == newest
+        )
         if len(run.examples) < _EXAMPLES:
             versions = (
-                StoredVersion(self._store_ids[view], own.commit_ts, own.checksum, own.lock_ts)
-                for view, own in sorted(states.items())
-                if view in level or view in majority
+                StoredVersion(
+                    self._store_ids[store_index], own.commit_ts, own.checksum, own.lock_ts
+                )
+                for store_index, own in sorted(states.items())
+                if store_index in level or store_index in majority
             )
             run.examples.append(DifferingKey(raw_key, tuple(versions)))
 
@@ -127,8 +131,10 @@ class VoteCollector:
                 self._replicas.brange.region.id,
                 KeyRange(run.first, run.last + b"\0"),
                 run.count,
-                tuple(sorted(ids[view] for view in run.differing)),
-                tuple(sorted(ids[view] for view in run.majority)) if is_decided else (),
+                tuple(sorted(ids[store_index] for store_index in run.differing)),
+                tuple(sorted(ids[store_index] for store_index in run.majority))
+                if is_decided
+                else (),
                 tuple(run.examples),
                 0 if is_decided else ids[run.newest.most_common(1)[0][0]],
             )
@@ -144,16 +150,22 @@ def _majority(states: Mapping[int, ReplicaKeyState], level: Sequence[int]) -> fr
     A replica that has a write record without its value is known to be damaged, so it never belongs
     to the majority. Its vote goes to the replicas that have that version.
     """
-    newest = max(states[view].newest_ts for view in level)
-    known = {states[view].shown for view in level}
+    newest = max(states[store_index].newest_ts for store_index in level)
+    known = {states[store_index].shown for store_index in level}
     voters = {
-        view: state.shown
-        for view, state in states.items()
-        if view in level or (0 < newest == state.newest_ts and state.shown in known)
+        store_index: state.shown
+        for store_index, state in states.items()
+        if store_index in level or (0 < newest == state.newest_ts and state.shown in known)
     }
-    intact = {view: shown for view, shown in voters.items() if not states[view].lost_ts}
+    intact = {
+        store_index: shown
+        for store_index, shown in voters.items()
+        if not states[store_index].lost_ts
+    }
     votes = Counter(intact.values())
-    for view in voters.keys() - intact.keys():
-        same = {intact[n] for n in intact if states[n].commit_ts == states[view].lost_ts}
+    for store_index in voters.keys() - intact.keys():
+        same = {intact[n] for n in intact if states[n].commit_ts == states[store_index].lost_ts}
         votes.update(same if len(same) == 1 else ())
-    return frozenset(view for view, shown in intact.items() if votes[shown] * 2 > len(voters))
+    return frozenset(
+        store_index for store_index, shown in intact.items() if votes[shown] * 2 > len(voters)
+    )

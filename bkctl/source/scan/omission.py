@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.context import Reading, ReadPlan, RunContext
 
-_Job = TypeVar("_Job", bound="Reading")
+_Reading = TypeVar("_Reading", bound="Reading")
 
 # How often a range is retried with one more key excluded, before the rest of it is omitted.
 _ROUNDS = 64
@@ -35,46 +35,48 @@ _UNDECIDED = (
 
 
 def omit_unreadable_keys(
-    result: RunResult, job: Reading, task: ScanTask, read: ReadPlan, context: RunContext
+    result: RunResult, reading: Reading, task: ScanTask, read: ReadPlan, context: RunContext
 ) -> RunResult:
     """Retry failed key ranges without their unreadable keys, and report those keys as lost."""
-    undecided = _OmitUndecided(job, task, read, context)
-    corrupt = _OmitFailedKeys(undecided.again, with_locked=_omits_locked_keys(job))
+    undecided = _OmitUndecided(reading, task, read, context)
+    corrupt = _OmitFailedKeys(undecided.again, with_locked=_omits_locked_keys(reading))
     return retry_failures(result, (undecided, _OmitMissingValues(undecided), corrupt))
 
 
-def allow_omission(job: _Job) -> _Job:
-    """Return a copy of `job` whose scan omits unreadable keys instead of failing."""
-    return replace(job, may_omit=job.request.skips_damaged)
+def allow_omission(reading: _Reading) -> _Reading:
+    """Return a copy of `reading` whose scan omits unreadable keys instead of failing."""
+    return replace(reading, may_omit=reading.request.skips_damaged)
 
 
-def has_unreadable_keys(job: Reading, result: RunResult) -> bool:
+def has_unreadable_keys(reading: Reading, result: RunResult) -> bool:
     """Return whether `--skip-damaged` could omit the failed keys from a partial backup."""
-    if not job.request.skips_damaged or job.may_omit or result.cancelled:
+    if not reading.request.skips_damaged or reading.may_omit or result.cancelled:
         return False
-    kinds = {CorruptionError.kind, *([LOCKED] if _omits_locked_keys(job) else [])}
+    kinds = {CorruptionError.kind, *([LOCKED] if _omits_locked_keys(reading) else [])}
     return bool(result.failures) and all(each.kind in kinds for each in result.failures)
 
 
-def _omits_locked_keys(job: Reading) -> bool:
+def _omits_locked_keys(reading: Reading) -> bool:
     """Return whether keys with unresolved transaction locks are omitted and reported as lost.
 
     That applies only if no running cluster will resolve the locks.
     """
-    is_running = any(source.is_live for source in job.stores.sources)
-    return job.request.resolve_locks and not (is_running and job.request.cluster)
+    is_running = any(source.is_live for source in reading.stores.sources)
+    return reading.request.resolve_locks and not (is_running and reading.request.cluster)
 
 
 class _OmitUndecided:
     """Retries locked ranges without the keys whose locks cannot be resolved."""
 
-    def __init__(self, job: Reading, task: ScanTask, read: ReadPlan, context: RunContext) -> None:
-        self._job, self._task, self._read, self._context = job, task, read, context
-        self._is_open = _omits_locked_keys(job)
+    def __init__(
+        self, reading: Reading, task: ScanTask, read: ReadPlan, context: RunContext
+    ) -> None:
+        self._reading, self._task, self._read, self._context = reading, task, read, context
+        self._is_open = _omits_locked_keys(reading)
 
     def again(self, ranges: list[BackupRange]) -> RunResult:
         """Scan `ranges` in the same snapshots, without the keys that have been omitted."""
-        return scan_once(self._job, self._task, ranges, self._context)
+        return scan_once(self._reading, self._task, ranges, self._context)
 
     def omit_values(self, most_listed: int) -> None:
         """Have the workers of all further scans omit the keys whose values cannot be read.
@@ -87,7 +89,7 @@ class _OmitUndecided:
         return self._is_open and failure.kind == LOCKED
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
-        self._is_open, job, locked = False, self._job, ranges_of(failed)
+        self._is_open, reading, locked = False, self._reading, ranges_of(failed)
         executor = self._context.executor
         known = KeySet.of(each.keys for each in self._read.lost)
         try:
@@ -96,9 +98,9 @@ class _OmitUndecided:
             raise ShortageError(f"{e}; continue with --resume") from None
         lost = [UncoveredKeys(keys, 0, _UNDECIDED) for keys in found if not known.has(keys)]
         hidden = known | KeySet.of(each.keys for each in lost)
-        spans = [keys_span(keys, job.scope.has_plain_keys) for keys in hidden.ranges]
+        spans = [keys_span(keys, reading.scope.has_plain_keys) for keys in hidden.ranges]
         # A checkpoint cannot list the omitted keys, so a resumed run has to find them again.
-        path = hide(spans, job, executor, "undecided")
+        path = hide(spans, reading, executor, "undecided")
         self._task = replace(self._task, hidden=path, writes_checkpoints=False)
         result = self.again(locked)
         return replace(result, lost=[*lost, *result.lost])

@@ -23,11 +23,11 @@ def other_replicas(current: Sequence[KeySet], again: Again) -> list[Remedy]:
     `current` lists, by store index, the keys for which the store is up to date. `again` is the
     function that scans ranges.
     """
-    return [_OtherReplica(view, keys, again) for view, keys in enumerate(current)]
+    return [_OtherReplica(store_index, keys, again) for store_index, keys in enumerate(current)]
 
 
 class _OtherReplica(Struct):
-    view: int
+    store_index: int
     keys: KeySet
     again: Again
     is_used: bool = False
@@ -37,13 +37,15 @@ class _OtherReplica(Struct):
         return (
             not self.is_used
             and failure.kind == CorruptionError.kind
-            and brange.view != self.view
+            and brange.store_index != self.store_index
             and self.keys.has(brange.raw_keys)
         )
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         self.is_used = True
-        result = self.again([replace(each, view=self.view) for each in ranges_of(failed)])
+        result = self.again(
+            [replace(each, store_index=self.store_index) for each in ranges_of(failed)]
+        )
         result.repairs += (
             f"{each.message}; the range was read again from another replica" for each in failed
         )

@@ -22,37 +22,41 @@ _MIN_RENEWED_PIECE_SIZE = 256 << 10
 
 
 def with_file_sections(
-    read: ReadPlan, job: Reading, task: ScanTask, context: RunContext
+    read: ReadPlan, reading: Reading, task: ScanTask, context: RunContext
 ) -> ReadPlan:
     """Return the plan with each large local SST file listed as several smaller sections.
 
     The sections give finer size estimates, so that a key range can be split inside a file.
     """
-    if (job.base.contents or job.base.sums) and job.split_factor <= 1:
+    if (reading.base.contents or reading.base.sums) and reading.split_factor <= 1:
         return read  # The ranges keep the bounds of the base backup's digests.
     if task.cipher is not None:
         return read  # The report would reveal keys from inside the files.
     reads = list(read.reads)
-    for view, each in enumerate(reads):
-        if not each.view.place:
-            files = subdivided(each.files, each.view.db_dir, *_division(job, task, view, context))
-            reads[view] = replace(each, files=files)
+    for store_index, each in enumerate(reads):
+        if not each.snapshot.place:
+            files = subdivided(
+                each.files, each.snapshot.db_dir, *_division(reading, task, store_index, context)
+            )
+            reads[store_index] = replace(each, files=files)
     return replace(read, reads=tuple(reads))
 
 
-def _division(job: Reading, task: ScanTask, view: int, context: RunContext) -> tuple[int, int]:
+def _division(
+    reading: Reading, task: ScanTask, store_index: int, context: RunContext
+) -> tuple[int, int]:
     """Return (worker count, minimum bytes per subrange) for splitting a store's key ranges.
 
-    `view` is the store's index. A running store's ranges are split even if there is only one
+    `store_index` is the store's index. A running store's ranges are split even if there is only one
     worker: a finished range lets the snapshot close its files, and need not be scanned again if a
     new snapshot is taken.
     """
-    jobs, piece_size = context.executor.jobs_in(view), job.request.piece_size
+    jobs, piece_size = context.executor.jobs_in(store_index), reading.request.piece_size
     if task.cipher is not None:
         piece_size = max(piece_size, _MIN_ENCRYPTED_PIECE_SIZE)
-    if not job.stores.sources[view].is_live:
+    if not reading.stores.sources[store_index].is_live:
         return jobs, piece_size
-    split_factor = max(1, job.split_factor)
+    split_factor = max(1, reading.split_factor)
     return max(2, jobs) * split_factor, min(
         piece_size, max(_MIN_RENEWED_PIECE_SIZE, piece_size // split_factor)
     )
@@ -61,7 +65,7 @@ def _division(job: Reading, task: ScanTask, view: int, context: RunContext) -> t
 def balance_ranges(
     ranges: Iterable[BackupRange],
     read: ReadPlan,
-    job: Reading,
+    reading: Reading,
     task: ScanTask,
     context: RunContext,
 ) -> list[BackupRange]:
@@ -72,15 +76,18 @@ def balance_ranges(
     """
     found: list[BackupRange] = []
     # A range with a digest is not split, and may be too large to finish on one snapshot.
-    keeps_digests = job.split_factor <= 1
-    for view, own in enumerate(group_by_store(ranges, len(read.reads))):
-        if job.base.contents and keeps_digests:
-            own = list(cut_by_contents(own, job.base.contents))
-        elif job.base.sums and keeps_digests:
-            own = cut_by_sums(own, job.base.sums)
-        reads, (jobs, piece_size) = read.reads[view], _division(job, task, view, context)
+    keeps_digests = reading.split_factor <= 1
+    for store_index, own in enumerate(group_by_store(ranges, len(read.reads))):
+        if reading.base.contents and keeps_digests:
+            own = list(cut_by_contents(own, reading.base.contents))
+        elif reading.base.sums and keeps_digests:
+            own = cut_by_sums(own, reading.base.sums)
+        reads, (jobs, piece_size) = (
+            read.reads[store_index],
+            _division(reading, task, store_index, context),
+        )
         parts = balance(own, reads.files, jobs, piece_size, reads.blobs)
-        if job.request.batch_size is None and job.split_factor <= 1:
+        if reading.request.batch_size is None and reading.split_factor <= 1:
             parts = join(parts, Sizes(reads.files, reads.blobs), jobs)
         found += parts
     return found
@@ -89,4 +96,4 @@ def balance_ranges(
 def size_estimator(read: ReadPlan) -> Callable[[BackupRange], int]:
     """Return a function that estimates a key range's bytes in the store it is read from."""
     sizes = [Sizes(each.files, each.blobs) for each in read.reads]
-    return lambda brange: sizes[brange.view].of(brange)
+    return lambda brange: sizes[brange.store_index].of(brange)

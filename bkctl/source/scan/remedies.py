@@ -34,30 +34,30 @@ def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Rem
     files. `renews` adds a retry for snapshots that gave up their files because disk space ran low;
     without it, the caller must start again in that case.
     """
-    job, context = rescan.job, rescan.context
-    if job.is_part:
+    reading, context = rescan.reading, rescan.context
+    if reading.is_part:
         return []  # Other replicas may be selected, so the entire per-store backup is repeated.
     remedies: list[Remedy] = []
     if renews:
-        renewals = Renewals(context.notify, has_plain_keys=job.scope.has_plain_keys)
+        renewals = Renewals(context.notify, has_plain_keys=reading.scope.has_plain_keys)
         remedies.append(NewSnapshots(partial(_rescan_finer, rescan), renewals))
     remedies += (_OtherHosts(rescan), _LockWait(rescan))
-    if not is_salvaged and can_repair(job.request):
+    if not is_salvaged and can_repair(reading.request):
         remedies.append(_Repair(rescan))
     return remedies
 
 
 def _rescan_finer(rescan: Rescan, ranges: list[BackupRange], split_factor: int) -> RunResult:
-    job = rescan.job
-    stores = frozenset(number for each in ranges for number in stores_of(job.stores, each))
-    return replace(rescan, job=replace(job, split_factor=split_factor))(ranges, stores)
+    reading = rescan.reading
+    stores = frozenset(number for each in ranges for number in stores_of(reading.stores, each))
+    return replace(rescan, reading=replace(reading, split_factor=split_factor))(ranges, stores)
 
 
 class _OtherHosts:
     """Reads the ranges of a lost host from the remaining replicas, if they have a quorum."""
 
     def __init__(self, rescan: Rescan) -> None:
-        self._rescan, self._attempts = rescan, len(rescan.job.stores.sources)
+        self._rescan, self._attempts = rescan, len(rescan.reading.stores.sources)
 
     def treats(self, failure: RangeFailure) -> bool:
         return failure.is_host_lost and self._attempts > 0
@@ -77,11 +77,11 @@ class _Repair:
         self._rescan = rescan
 
     def treats(self, failure: RangeFailure) -> bool:
-        return failure.kind == CorruptionError.kind and not self._rescan.job.request.repairs
+        return failure.kind == CorruptionError.kind and not self._rescan.reading.request.repairs
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
-        job = self._rescan.job
-        self._rescan.job = replace(job, request=replace(job.request, repairs=True))
+        reading = self._rescan.reading
+        self._rescan.reading = replace(reading, request=replace(reading.request, repairs=True))
         return self._rescan(ranges_of(failed))
 
 
@@ -93,15 +93,15 @@ class _LockWait:
     """
 
     def __init__(self, rescan: Rescan) -> None:
-        self._rescan, self._timeout = rescan, rescan.job.request.wait_locks
+        self._rescan, self._timeout = rescan, rescan.reading.request.wait_locks
         self._given_up: set[Span] = set()
 
     def treats(self, failure: RangeFailure) -> bool:
         return failure.kind == LOCKED and span_of(failure.backup_range) not in self._given_up
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
-        job, context = self._rescan.job, self._rescan.context
-        request, stores, end_ts = job.request, job.stores, job.scope.end_ts
+        reading, context = self._rescan.reading, self._rescan.context
+        request, stores, end_ts = reading.request, reading.stores, reading.scope.end_ts
         watches = [context.executor.watch_locks(source) for source in stores.sources]
         ask = cluster_asker(request, stores.ident, end_ts, context.notify, context.is_cancelled)
         gate = open_gate(watches, request, end_ts, ask, partial(stores_of, stores))
@@ -154,7 +154,7 @@ def cluster_asker(
     notify: Callable[[str], None],
     is_cancelled: Callable[[], bool],
 ) -> AskCluster | None:
-    """Return a function that has the cluster resolve locks, or None if the request rules it out."""
+    """Return a function that asks the cluster to resolve locks, or None if that is disabled."""
     if request.cluster is None or not request.resolve_locks:
         return None
     return AskCluster(

@@ -6,7 +6,7 @@ A later snapshot has the same data at the end timestamp, provided that GC has no
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.context import Reading
-
-_T = TypeVar("_T")
 
 _MOST_STALLS = 4
 _PIECES_PER_STALL = 4
@@ -107,25 +105,6 @@ def released_before(ranges: Iterable[BackupRange], error: LowSpaceError) -> RunR
     return RunResult(failures=[RangeFailure(each, error.kind, str(error)) for each in members])
 
 
-def despite_releases(attempt: Callable[[bool], _T], notify: Callable[[str], None]) -> _T:
-    """Return the result of `attempt`, retrying it if low disk space ends a store snapshot.
-
-    `attempt` must open the stores itself. Its argument is True in a retry, and it must then call
-    `require_gc_held`. It may raise LowSpaceError only before it has stored anything.
-    """
-    renewals, reason = Renewals(notify, has_plain_keys=False), ""
-    while True:
-        try:
-            return attempt(bool(reason))
-        except LowSpaceError as e:
-            reason = str(e)
-            if not renewals.begin(reason, has_progressed=False):
-                raise LowSpaceError(f"{reason}; {STALLED}") from None
-        except UnprotectedError as e:
-            cause = reason or "a store's volume is low on space"
-            raise LowSpaceError(f"{cause}; {e}") from None
-
-
 def have_released(stores: Stores) -> bool:
     """Return whether low disk space made a store snapshot give up its files before any scan."""
     return any(source.keep_only(Needs(is_everything=True)) for source in stores.sources)
@@ -139,14 +118,14 @@ class UnprotectedError(UsageError):
     """A scan cannot continue in new store snapshots, as GC may have removed needed versions."""
 
 
-def require_gc_held(job: Reading, stores: Stores, *, is_claimed: bool = True) -> None:
+def require_gc_held(reading: Reading, stores: Stores, *, is_claimed: bool = True) -> None:
     """Raise UnprotectedError if GC may have removed needed versions from the new snapshots.
 
     A GC safe point that was specified or fetched at the start says nothing about `stores`, which
     were opened later. `is_claimed` means that an unfinished backup or export exists, so that the
     error can advise --resume.
     """
-    request, scope = job.request, job.scope
+    request, scope = reading.request, reading.scope
     is_held = request.gc_hold is not None and request.gc_hold.is_set
     if scope.has_plain_keys or is_held or has_accepted_gc(request):
         return
@@ -154,7 +133,7 @@ def require_gc_held(job: Reading, stores: Stores, *, is_claimed: bool = True) ->
     if not (point or scope.is_raw):
         point = stored_safe_point(stores) or point
     if point is None:
-        resumes = is_claimed and job.is_resumable and not job.is_part
+        resumes = is_claimed and reading.is_resumable and not reading.is_part
         again = "continue with --resume" if resumes else "run the command again"
         raise UnprotectedError(
             "bkctl cannot continue from a new snapshot, because nothing holds back GC; use --pd "
@@ -162,7 +141,7 @@ def require_gc_held(job: Reading, stores: Stores, *, is_claimed: bool = True) ->
         )
     try:
         # With a base backup, a new snapshot is compared with it and needs no older versions.
-        check_gc_safe_point(point, 0 if job.base.name else scope.start_ts, scope.end_ts)
+        check_gc_safe_point(point, 0 if reading.base.name else scope.start_ts, scope.end_ts)
     except UsageError:
         raise UnprotectedError(
             "bkctl cannot continue from a new snapshot, because GC has removed versions that it "

@@ -56,7 +56,7 @@ class Rescan(Struct):
     those that it reports as read without a quorum.
     """
 
-    job: Reading
+    reading: Reading
     task: ScanTask
     context: RunContext
     doubtful: KeySet
@@ -75,49 +75,59 @@ class Rescan(Struct):
             return released_before(ranges, e)
 
     def _attempt(self, ranges: list[BackupRange], stores: frozenset[int]) -> RunResult:
-        job, cancelled, executor = self.job, self.context.is_cancelled, self.context.executor
+        reading, cancelled, executor = (
+            self.reading,
+            self.context.is_cancelled,
+            self.context.executor,
+        )
         reopen = partial(
-            open_for_retry, job.request, job.stores, stores, ranges, executor, cancelled
+            open_for_retry, reading.request, reading.stores, stores, ranges, executor, cancelled
         )
         with RenewableStores(reopen) as opened:
-            found = plan_and_check(opened, job.request, job.scope, job.store_id, cancelled)
+            found = plan_and_check(
+                opened, reading.request, reading.scope, reading.store_id, cancelled
+            )
             try:
-                check_snapshot_safe_point(job, opened.stores)
+                check_snapshot_safe_point(reading, opened.stores)
             except UsageError as e:
                 # The GC safe point passed the backup timestamp during the wait for locks.
                 return RunResult(failures=[RangeFailure(each, "other", str(e)) for each in ranges])
-            if job.split_factor:
-                require_gc_held(job, opened.stores)
-            store_id = job.store_id or opened.stores.ident.store_id
-            job = replace(job, stores=opened.stores, store_id=store_id, reads_all=True)
-            read = plan_reads(job, found)
+            if reading.split_factor:
+                require_gc_held(reading, opened.stores)
+            store_id = reading.store_id or opened.stores.ident.store_id
+            reading = replace(reading, stores=opened.stores, store_id=store_id, reads_all=True)
+            read = plan_reads(reading, found)
             read = refuse_lost_quorums(read, self.minority)
             usable = read.ranges
-            if job.request.skips_damaged:  # Newly found damage would be missing from the report.
+            if (
+                reading.request.skips_damaged
+            ):  # Newly found damage would be missing from the report.
                 known = ALL_KEYS - (read.doubtful - self.doubtful)
-                usable = within(usable, known, job)
+                usable = within(usable, known, reading)
             read = replace(read, doubtful=read.doubtful | self.doubtful)
             split = [(brange, pieces_of(brange, usable)) for brange in ranges]
-            views = tuple(each.view for each in read.reads)
+            snapshots = tuple(each.snapshot for each in read.reads)
             parts = [part for _, own in split for part in own]
-            task = replace(self.task, views=views, routes=None, bypassed=bypassed_transactions(job))
-            if job.split_factor:
+            task = replace(
+                self.task, snapshots=snapshots, routes=None, bypassed=bypassed_transactions(reading)
+            )
+            if reading.split_factor:
                 parts = balance_ranges(
                     parts,
-                    with_file_sections(read, job, task, self.context),
-                    job,
+                    with_file_sections(read, reading, task, self.context),
+                    reading,
                     task,
                     self.context,
                 )
-            elif job.base.sums:
-                by_store = group_by_store(sorted(parts, key=span_of), len(views))
-                parts = [each for own in by_store for each in cut_by_sums(own, job.base.sums)]
-            task = prepare_lock_resolution(job, task, parts, self.context, read)
-            again = partial(scan_once, job, task, context=self.context)
-            result = again(parts, size_of=size_estimator(read) if job.split_factor else None)
+            elif reading.base.sums:
+                by_store = group_by_store(sorted(parts, key=span_of), len(snapshots))
+                parts = [each for own in by_store for each in cut_by_sums(own, reading.base.sums)]
+            task = prepare_lock_resolution(reading, task, parts, self.context, read)
+            again = partial(scan_once, reading, task, context=self.context)
+            result = again(parts, size_of=size_estimator(read) if reading.split_factor else None)
             result = retry_failures(result, other_replicas(read.current, again))
             result.repairs += read.repairs
-            result.failures = renumbered(result.failures, opened.stores, self.job.stores)
+            result.failures = renumbered(result.failures, opened.stores, self.reading.stores)
         refused = sorted(read.refused, key=lambda why: span_of(why.backup_range))
         result.failures += [_failure(brange, refused) for brange, own in split if not own]
         return result

@@ -41,7 +41,7 @@ _SEGMENTS = 1 << 15
 
 
 def scan_plan(
-    job: Reading,
+    reading: Reading,
     read: ReadPlan,
     output: ScanOutput,
     finished: Iterable[Span],
@@ -54,32 +54,36 @@ def scan_plan(
     `finished` are the keys that an interrupted run has already written, which are skipped. With
     `renews`, new store snapshots are taken if low disk space ends the current ones. Without it, the
     affected ranges fail.
+
+    Every range is scanned once. One that fails is then read from another replica, or from new
+    snapshots by the first remedy that applies: for released files, a lost host, a transaction lock
+    (after waiting for it) or corruption.
     """
-    scope = job.scope
-    with output.staging(job.request.source.work_dir) as staging:
-        task = build_task(job, read, output, staging)
+    scope = reading.scope
+    with output.staging(reading.request.source.work_dir) as staging:
+        task = build_task(reading, read, output, staging)
         left = subtract_spans(read.ranges, finished)
-        read = with_file_sections(read, job, task, context)
-        ranges = balance_ranges(left, read, job, task, context)
+        read = with_file_sections(read, reading, task, context)
+        ranges = balance_ranges(left, read, reading, task, context)
         count = max(1, len(ranges), len(read.plan.ranges))
         task = replace(task, most_segments=max(1, _SEGMENTS // count))
         lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
         if lost:
-            task = replace(task, hidden=hide(lost, job, context.executor))
-        result, task = _scan_first(job, task, ranges, context, read)
-        again = partial(scan_once, job, task, context=context)
+            task = replace(task, hidden=hide(lost, reading, context.executor))
+        result, task = _scan_first(reading, task, ranges, context, read)
+        again = partial(scan_once, reading, task, context=context)
         result = retry_failures(result, other_replicas(read.current, again))
-        rescan = Rescan(job, task, context, read.doubtful, minority_keys(read))
+        rescan = Rescan(reading, task, context, read.doubtful, minority_keys(read))
         remedies = remedies_for(rescan, is_salvaged=bool(read.current), renews=renews)
         result = retry_failures(result, remedies)
-        if job.may_omit:
-            result = omit_unreadable_keys(result, job, task, read, context)
+        if reading.may_omit:
+            result = omit_unreadable_keys(result, reading, task, read, context)
     result.failures += read.refused
     return result
 
 
 def _scan_first(
-    job: Reading,
+    reading: Reading,
     task: ScanTask,
     ranges: Sequence[BackupRange],
     context: RunContext,
@@ -87,15 +91,15 @@ def _scan_first(
 ) -> tuple[RunResult, ScanTask]:
     """Scan `ranges` once; return the result, and `task` as prepared for resolving their locks."""
     try:
-        task = prepare_lock_resolution(job, task, ranges, context, read)
+        task = prepare_lock_resolution(reading, task, ranges, context, read)
     except ReaderLostError as e:
         # The lost store may hold the primary key of a lock in any range.
         context.notify(f"{e}; bkctl opens the stores again and reads all ranges from them")
-        NeededFiles(job.stores.sources, task, ()).update()
+        NeededFiles(reading.stores.sources, task, ()).update()
         planned = sorted((member for each in ranges for member in members_of(each)), key=span_of)
-        result = Rescan(job, task, context, read.doubtful, minority_keys(read))(planned)
+        result = Rescan(reading, task, context, read.doubtful, minority_keys(read))(planned)
         return replace(result, has_losses=True), task
     except LowSpaceError as e:
-        NeededFiles(job.stores.sources, task, ()).update()
+        NeededFiles(reading.stores.sources, task, ()).update()
         return released_before(ranges, e), task
-    return scan_once(job, task, ranges, context, size_estimator(read)), task
+    return scan_once(reading, task, ranges, context, size_estimator(read)), task

@@ -16,7 +16,7 @@ from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.source.dispatch.coalesce_ranges import members_of
-from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares
+from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, RangeQueue
 from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.key_coverage import limited_to
@@ -28,47 +28,47 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 
-def build_task(job: Reading, read: ReadPlan, output: ScanOutput, staging: Path) -> ScanTask:
+def build_task(reading: Reading, read: ReadPlan, output: ScanOutput, staging: Path) -> ScanTask:
     """Return the workers' settings for scanning the plan `read` into `output`."""
-    request, scope, stores = job.request, job.scope, job.stores
+    request, scope, stores = reading.request, reading.scope, reading.stores
     return replace(
         output.task(scope, staging, stores.first.db_dir.parent),
-        views=tuple(each.view for each in read.reads),
+        snapshots=tuple(each.snapshot for each in read.reads),
         decides_locks=request.resolve_locks,
         api_version=stores.ident.api_version,
-        staging_cipher=_staging_cipher(job.stores, output),
-        base=() if job.base.chain is None else job.base.chain.backups,
-        oldest_history_ts=_oldest_history_ts(job),
-        reads_all=job.reads_all,
-        base_mark=job.base.mark,
+        staging_cipher=_staging_cipher(reading.stores, output),
+        base=() if reading.base.chain is None else reading.base.chain.backups,
+        oldest_history_ts=_oldest_history_ts(reading),
+        reads_all=reading.reads_all,
+        base_mark=reading.base.mark,
         has_free_core=request.jobs < cores(),
-        bypassed=bypassed_transactions(job),
+        bypassed=bypassed_transactions(reading),
     )
 
 
-def _oldest_history_ts(job: Reading) -> int:
+def _oldest_history_ts(reading: Reading) -> int:
     """Estimate the GC safe point at the next backup; return 0 if GC will pass this backup."""
-    request, scope = job.request, job.scope
+    request, scope = reading.request, reading.scope
     if request.holds_gc_afterwards:
         return scope.end_ts
-    point = job.gc_safe_point
+    point = reading.gc_safe_point
     if point is None or point > scope.start_ts:
         return 0
     # The GC life time spans the time between backups. Allow for one backup that is left out.
     return min(scope.end_ts, point + 2 * (scope.end_ts - scope.start_ts))
 
 
-def bypassed_transactions(job: Reading) -> tuple[int, ...]:
+def bypassed_transactions(reading: Reading) -> tuple[int, ...]:
     """Return the start_ts of the transactions whose locks the scan may ignore.
 
     The cluster has confirmed that they can commit only after the scan's end timestamp.
     """
-    cluster = job.request.cluster
-    return () if cluster is None else tuple(sorted(cluster.bypassed_at(job.scope.end_ts)))
+    cluster = reading.request.cluster
+    return () if cluster is None else tuple(sorted(cluster.bypassed_at(reading.scope.end_ts)))
 
 
 def prepare_lock_resolution(
-    job: Reading,
+    reading: Reading,
     task: ScanTask,
     ranges: Sequence[BackupRange],
     context: RunContext,
@@ -82,27 +82,29 @@ def prepare_lock_resolution(
     No outcome is inferred at a key that the plan `read` lists as lost or uncertain, because its
     commit record may be missing.
     """
-    if not job.request.resolve_locks or job.scope.is_raw:
+    if not reading.request.resolve_locks or reading.scope.is_raw:
         return task
-    regions, stores = job.lock_lookup_regions, job.stores
+    regions, stores = reading.lock_lookup_regions, reading.stores
     if regions is None and stores.is_final:
         regions = stores.regions
-    cluster = job.request.cluster
+    cluster = reading.request.cluster
     if regions is not None and cluster is not None and not cluster.is_stopped():
         regions = None  # The stores may be copies, or the only ones that are stopped.
-    routes = None if regions is None else _routes(regions, job.request.allow_minority)
+    routes = None if regions is None else _routes(regions, reading.request.allow_minority)
     if routes is not None and (read.doubtful or any(read.moved)):
         moved = KeySet.of(keys for each in read.moved for keys in each.ranges)
-        certain = within(routes, ALL_KEYS - read.doubtful, job)
-        routes = within(certain, ALL_KEYS - moved, job)
-        for view, keys in enumerate(read.moved):
-            routes += (replace(each, view=view) for each in within(certain, keys, job))
+        certain = within(routes, ALL_KEYS - read.doubtful, reading)
+        routes = within(certain, ALL_KEYS - moved, reading)
+        for store_index, keys in enumerate(read.moved):
+            routes += (
+                replace(each, store_index=store_index) for each in within(certain, keys, reading)
+            )
     return context.executor.route_locks(task, ranges, stores, routes)
 
 
-def within(ranges: Iterable[BackupRange], keys: KeySet, job: Reading) -> list[BackupRange]:
+def within(ranges: Iterable[BackupRange], keys: KeySet, reading: Reading) -> list[BackupRange]:
     """Return the parts of the key ranges that hold the raw user keys `keys`."""
-    return list(limited_to(Plan(tuple(ranges), (), ()), keys, job.scope.has_plain_keys).ranges)
+    return list(limited_to(Plan(tuple(ranges), (), ()), keys, reading.scope.has_plain_keys).ranges)
 
 
 def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
@@ -115,7 +117,9 @@ def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
     excluded = {*chosen.refused, *(() if allow_minority else chosen.minority)}
     numbers = chosen.numbers
     return [
-        BackupRange(region, region.start_key, region.end_key, is_raw=False, view=numbers[region.id])
+        BackupRange(
+            region, region.start_key, region.end_key, is_raw=False, store_index=numbers[region.id]
+        )
         for region in chosen.region_map.regions
         if region.id in numbers and region.id not in excluded
     ]
@@ -136,7 +140,7 @@ def _staging_cipher(stores: Stores, output: ScanOutput) -> Cipher | None:
 
 
 def scan_once(
-    job: Reading,
+    reading: Reading,
     task: ScanTask,
     ranges: Sequence[BackupRange],
     context: RunContext,
@@ -144,11 +148,11 @@ def scan_once(
 ) -> RunResult:
     """Scan `ranges` in the open snapshots, without retrying those that fail."""
     # The ranges of a batch share a scan, which reads ahead before the first one is finished.
-    batch_size = 1 if job.split_factor > 1 else job.request.batch_size
+    batch_size = 1 if reading.split_factor > 1 else reading.request.batch_size
     # In salvage mode, failed ranges are read again from the same snapshots, in any store.
-    keeps_all = job.keeps_files or isinstance(job.stores, SalvagedStores)
-    needed = NeededFiles(job.stores.sources, task, ranges, keeps_all=keeps_all)
-    job.stores.rest()
+    keeps_all = reading.keeps_files or isinstance(reading.stores, SalvagedStores)
+    needed = NeededFiles(reading.stores.sources, task, ranges, keeps_all=keeps_all)
+    reading.stores.rest()
     jobs = context.executor.staff(len(ranges))
     known = [brange.region.approximate_keys for brange in ranges]
     keys = None if None in known or not known else sum(count or 0 for count in known)
@@ -157,20 +161,20 @@ def scan_once(
         result = BackupRun(
             context.executor,
             task,
-            FairShares(ranges, context.executor, None if batch_size else size_of),
+            RangeQueue(ranges, context.executor, None if batch_size else size_of),
             context.listener,
             batch_size=batch_size or DEFAULT_BATCH_SIZE,
             is_cancelled=context.is_cancelled,
             numbers=context.numbers,
             needed=needed,
-            resolves_locks=job.request.resolve_locks and job.request.cluster is not None,
+            resolves_locks=reading.request.resolve_locks and reading.request.cluster is not None,
         ).run()
     finally:
         context.listener.finished()
     needed.update()
-    result.held_back_bytes = sum(source.held_back_bytes() for source in job.stores.sources)
+    result.held_back_bytes = sum(source.held_back_bytes() for source in reading.stores.sources)
     for number, failure in enumerate(result.failures):
-        release = needed.release_of(failure.backup_range.view)
+        release = needed.release_of(failure.backup_range.store_index)
         if failure.kind == LowSpaceError.kind and release and not release.is_renewable:
             result.failures[number] = replace(failure, kind="storage")
     return result

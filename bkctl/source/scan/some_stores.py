@@ -45,9 +45,14 @@ def renumbered(
     The retry opened the stores `retried`, which may be a subset of the original stores, `first`.
     """
     known = {source.ident: number for number, source in enumerate(first.sources)}
-    views = [known.get(source.ident, 0) for source in retried.sources]
+    store_indexes = [known.get(source.ident, 0) for source in retried.sources]
     return [
-        replace(each, backup_range=replace(each.backup_range, view=views[each.backup_range.view]))
+        replace(
+            each,
+            backup_range=replace(
+                each.backup_range, store_index=store_indexes[each.backup_range.store_index]
+            ),
+        )
         for each in failures
     ]
 

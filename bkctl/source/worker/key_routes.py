@@ -22,12 +22,14 @@ _Route = tuple[bytes, bytes, int]
 
 def encode_routes(ranges: Iterable[BackupRange]) -> Iterator[bytes]:
     """Yield the lines of a text file that maps each key range to its store's index."""
-    for start, end, view in _sorted(ranges):
-        yield f"{start.hex()},{end.hex()},{view}\n".encode("ascii")
+    for start, end, store_index in _sorted(ranges):
+        yield f"{start.hex()},{end.hex()},{store_index}\n".encode("ascii")
 
 
 def _sorted(ranges: Iterable[BackupRange]) -> list[_Route]:
-    return sorted((brange.raw_start_key, brange.raw_end_key, brange.view) for brange in ranges)
+    return sorted(
+        (brange.raw_start_key, brange.raw_end_key, brange.store_index) for brange in ranges
+    )
 
 
 class Routes:
@@ -39,11 +41,11 @@ class Routes:
     def __init__(self, routes: Iterable[_Route]) -> None:
         self._starts: list[bytes] = []
         self._ends: list[bytes] = []
-        self._views: list[int] = []
-        for start, end, view in routes:
+        self._store_indexes: list[int] = []
+        for start, end, store_index in routes:
             self._starts.append(start)
             self._ends.append(end)
-            self._views.append(view)
+            self._store_indexes.append(store_index)
 
     @classmethod
     def of(cls, ranges: Iterable[BackupRange]) -> Routes:
@@ -55,11 +57,14 @@ class Routes:
         """Read the key-to-store lookup table from a file written with `encode_routes`."""
         with path.open(encoding="ascii") as file:
             lines = (line.split(",") for line in file)
-            return cls((bytes.fromhex(s), bytes.fromhex(e), int(view)) for s, e, view in lines)
+            return cls(
+                (bytes.fromhex(s), bytes.fromhex(e), int(store_index))
+                for s, e, store_index in lines
+            )
 
-    def view_of(self, raw_key: bytes) -> int | None:
-        """Return the index of the store in which to look up a key, or None if none has it."""
+    def store_index_of(self, raw_key: bytes) -> int | None:
+        """Return the index of the store in which to look up a key, or None if it is unknown."""
         number = bisect_right(self._starts, raw_key) - 1
         if number < 0 or (self._ends[number] and raw_key >= self._ends[number]):
             return None
-        return self._views[number]
+        return self._store_indexes[number]

@@ -47,7 +47,7 @@ from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
 
 _REPORT_SECONDS = 0.2
-_MAX_VIEWS = 2
+_MAX_SNAPSHOTS = 2
 # Up to this many small ranges, scanned within _REPORT_SECONDS, are saved together.
 _SHARED_RANGES = 64
 
@@ -71,7 +71,7 @@ class _Opened:
         self.storage_metrics = Metrics()
         self.lock_counts = LockCounts()
 
-    def get(self, task: ScanTask, view: int) -> tuple[Database, Storage, Saver]:
+    def get(self, task: ScanTask, store_index: int) -> tuple[Database, Storage, Saver]:
         if self._task != task or not (self._storage and self._saver):
             self.close()
             self._storage = open_storage(task.storage, self.storage_metrics)
@@ -79,14 +79,16 @@ class _Opened:
                 self._storage, task.name, writer_bucket(task.storage), task.staging_cipher
             )
             self._task, self._base = task, BaseReader(self._storage, task)
-        if view not in self._databases:
+        if store_index not in self._databases:
             # Ranges arrive sorted by store, so earlier snapshots are rarely needed again.
-            while len(self._databases) >= _MAX_VIEWS:
+            while len(self._databases) >= _MAX_SNAPSHOTS:
                 self._databases.pop(next(iter(self._databases))).close()
-            self._databases[view] = (
-                task.open_view(view) if task.chain is None else ChainView(task.chain, task)
+            self._databases[store_index] = (
+                task.open_snapshot(store_index)
+                if task.chain is None
+                else ChainView(task.chain, task)
             )
-        return self._databases[view], self._storage, self._saver
+        return self._databases[store_index], self._storage, self._saver
 
     def base(self) -> BaseReader:
         """Return the reader of the base backups; `get` must have been called for this backup."""
@@ -102,7 +104,7 @@ class _Opened:
             return None
 
         def open_stores() -> Iterator[Database]:
-            return (self._whole_store(task, number) for number in range(len(task.views)))
+            return (self._whole_store(task, number) for number in range(len(task.snapshots)))
 
         if task.routes is None:
             return LockDecider(open_stores)
@@ -111,28 +113,28 @@ class _Opened:
         routes = self._routes
 
         def find_store(raw_key: bytes) -> Database | None:
-            number = routes.view_of(raw_key)
+            number = routes.store_index_of(raw_key)
             return None if number is None else list(open_stores())[number]
 
         return LockDecider(open_stores, find_store)
 
-    def bypass(self, task: ScanTask, own_view: int) -> Bypass:
-        """Return the transactions whose locks are ignored in the store with index `own_view`.
+    def bypass(self, task: ScanTask, own_index: int) -> Bypass:
+        """Return the transactions whose locks are ignored in the store with index `own_index`.
 
         They can commit only after the end timestamp. Their primary locks are looked up in that
         store, and in the other stores unless those are remote.
         """
-        others = [n for n, view in enumerate(task.views) if n != own_view and not view.place]
+        others = [n for n, each in enumerate(task.snapshots) if n != own_index and not each.place]
         return Bypass(
             task.end_ts,
             task.bypassed,
-            lambda: (self._whole_store(task, number) for number in (own_view, *others)),
+            lambda: (self._whole_store(task, number) for number in (own_index, *others)),
         )
 
     def _whole_store(self, task: ScanTask, number: int) -> Database:
         if number not in self._deciding:
-            view = task.views[number]
-            self._deciding[number] = open_database(view.deciding_dir, view.source)
+            snapshot = task.snapshots[number]
+            self._deciding[number] = open_database(snapshot.deciding_dir, snapshot.source)
         return self._deciding[number]
 
     def close(self) -> None:
@@ -295,57 +297,63 @@ class JobRun:
 
         The range is reported as done later, once its files are saved.
         """
-        number, brange = self._numbered[place]
+        number, _ = self._numbered[place]
         self._emit(RangeStarted(number))
         started_at = time.monotonic()
         try:
-            self.task.note_current_store(brange.view)
-            database, _, saver = _opened.get(self.task, brange.view)
-            if isinstance(database, ChainView):
-                database.select(self._excerpts)
-            opened = time.monotonic()
-            decided: list[DecidedLock] = []
-            decider: Decider | None = self._decided or _opened.decider(self.task)
-            advance = self._advance(number)
-            is_unchanged = self._ranges.is_unchanged(place, database, advance)
-            files: list[PendingFile] = []
-            if not is_unchanged:
-                bypass = _opened.bypass(self.task, brange.view)
-                write = partial(
-                    self._ranges.backup, place, database, saver, advance, decider, decided, bypass
-                )
-                if isinstance(database, ChainView):
-                    write = partial(database.checked, brange, write, saver)
-                files = write()
+            scanned = self._write_range(place, started_at)
         except CancelledError:
             raise
         except (BkctlError, OSError, MemoryError) as e:
             self._emit(_failure(number, e))
         else:
-            scanned = time.monotonic()
-            seconds = opened - started_at, scanned - opened
             self._since = self._since if self._scanned else started_at
-            done = RangeDone(
-                number,
-                (),
-                tuple(summarize_locks(decided, _opened.lock_counts)),
-                is_unchanged=is_unchanged,
-                content=self._ranges.content,
-                summarized=self._ranges.summarized,
-                omitted=self._ranges.omitted,
-                chain_reads=self._ranges.chain_reads,
-            )
-            self._scanned.append(_Scanned(brange, files, done, self._ranges.newest_ts, *seconds))
-            if len(self._scanned) >= _SHARED_RANGES or scanned - self._since >= _REPORT_SECONDS:
+            self._scanned.append(scanned)
+            is_due = time.monotonic() - self._since >= _REPORT_SECONDS
+            if is_due or len(self._scanned) >= _SHARED_RANGES:
                 self._save()
         self.report_saved(wait=False)
+
+    def _write_range(self, place: int, started_at: float) -> _Scanned:
+        """Open a range's store snapshot, and write its files unless the range is unchanged."""
+        (number, brange), ranges = self._numbered[place], self._ranges
+        self.task.note_current_store(brange.store_index)
+        database, _, saver = _opened.get(self.task, brange.store_index)
+        if isinstance(database, ChainView):
+            database.select(self._excerpts)
+        opened_at = time.monotonic()
+        decided: list[DecidedLock] = []
+        decider: Decider | None = self._decided or _opened.decider(self.task)
+        advance = self._advance(number)
+        is_unchanged = ranges.is_unchanged(place, database, advance)
+        files: list[PendingFile] = []
+        if not is_unchanged:
+            bypass = _opened.bypass(self.task, brange.store_index)
+            write = partial(
+                ranges.backup, place, database, saver, advance, decider, decided, bypass
+            )
+            if isinstance(database, ChainView):
+                write = partial(database.checked, brange, write, saver)
+            files = write()
+        seconds = opened_at - started_at, time.monotonic() - opened_at
+        done = RangeDone(
+            number,
+            (),
+            tuple(summarize_locks(decided, _opened.lock_counts)),
+            is_unchanged=is_unchanged,
+            content=ranges.content,
+            summarized=ranges.summarized,
+            omitted=ranges.omitted,
+            chain_reads=ranges.chain_reads,
+        )
+        return _Scanned(brange, files, done, ranges.newest_ts, *seconds)
 
     def _save(self) -> None:
         """Start saving the files and checkpoints of the scanned ranges."""
         if not self._scanned:
             return
         scanned, self._scanned = self._scanned, []
-        _, storage, saver = _opened.get(self.task, scanned[0].brange.view)
+        _, storage, saver = _opened.get(self.task, scanned[0].brange.store_index)
         files = [one.files for one in scanned]
         pending = saver.finish_ranges(files, partial(_record, storage, self.task, scanned))
         self._saving.append((scanned, pending))
@@ -374,8 +382,8 @@ class JobRun:
             if self._cancelled():
                 raise CancelledError(0)
             # Files that are open stay readable, so a release alone does not end the writing.
-            for view in self.task.views:
-                raise_if_stopped(view.db_dir.parent)
+            for snapshot in self.task.snapshots:
+                raise_if_stopped(snapshot.db_dir.parent)
             now = time.monotonic()
             if now - reported_at >= _REPORT_SECONDS:
                 reported_at = now

@@ -140,7 +140,7 @@ class ScanTask(Struct, frozen=True):
 
     Timestamps are TSOs, and sizes are bytes.
 
-    - `views`: the store snapshots. Each key range has the index of the one to read.
+    - `snapshots`: the store snapshots. Each key range has the index of the one to read.
     - `family`: the column family of a RawKV backup.
     - `name`: the backup's directory in the storage.
     - `staging`: the local directory in which files are written before they are saved.
@@ -165,11 +165,11 @@ class ScanTask(Struct, frozen=True):
     - `most_omitted`: if not 0, keys whose values cannot be read are omitted, and this many runs of
       them are listed for each range.
     - `most_segments`: each range's share of the segments that the report records.
-    - `chain`: the backup chain to read if there are no `views`.
+    - `chain`: the backup chain to read if there are no `snapshots`.
     - `consumer`: receives the data. Without one, the workers write the SST files of a backup.
     """
 
-    views: tuple[StoreSnapshotRef, ...]
+    snapshots: tuple[StoreSnapshotRef, ...]
     start_ts: int
     end_ts: int
     is_raw: bool
@@ -233,18 +233,20 @@ class ScanTask(Struct, frozen=True):
         """
         return self.sst.compression.reused_codec if self.consumer is None else ""
 
-    def store_id(self, view: int) -> int:
-        """Return the TiKV store ID for the store index `view`."""
-        return self.views[view].store_id if self.chain is None else self.chain.store_id
+    def store_id(self, store_index: int) -> int:
+        """Return the TiKV store ID for the store index `store_index`."""
+        return self.snapshots[store_index].store_id if self.chain is None else self.chain.store_id
 
-    def note_current_store(self, view: int) -> None:
-        """Record the path of store number `view`, for the message about a RocksDB crash."""
+    def note_current_store(self, store_index: int) -> None:
+        """Record the path of store number `store_index`, for the message about a RocksDB crash."""
         if self.chain is None:
-            heartbeat.note(str(self.views[view].source))
+            heartbeat.note(str(self.snapshots[store_index].source))
 
-    def open_view(self, view: int) -> Database:
-        """Open the store snapshot with index `view`; raise CorruptionError if it is corrupt."""
-        database = open_database(self.views[view].db_dir, self.views[view].source)
+    def open_snapshot(self, store_index: int) -> Database:
+        """Open the store snapshot at `store_index`; raise CorruptionError if it is corrupt."""
+        database = open_database(
+            self.snapshots[store_index].db_dir, self.snapshots[store_index].source
+        )
         database.reused_codec = self.reused_codec
         if self.hidden is not None:
             from bkctl.store.scan.excluded_keys import HiddenKeys

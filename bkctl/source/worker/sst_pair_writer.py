@@ -41,7 +41,7 @@ class FamilyFile:
         self._start_ts = 0 if brange.takes_all else task.start_ts
         if brange.is_compared:
             self._start_ts = ANY_TIME
-        region, store_id = brange.region, task.store_id(brange.view)
+        region, store_id = brange.region, task.store_id(brange.store_index)
         self._name = backup_file_name(
             store_id,
             region.id,

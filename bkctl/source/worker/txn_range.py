@@ -161,80 +161,113 @@ class Ranges:
 
         Raise KeyIsLockedError, CorruptionError, StorageError, or any error of `advance`.
         """
-        task, brange = self._task, self._ranges[place]
-        consumer = task.consumer
-        scan = RangeScan(task, self._numbers[place], brange, database, saver, advance)
-        if isinstance(consumer, StoredRangeConsumer):
-            self.content = consumer.summarize(scan)
+        task = self._task
+        scan = RangeScan(task, self._numbers[place], self._ranges[place], database, saver, advance)
+        if isinstance(task.consumer, StoredRangeConsumer):
+            self.content = task.consumer.summarize(scan)
             return []
         if task.is_raw:
-            if consumer is not None:
-                return consumer.write_raw(scan)
-            pending, newest_ts = raw_ranges.backup_raw(
-                task, brange, database, saver, advance, self._open_base().scan
-            )
-            self.newest_ts = max(self.newest_ts, newest_ts)
-            return pending
-        if isinstance(consumer, AllVersionsConsumer):
-            bounds = brange.data_start_key, brange.data_end_key
-            whole = EntryScanner(database, *bounds, 0, task.end_ts)
-            whole.check_locks(decider, bypass)
-            pending, newest_ts = consumer.write_versions(scan, whole)
-            self.newest_ts = max(self.newest_ts, newest_ts)
-            return pending
-        if place >= self._stop:
-            self._begin(place, database)
-        # The report is not encrypted, and would reveal the segments' first keys.
-        limit = _SEGMENTS_PER_RANGE if task.cipher is None else 1
-        budget = SegmentBudget(task.most_segments, limit)
+            return self._write_raw(scan)
+        if isinstance(task.consumer, AllVersionsConsumer):
+            return self._write_all_versions(scan, task.consumer, decider, bypass)
         lists = StoredKeyLists(task, saver)
-        recorder = Recorder(
-            database,
-            task.end_ts,
-            task.content_key,
-            budget,
-            task.records_files,
-            lists,
-            task.oldest_history_ts,
+        recorder = _recorder_of(scan, lists)
+        files = self._write_from_shared_scan(place, scan, recorder, lists)
+        if files is None:
+            files, locks = self._write_from_own_scan(place, scan, recorder, decider, bypass)
+            files += lists.flush()
+            if decided is not None:
+                decided.extend(locks)
+        return files
+
+    def _write_raw(self, scan: RangeScan) -> list[PendingFile]:
+        if scan.task.consumer is not None:
+            return scan.task.consumer.write_raw(scan)
+        pending, newest_ts = raw_ranges.backup_raw(
+            scan.task, scan.brange, scan.database, scan.saver, scan.advance, self._open_base().scan
         )
-        if self._shared is not None:
-            files = _open_output(scan)
-            try:
-                return self._fill(files, self._shared, brange, recorder, advance) + lists.flush()
-            except CancelledError:
-                raise
-            except BkctlError:
-                # The error may be in a later range, so retry this range with its own scan.
-                files.discard()
-                self._shared, self._stop = None, place + 1
+        self.newest_ts = max(self.newest_ts, newest_ts)
+        return pending
+
+    def _write_all_versions(
+        self,
+        scan: RangeScan,
+        consumer: AllVersionsConsumer,
+        decider: Decider | None,
+        bypass: Bypass | None,
+    ) -> list[PendingFile]:
+        bounds = scan.brange.data_start_key, scan.brange.data_end_key
+        scanner = EntryScanner(scan.database, *bounds, 0, scan.task.end_ts)
+        scanner.check_locks(decider, bypass)
+        pending, newest_ts = consumer.write_versions(scan, scanner)
+        self.newest_ts = max(self.newest_ts, newest_ts)
+        return pending
+
+    def _write_from_shared_scan(
+        self, place: int, scan: RangeScan, recorder: Recorder, lists: StoredKeyLists
+    ) -> list[PendingFile] | None:
+        """Write a range from the scan of adjacent ranges; return None if it needs its own scan."""
+        if place >= self._stop:
+            self._begin(place, scan.database)
+        if self._shared is None:
+            return None
+        output = _open_output(scan)
+        try:
+            files = self._fill(output, self._shared, scan.brange, recorder, scan.advance)
+            return files + lists.flush()
+        except CancelledError:
+            raise
+        except BkctlError:  # The error may be in a later range.
+            output.discard()
+            self._shared, self._stop = None, place + 1
+            return None
+
+    def _write_from_own_scan(
+        self,
+        place: int,
+        scan: RangeScan,
+        recorder: Recorder,
+        decider: Decider | None,
+        bypass: Bypass | None,
+    ) -> tuple[list[PendingFile], Sequence[DecidedLock]]:
+        """Check a range's locks, and write its visible versions; return the files and the locks."""
+        task, brange = scan.task, scan.brange
         if brange.is_compared:
-            bounds = brange.data_start_key, brange.data_end_key
-            base, earlier = self._open_base(), decode_segments(brange.content, *bounds)
-            base.close()  # The previous range's files would only take up memory.
-            scanner: EntryScanner = ChangedScanner(
-                recorder,
-                base.chain,
-                tuple(replace(e, files=None) if task.reads_all else e for e in earlier.segments),
-                brange.data_end_key,
-                lambda: advance(files.total_kvs, files.total_bytes),
-                base.mark(earlier, task.store_id(brange.view)),
+            scanner: EntryScanner = self._changed_scanner(
+                brange, recorder, lambda: scan.advance(output.total_kvs, output.total_bytes)
             )
         else:
-            scanner = self._scanner(place, place + 1, database)
+            scanner = self._scanner(place, place + 1, scan.database)
         locks = scanner.check_locks(decider, bypass)
         recorder.has_decided = bool(locks)
         sieve = None
         if task.most_omitted:
-            scanner.sieve = sieve = ValueSieve(database, brange.data_end_key, task.most_omitted)
-        files = _open_output(scan)
-        pending = self._fill(files, scanner, brange, recorder, advance) + lists.flush()
+            scanner.sieve = sieve = ValueSieve(
+                scan.database, brange.data_end_key, task.most_omitted
+            )
+        output = _open_output(scan)
+        files = self._fill(output, scanner, brange, recorder, scan.advance)
         if sieve is not None:
             self.omitted = Omitted(tuple(sieve.lost), sieve.rest, sieve.rest_count)
             # The state of the files would let a later backup take the omitted keys for unchanged.
-            self.content = self.content if isinstance(files, RangeSummary) else b""
-        if decided is not None:
-            decided.extend(locks)
-        return pending
+            self.content = self.content if isinstance(output, RangeSummary) else b""
+        return files, locks
+
+    def _changed_scanner(
+        self, brange: BackupRange, recorder: Recorder, report_progress: Callable[[], None]
+    ) -> ChangedScanner:
+        """Return a scanner of the versions in which a range differs from the base backups."""
+        task, bounds = self._task, (brange.data_start_key, brange.data_end_key)
+        base, earlier = self._open_base(), decode_segments(brange.content, *bounds)
+        base.close()  # The previous range's files would only take up memory.
+        return ChangedScanner(
+            recorder,
+            base.chain,
+            tuple(replace(e, files=None) if task.reads_all else e for e in earlier.segments),
+            brange.data_end_key,
+            report_progress,
+            base.mark(earlier, task.store_id(brange.store_index)),
+        )
 
     def is_unchanged(self, place: int, database: Database, advance: Advance) -> bool:
         """Return whether a RawKV range matches the base backup, and so need not be backed up.
@@ -286,7 +319,7 @@ class Ranges:
     def _note_segments(
         self, brange: BackupRange, segments: Iterable[Segment], recorder: Recorder
     ) -> None:
-        found = Segments(self._task.store_id(brange.view), tuple(segments), recorder.mark)
+        found = Segments(self._task.store_id(brange.store_index), tuple(segments), recorder.mark)
         self.content = encode_segments(found, brange.data_end_key)
 
     def _begin(self, place: int, database: Database) -> None:
@@ -316,11 +349,26 @@ class Ranges:
         return EntryScanner(database, *bounds, 0 if first.takes_all else start_ts, end_ts)
 
 
+def _recorder_of(scan: RangeScan, lists: StoredKeyLists) -> Recorder:
+    task = scan.task
+    # The report is not encrypted, and would reveal the segments' first keys.
+    limit = _SEGMENTS_PER_RANGE if task.cipher is None else 1
+    return Recorder(
+        scan.database,
+        task.end_ts,
+        task.content_key,
+        SegmentBudget(task.most_segments, limit),
+        task.records_files,
+        lists,
+        task.oldest_history_ts,
+    )
+
+
 def _is_next(brange: BackupRange, other: BackupRange) -> bool:
     """Return whether key range `other` directly follows `brange` and can share its scan."""
-    return (brange.data_end_key, brange.view, brange.takes_all, brange.is_compared) == (
+    return (brange.data_end_key, brange.store_index, brange.takes_all, brange.is_compared) == (
         other.data_start_key,
-        other.view,
+        other.store_index,
         other.takes_all,
         other.is_compared,
     )

@@ -29,21 +29,23 @@ def find_undecided_locks(job: RangeJob) -> Iterator[list[KeyRange]]:
 
         @cache
         def store(number: int) -> Database:
-            view = task.views[number]
-            return stack.enter_context(closing(open_database(view.deciding_dir, view.source)))
+            snapshot = task.snapshots[number]
+            return stack.enter_context(
+                closing(open_database(snapshot.deciding_dir, snapshot.source))
+            )
 
         routes = Routes(()) if task.routes is None else Routes.read(task.routes)
 
         def find_store(raw_key: bytes) -> Database | None:
-            number = routes.view_of(raw_key)
+            number = routes.store_index_of(raw_key)
             return None if number is None else store(number)
 
-        decider: Decider = LockDecider(lambda: map(store, range(len(task.views))), find_store)
+        decider: Decider = LockDecider(lambda: map(store, range(len(task.snapshots))), find_store)
         if job.decided is not None:  # The other stores are on other machines.
             decider = DecidedLocks(job.decided)
         numbers = count()
         for _, brange in job.ranges:
-            runs = _undecided_runs(store(brange.view), brange, task.end_ts, decider, numbers)
+            runs = _undecided_runs(store(brange.store_index), brange, task.end_ts, decider, numbers)
             while batch := list(islice(runs, _BATCH)):
                 yield batch
 

@@ -110,7 +110,7 @@ class _ComparisonReads:
         is_raw: bool,
     ) -> None:
         self.ranges = [
-            replace(as_range(job, is_raw), view=store_indexes[job.number]) for job in jobs
+            replace(as_range(job, is_raw), store_index=store_indexes[job.number]) for job in jobs
         ]
         snapshots = (job.snapshot for job in jobs if isinstance(job, CompareJob))
         raw_families = {each.family for each in snapshots if each.is_raw}

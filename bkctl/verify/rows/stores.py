@@ -53,16 +53,16 @@ class FirstPass:
     """
 
     def __init__(
-        self, source: StoreSource, found: CheckedPlan, job: Reading, read: ReadPlan
+        self, source: StoreSource, found: CheckedPlan, reading: Reading, read: ReadPlan
     ) -> None:
-        self._job, self._read = job, read
-        self._is_live = any(each.is_live for each in job.stores.sources)
+        self._reading, self._read = reading, read
+        self._is_live = any(each.is_live for each in reading.stores.sources)
         self._tables: CheckedTables | None = None
         self._skipped: list[SkippedCheck] = []
         self._verdicts: dict[int, TableFindings] = {}
         self._report, self._locked, self._newest_ts = RowReport(), NO_KEYS, 0
         try:
-            self._tables, self._skipped = _tables(source, found, read, job.scope.end_ts)
+            self._tables, self._skipped = _tables(source, found, read, reading.scope.end_ts)
         except (CancelledError, LowSpaceError, ReaderLostError):
             raise  # After the last two, the source starts again.
         except BkctlError as e:
@@ -74,7 +74,7 @@ class FirstPass:
         if self._tables is None:
             yield None
             return
-        with sharing(self._tables, context, self._job.request.source.work_dir) as path:
+        with sharing(self._tables, context, self._reading.request.source.work_dir) as path:
             yield RowCheckPass(path, reads_all=True)
 
     def take(self, result: RunResult, newest_ts: int) -> tuple[int, int] | None:
@@ -86,7 +86,7 @@ class FirstPass:
         self._newest_ts = newest_ts
         if self._tables is None:
             return None
-        sums = summed(PlannedStores(self._job, self._read), result)
+        sums = summed(PlannedStores(self._reading, self._read), result)
         self._verdicts = _verdicts(self._tables, sums, self._read)
         self._report = RowReport(errors=tuple(sums.totals.errors.values()))
         if self._is_live:
@@ -128,7 +128,7 @@ class FirstPass:
         It is old enough for its commits to have reached the replicas, and recent enough that GC is
         unlikely to have passed it.
         """
-        end_ts = self._job.scope.end_ts
+        end_ts = self._reading.scope.end_ts
         may_lag = any(each.may_lag for each in again.values())
         if self._newest_ts and (may_lag or self._is_live):
             # Unlike this machine's clock, a commit cannot be ahead of PD.
@@ -173,11 +173,13 @@ def _check_again(first: dict[int, TableFindings], source: StoreSource) -> RowRep
     scope = source.request.scope.checked_of(source.stores.ident.api_version, source.stores.path)
     found = source.check(scope)
     gc = check_gc(source.request, scope, source.stores)
-    job = replace(source.reading(scope), request=gc.request, knows_gc=gc.is_known, keeps_files=True)
-    read = source.plan(job, found)
+    reading = replace(
+        source.reading(scope), request=gc.request, knows_gc=gc.is_known, keeps_files=True
+    )
+    read = source.plan(reading, found)
     tables, skipped = _tables(source, found, read, scope.end_ts, first)
-    planned = PlannedStores(allow_omission(job), read)
-    with scanning(planned, tables, source.context, job.request.source.work_dir) as scan:
+    planned = PlannedStores(allow_omission(reading), read)
+    with scanning(planned, tables, source.context, reading.request.source.work_dir) as scan:
         keys = KeySet.of(keys for table in tables for keys in table.keys.ranges)
         result = scan(keys)
         sums = summed(planned, result)

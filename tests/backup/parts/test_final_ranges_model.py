@@ -34,7 +34,7 @@ def test_exact_cover_is_found_among_overlapping_ranges() -> None:
 
 
 @pytest.mark.thorough
-def test_final_ranges_have_all_writes_whoever_comes_later(tmp_path: Path) -> None:
+def test_final_ranges_contain_all_writes_in_any_order_of_the_stores(tmp_path: Path) -> None:
     checked = 0
     for seed in range(rounds(6, soak=400)):
         cluster = Cluster(2_000_000 + seed)

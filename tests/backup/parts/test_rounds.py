@@ -173,7 +173,7 @@ def test_late_store_with_a_newer_log_does_not_undo_finished_ranges(
     assert len(report["parts"]) == (2 if is_offline else 3)
 
 
-def test_final_range_keeps_the_recovery_point_of_its_own_snapshot(
+def test_final_range_keeps_the_recovery_point_of_the_snapshot_that_saved_it(
     stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def as_if_read_earlier(state: tuple[int, ...], *_: int) -> tuple[int, ...]:
@@ -237,7 +237,7 @@ def test_a_store_that_has_joined_is_waited_for_beyond_the_timeout(
     assert len(slow_runs) == len(list(storage.glob("*/backupmeta"))) == 1
 
 
-def test_a_late_store_withdraws_if_the_missed_round_is_sealed_after_it_opened_its_own(
+def test_a_late_store_abandons_its_new_round_once_the_missed_round_is_sealed(
     stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def die(*_: object) -> None:

@@ -135,7 +135,7 @@ def test_the_whole_key_space_is_one_range() -> None:
         (["--region-map", "none", "--db", "/nonexistent/db"], "/nonexistent/db"),
     ],
 )
-def test_mistakes_end_with_2_and_say_what_is_wrong(arguments: list[str], what: str) -> None:
+def test_invalid_options_exit_with_2_and_name_the_cause(arguments: list[str], what: str) -> None:
     outcome = bkctl("ranges", *arguments)
     assert (outcome.code, outcome.stdout) == (2, "")
     assert what in outcome.stderr

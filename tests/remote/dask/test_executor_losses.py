@@ -20,7 +20,7 @@ from bkctl.remote.dask.messages import Parcel, Refused
 from bkctl.remote.dask.remote import RemoteSource, difference
 from bkctl.repository.backupmeta.names import MAX_WRITER, backup_file_name
 from bkctl.repository.catalog.file_stats import parse_origin
-from bkctl.source.dispatch.dispatcher import BackupRun, FairShares
+from bkctl.source.dispatch.dispatcher import BackupRun, RangeQueue
 from bkctl.source.results import RunResult
 from bkctl.source.worker.messages import RangeDone, RangeStarted, ScanTask
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -36,13 +36,13 @@ class Losing:
         self._losses = deque(losses)
         self._jobs: deque[Any] = deque()
         self.tried: list[list[int]] = []
-        self.views: list[set[int]] = []
+        self.store_indexes: list[set[int]] = []
 
     def submit(self, job: Any) -> None:
         self.busy = True
         self._jobs.append(job)
         self.tried.append([number for number, _ in job.ranges])
-        self.views.append({brange.view for _, brange in job.ranges})
+        self.store_indexes.append({brange.store_index for _, brange in job.ranges})
 
     def cancel(self) -> None:
         raise AssertionError
@@ -62,24 +62,30 @@ class Losing:
             ]
         return [*events, JobDone(0, job)]
 
-    def jobs_in(self, view: int) -> int:
+    def jobs_in(self, store_index: int) -> int:
         return 1
 
-    def room_in(self, view: int) -> int:
+    def room_in(self, store_index: int) -> int:
         return 1 if not self._jobs else 0
 
 
-def run(losses: list[Again], views: list[int]) -> tuple[RunResult, Losing]:
+def run(losses: list[Again], store_indexes: list[int]) -> tuple[RunResult, Losing]:
     epoch = RegionEpoch(1, 1)
     ranges = [
-        BackupRange(Region(n, b"", b"", epoch), bytes([n]), bytes([n + 1]), is_raw=True, view=view)
-        for n, view in enumerate(views, 1)
+        BackupRange(
+            Region(n, b"", b"", epoch),
+            bytes([n]),
+            bytes([n + 1]),
+            is_raw=True,
+            store_index=store_index,
+        )
+        for n, store_index in enumerate(store_indexes, 1)
     ]
     executor = Losing(losses)
     executor.busy = False
     given = cast(Any, executor)
     task = cast(ScanTask, None)
-    shares = FairShares(ranges, given)
+    shares = RangeQueue(ranges, given)
     return BackupRun(given, task, shares, Listener(), batch_size=8).run(), executor
 
 
@@ -109,7 +115,7 @@ def test_retries_are_limited() -> None:
 def test_batch_has_ranges_of_a_single_store() -> None:
     result, executor = run([], [0, 0, 1, 1, 1, 2])
     assert result.done == 6
-    assert all(len(views) == 1 for views in executor.views)
+    assert all(len(store_indexes) == 1 for store_indexes in executor.store_indexes)
 
 
 STANDING = ReplicaStatus(
@@ -136,7 +142,7 @@ STANDING = ReplicaStatus(
 CHOICE = Choice(8, STANDING, ReplicaCandidate(0, STANDING), (0,), "", "")
 
 
-def view(*replica_statuses: ReplicaStatus, **more: Any) -> RemoteSource:
+def store_index(*replica_statuses: ReplicaStatus, **more: Any) -> RemoteSource:
     fields = {"ident": StoreIdent(7, 4), "has_log": True, "is_live": False, **more}
     return cast(RemoteSource, SimpleNamespace(replica_statuses=replica_statuses, **fields))
 
@@ -145,7 +151,7 @@ def test_second_snapshot_with_the_same_raft_state_is_accepted() -> None:
     other = replace(STANDING, region_id=9)
     # What it had applied itself, and of what it was told that others have it, may differ.
     own = replace(STANDING, applied=12, commit=12, entries=0, size=0)
-    assert difference(view(own), view(STANDING, other), [CHOICE]) == ""
+    assert difference(store_index(own), store_index(STANDING, other), [CHOICE]) == ""
 
 
 @pytest.mark.parametrize(
@@ -154,16 +160,20 @@ def test_second_snapshot_with_the_same_raft_state_is_accepted() -> None:
 def test_second_snapshot_with_another_raft_state_is_rejected(field: str) -> None:
     value = getattr(STANDING, field)
     moved: Any = value + 1 if isinstance(value, int) else "other"
-    own = view(replace(STANDING, **{field: moved}))
-    assert "region 8" in difference(own, view(STANDING), [CHOICE])
-    live = view(replace(STANDING, **{field: moved}), is_live=True)
-    assert "the store is running, and has changed" in difference(live, view(STANDING), [CHOICE])
+    own = store_index(replace(STANDING, **{field: moved}))
+    assert "region 8" in difference(own, store_index(STANDING), [CHOICE])
+    live = store_index(replace(STANDING, **{field: moved}), is_live=True)
+    assert "the store is running, and has changed" in difference(
+        live, store_index(STANDING), [CHOICE]
+    )
 
 
 def test_snapshot_without_the_region_or_of_another_store_is_rejected() -> None:
-    assert difference(view(), view(STANDING), [CHOICE])
-    assert difference(view(STANDING, ident=StoreIdent(7, 5)), view(STANDING), [CHOICE])
-    assert difference(view(STANDING), view(STANDING, has_log=False), [CHOICE])
+    assert difference(store_index(), store_index(STANDING), [CHOICE])
+    assert difference(
+        store_index(STANDING, ident=StoreIdent(7, 5)), store_index(STANDING), [CHOICE]
+    )
+    assert difference(store_index(STANDING), store_index(STANDING, has_log=False), [CHOICE])
 
 
 def test_file_names_differ_by_writer_and_follow_tikv_format() -> None:

@@ -67,7 +67,7 @@ def test_records_have_tikvs_format(tmp_path: Path) -> None:
         data.close()
 
 
-def test_files_have_the_properties_that_their_records_give(tmp_path: Path) -> None:
+def test_sst_properties_match_the_records(tmp_path: Path) -> None:
     (files,) = write_records(_batches(_changes(500)), _TS, tmp_path)
     for file in files:
         with FileReader(file.path) as reader:

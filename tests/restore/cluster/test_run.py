@@ -151,7 +151,7 @@ def test_an_encrypted_backup_is_restored_as_plaintext(archive: Archive, tmp_path
 
 
 @pytest.mark.parametrize("is_in_use", [False, True])
-def test_values_come_with_their_writes_and_import_mode_is_for_unused_clusters(
+def test_both_cfs_are_ingested_together_and_import_mode_needs_an_unused_cluster(
     archive, tmp_path, monkeypatch, is_in_use
 ):
     apply, families, modes = ImportService._apply, set(), set()

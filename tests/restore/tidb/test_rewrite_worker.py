@@ -13,7 +13,7 @@ from bkctl.tidb.schema.table_info import read_model
 from tests.tidb.made import column, partitioned, row_v2, table_info
 
 
-def test_a_slice_of_rows_is_small_and_complete_whatever_the_number_of_partitions() -> None:
+def test_a_slice_of_rows_is_small_and_complete_for_any_number_of_partitions() -> None:
     def table(table_id, column_id):
         columns = [column(1, "id", 515, 8), column(column_id, "v")]
         parts = partitioned([*range(table_id + 1, table_id + 1001)])

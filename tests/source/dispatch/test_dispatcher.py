@@ -23,7 +23,7 @@ def one_by_one(keys: KeySet, ranges: list[KeyRange]) -> list[tuple[KeyRange, int
 
 
 @given(_RANGES, _RANGES)
-def test_each_key_goes_to_the_first_range_that_has_it(
+def test_each_key_is_assigned_to_the_first_range_that_covers_it(
     known: list[KeyRange], ranges: list[KeyRange]
 ) -> None:
     keys = KeySet.of(known)

@@ -20,7 +20,7 @@ from tests.support.fake_cluster.records import Lock
 
 def _range(number: int) -> BackupRange:
     region = Region(number, b"", b"", RegionEpoch(1, 1), (), None)
-    return BackupRange(region, bytes([number]), bytes([number + 1]), is_raw=True, view=0)
+    return BackupRange(region, bytes([number]), bytes([number + 1]), is_raw=True, store_index=0)
 
 
 def _locked(*numbers: int) -> list[RangeFailure]:

@@ -120,7 +120,7 @@ def test_an_export_is_repaired_too(tmp_path: Path) -> None:
     assert sum(len(each.read_text().splitlines()) - 1 for each in files) == len(ROWS)
 
 
-def test_a_key_that_no_replica_has_requires_skip_damaged(tmp_path: Path) -> None:
+def test_a_key_that_is_corrupt_in_all_replicas_requires_skip_damaged(tmp_path: Path) -> None:
     for store in make_stores(tmp_path):
         corrupt(store, "write", KEYS[3])
     code, _, stderr = backup(tmp_path)

@@ -56,7 +56,7 @@ def random_range(chance: random.Random) -> KeyRange:
     return KeyRange(bytes([start]) * (start > 2), bytes([end]) * (end < 28))
 
 
-def test_the_binary_search_finds_what_a_comparison_with_each_range_finds() -> None:
+def test_the_binary_search_agrees_with_a_linear_search() -> None:
     chance = random.Random(1)
     for _ in range(300):
         cuts = [b"", *(bytes([cut]) for cut in sorted(chance.sample(range(1, 30), 8))), b""]

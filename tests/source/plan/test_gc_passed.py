@@ -18,7 +18,7 @@ from tests.tidb.stores import START_TS
 pytestmark = pytest.mark.thorough
 
 
-def test_what_is_left_is_exported(tmp_path: Path) -> None:
+def test_versions_that_remain_before_the_gc_safe_point_are_exported(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as store:
         tidb = MadeTidb(store, START_TS)
         tidb.create_database("shop")

@@ -115,7 +115,7 @@ def test_a_missing_value_is_found_on_a_store_that_a_backup_does_not_read(tmp_pat
 
 
 @pytest.mark.parametrize("second", [("default", 29), ("write", 30)])
-def test_replicas_without_a_value_do_not_outvote_the_one_that_has_it(tmp_path, second):
+def test_replicas_that_lost_a_value_do_not_outvote_the_intact_replica(tmp_path, second):
     def change(store_id, records):
         losing(1, key=row(101, 50), ts=29, family="default")(store_id, records)
         losing(2, key=row(101, 50), ts=second[1], family=second[0])(store_id, records)
@@ -231,6 +231,6 @@ def test_a_store_without_the_region_is_not_in_doubt_for_lack_of_a_majority():
     assert not list(check.doubts(4, KeySet((KeyRange(b"b", b""),))))
 
 
-def test_one_store_has_nothing_to_be_compared_with(tmp_path):
+def test_replicas_are_not_compared_with_only_one_store(tmp_path):
     done = backup(make_cluster(tmp_path, HISTORY)[:1], tmp_path, "x", "--compare-replicas")
     assert (done.code, "needs several stores" in done.stderr) == (2, True)

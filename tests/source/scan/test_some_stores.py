@@ -123,7 +123,7 @@ def test_only_a_troubled_store_and_that_of_a_locked_range_are_opened_again(
 
 @pytest.mark.parametrize("stores", ["local"], indirect=True)
 @pytest.mark.parametrize("from_the_start", [False, True])
-def test_a_retry_reads_without_a_quorum_only_what_the_report_lists(
+def test_a_retry_reads_a_region_without_a_quorum_only_if_the_report_lists_it(
     stores: Stores, monkeypatch: pytest.MonkeyPatch, from_the_start: bool
 ) -> None:
     plan_reads = rescan.plan_reads
@@ -149,9 +149,12 @@ def test_a_failure_in_a_retry_names_its_store_as_the_first_snapshots_do() -> Non
         return SimpleNamespace(sources=[SimpleNamespace(ident=each) for each in store_ids])
 
     brange = BackupRange(Region(2, b"", b"", RegionEpoch(1, 1)), b"", b"", is_raw=False)
-    failures = [RangeFailure(replace(brange, view=view), "corruption", "") for view in (1, 0)]
+    failures = [
+        RangeFailure(replace(brange, store_index=store_index), "corruption", "")
+        for store_index in (1, 0)
+    ]
     found = renumbered(failures, opened(5, 6), opened(4, 5, 6))
-    assert [each.backup_range.view for each in found] == [2, 1]
+    assert [each.backup_range.store_index for each in found] == [2, 1]
 
 
 @pytest.mark.parametrize("stores", ["local"], indirect=True)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from bkctl.storage.base import Storage
 
 
-class Job(Reading, frozen=True, kw_only=True):
+class BackupSetup(Reading, frozen=True, kw_only=True):
     """One backup that is about to run, with its stores, destination, name and time range decided.
 
     - `records`: the backup's subdirectory for checkpoints.
