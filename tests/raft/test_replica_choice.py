@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+from msgspec.structs import replace
+
 from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
-from bkctl.raft.replica_choice import Choice, choose
+from bkctl.raft.replica_choice import Choice, ReplicaCandidate, choose
 
 THREE = (1, 2, 3)
 
@@ -219,3 +222,95 @@ def test_merge_uncertainty_propagates_along_a_chain_of_merges() -> None:
     found = choose_of({1: [first, second], 2: [first, second]})
     assert "Region 11" in found[9].unfit
     assert "Region 9" in found[2].unfit
+
+
+def test_a_choice_records_its_region_and_newest_configuration() -> None:
+    old, new = replica_status((6, 11)), replica_status(conf_ver=2)
+    best = ReplicaCandidate(0, old)
+    assert chosen({1: [old], 2: [new]}) == Choice(2, new, best, (0, 1), "", "", is_troubled=False)
+
+
+def test_omitted_regions_do_not_end_the_selection() -> None:
+    merged = gone(region_id=3, version=4, merge_target=(9, 3))
+    assert list(choose_of({1: [ABSENT, merged, replica_status(region_id=9)]})) == [9]
+
+
+@pytest.mark.parametrize("trouble", ["", "the log is corrupt"])
+def test_a_region_without_a_voters_log_gives_the_reason(trouble: str) -> None:
+    learner = replica_status(role="learner", trouble=trouble)
+    choice = chosen({4: [learner]})
+    reason = trouble or "no available store has a voting replica of the Region"
+    assert choice == Choice(2, learner, None, (), choice.lacking, reason, bool(trouble))
+    assert "0 of the Region's 3 voters" in choice.lacking
+
+
+def test_a_record_without_voters_has_no_quorum() -> None:
+    assert chosen({1: [replica_status(voters=())]}).lacking == "the Region's record lists no voters"
+
+
+def test_a_replica_without_a_term_or_a_removed_one_is_never_selected() -> None:
+    assert chosen({1: [replica_status((0, 9))]}).best is None
+    earlier = replica_status((9, 9), state="tombstone", conf_ver=0, peer_ids=((2, 22),))
+    assert chosen({1: [replica_status()], 2: [earlier]}).best.number == 0
+
+
+def test_a_tombstone_without_peers_counts_only_if_it_is_older() -> None:
+    assert not chosen({1: [replica_status(version=2)], 2: [gone(peer_ids=())]}).has_majority
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"), [("unavailable", "waiting for its data"), ("odd", "its state is odd")]
+)
+def test_an_unreadable_newest_replica_gives_its_state(state: str, reason: str) -> None:
+    assert reason in chosen({1: [replica_status(state=state)]}).unfit
+
+
+def test_allow_minority_falls_back_to_the_newest_readable_learner() -> None:
+    def learner(index: int, **facts: Any) -> list[ReplicaStatus]:
+        return [replica_status((6, index), role="learner", **facts)]
+
+    unreadable = {7: learner(99, trouble="corrupt"), 8: learner(99, state="applying")}
+    stores = {4: learner(10), 5: learner(11), 6: learner(11), **unreadable}
+    choice = choose_of(stores, allow_minority=True)[2]
+    assert (store_of(choice, stores), choice.unfit, choice.is_troubled) == (5, "", False)
+    assert (choice.has_majority, choice.decided) == (False, ())
+    assert choose_of(unreadable, allow_minority=True) == choose_of(unreadable)
+    stores[1] = [replica_status((6, 1))]
+    assert store_of(choose_of(stores, allow_minority=True)[2], stores) == 1
+
+
+def test_allow_minority_reads_a_region_that_may_be_merged() -> None:
+    assert choose_of({1: [replica_status(**MERGING)]}, allow_minority=True)[2].unfit == ""
+
+
+@pytest.mark.parametrize(
+    "facts", [{"state": "normal"}, {"merge_target": None}, {"is_proved": True}]
+)
+def test_only_an_unproved_pending_merge_is_in_doubt(facts: dict[str, Any]) -> None:
+    assert chosen({n: [replica_status(**MERGING | facts)] for n in THREE}).unfit == ""
+
+
+@pytest.mark.parametrize("state", ["merging", "tombstone", "absent"])
+def test_a_changed_target_shows_no_merge_only_if_its_store_still_has_the_source(state: str) -> None:
+    source, target = replica_status(**MERGING), replica_status(region_id=9, version=4)
+    own = replica_status((6, 1), state=state)
+    stores = {1: [source, target], 2: [source], 3: [own, replace(target, last_index=11)]}
+    assert ("has changed since" in chosen(stores).unfit) is (state != "merging")
+
+
+def test_an_unchanged_target_proves_that_the_merge_is_pending_on_any_store() -> None:
+    source, target = replica_status(**MERGING), replica_status(region_id=9, version=3)
+    assert chosen({3: [target], 1: [source, target], 2: [source]}).unfit == ""
+
+
+@pytest.mark.parametrize(("peer", "conf_ver", "counts"), [(2, 0, False), (22, 1, True)])
+def test_the_peer_id_of_a_tombstone_decides_whether_the_voter_was_removed(
+    peer: int, conf_ver: int, counts: bool
+) -> None:
+    stores = {1: [replica_status(version=2)], 2: [gone(conf_ver=conf_ver, peer_ids=((2, peer),))]}
+    assert chosen(stores).has_majority is counts
+
+
+def test_a_store_that_was_not_read_is_not_said_to_have_removed_its_replica() -> None:
+    stores = {1: [replica_status(version=2)], 4: [gone()], 5: [gone()]}
+    assert chosen(stores).lacking.endswith("missing: store 2, 3")

@@ -68,7 +68,7 @@ def test_only_the_known_transactions_are_bypassed(cluster: Cluster) -> None:
         check(cluster, START_TS + 1)
 
 
-def test_one_entry_stands_for_the_locks_of_a_later_commit(cluster: Cluster) -> None:
+def test_many_locks_of_one_transaction_are_reported_as_one_entry(cluster: Cluster) -> None:
     cluster.commit(b"primary", START_TS, END_TS + 1, b"v")
     assert check(cluster) == [
         DecidedLock(b"key0", b"primary", START_TS, END_TS + 1, count=100, last_key=b"key99")

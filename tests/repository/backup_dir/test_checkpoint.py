@@ -48,7 +48,7 @@ def test_ranges_are_read_back_in_key_order(tmp_path: Path) -> None:
     assert write_checkpoints(storage, "b", []) == set()
 
 
-def test_a_record_has_a_limited_number_of_files_or_one_range(tmp_path: Path) -> None:
+def test_a_checkpoint_lists_a_limited_number_of_files_or_one_range(tmp_path: Path) -> None:
     storage = LocalStorage(tmp_path)
     ranges = [finished(0, 1000), finished(1, 1000), finished(2, 5000), finished(3), finished(4)]
     assert len(write_checkpoints(storage, "b", ranges)) == 4

@@ -6,15 +6,17 @@ import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.repository.backup_dir import directory
 from bkctl.repository.backup_dir.directory import BackupDir, BackupEntry, StoredMeta, list_backups
 from bkctl.repository.backup_dir.report import RangeCounts, Report
-from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.repository.catalog.summary import parse_claim
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.noop import NoopStorage
@@ -329,3 +331,110 @@ def test_a_backup_to_a_discarding_storage_completes(scratch: Path) -> None:
     take_backup(backup_dir, scratch)
     assert not backup_dir.is_complete()
     assert list(scratch.iterdir()) == []
+
+
+class Retaining(LocalStorage):
+    """A directory that records the steps of publishing, as if it had object lock."""
+
+    retains = True
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.steps: list[str] = []
+
+    def retain(self, name: str) -> None:
+        self.steps.append(name)
+
+    def create_retained(self, name: str, data: bytes) -> None:
+        self.steps.append(f"create {name}")
+        self.create(name, data)
+
+    def discard_staging(self, folder: str) -> None:
+        self.steps.append(f"discard {folder}")
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_backupmeta_is_written_after_all_locks_and_checks(tmp_path: Path, is_copy: bool) -> None:
+    storage = Retaining(tmp_path)
+    backup_dir, meta = BackupDir(storage, "full"), meta_of(FILES[0])
+    backup_dir.claim(b"{}")
+    for name in FILES[0], "unused.sst", "tags.json", "checkpoints/1", "report.json":
+        storage.write(f"full/{name}", b"sst")
+    check = partial(storage.steps.append, "check")
+    if is_copy:
+        backup_dir.publish_copy(encode_meta(meta), check)
+    else:
+        report = backup_dir.publish(meta, REPORT, check)
+        assert report.backupmeta_sha256 == hashlib.sha256(storage.read("full/backupmeta")).digest()
+    assert backup_dir.read_meta() == meta
+    assert storage.steps == [
+        *("discard full", "check", f"full/{FILES[0]}", "check"),
+        *("full/report.json", "create full/backupmeta"),
+    ]
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+@pytest.mark.parametrize(("stored", "found"), [(None, "is missing"), (b"s", "has 1 bytes")])
+def test_the_file_that_prevents_publishing_is_named(
+    storage: LocalStorage, stored: bytes | None, found: str, is_copy: bool
+) -> None:
+    backup_dir, meta = BackupDir(storage, "full"), meta_of(FILES[0])
+    backup_dir.claim(b"{}")
+    if stored:
+        storage.write(f"full/{FILES[0]}", stored)
+    publish = partial(backup_dir.publish, meta, REPORT)
+    if is_copy:
+        publish = partial(backup_dir.publish_copy, encode_meta(meta), lambda: None)
+    with pytest.raises(
+        StorageError, match=f"{storage.url}.*full/{FILES[0]}: {found}.* 3 bytes.*another process"
+    ):
+        publish()
+    assert not backup_dir.is_complete()
+
+
+def test_corrupt_metadata_is_not_published_as_a_copy(storage: LocalStorage) -> None:
+    with pytest.raises(CorruptionError, match="full: backupmeta to be written"):
+        BackupDir(storage, "full").publish_copy(b"\xff\xff", lambda: None)
+
+
+def test_only_unnamed_sst_files_are_leftovers(storage: LocalStorage, scratch: Path) -> None:
+    take_backup(backup_dir := BackupDir(storage, "full"), scratch)
+    before = {each.name for each in storage.list()}
+    backup_dir.remove_unnamed(FILES[:1])
+    assert before - {each.name for each in storage.list()} == {f"full/{FILES[1]}"}
+
+
+def test_a_deletion_removes_the_claim_last(
+    storage: LocalStorage, scratch: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take_backup(backup_dir := BackupDir(storage, "full"), scratch)
+    steps: list[object] = []
+    monkeypatch.setattr(storage, "delete_all", lambda names: steps.append(sorted(names)))
+    for method in "delete", "discard_staging", "remove_folder":
+        monkeypatch.setattr(storage, method, steps.append)
+    backup_dir.delete()
+    others = [f"full/{name}" for name in (*FILES, "report.json")]
+    assert steps == ["full/backupmeta", others, "full", "full/backup.lock", "full"]
+    assert storage.read("full/backup.lock") == b'{"pid": 1, "deleted": true}'
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_metadata_is_decoded_with_its_indexes_before_it_is_published(
+    storage: LocalStorage, monkeypatch: pytest.MonkeyPatch, is_copy: bool
+) -> None:
+    backup_dir, cipher = BackupDir(storage, "full"), object()
+    backup_dir.claim(b"{}")
+    read_meta = mock.Mock(return_value=meta_of())
+    monkeypatch.setattr(directory, "read_meta", read_meta)
+    monkeypatch.setattr(storage, "meta_cipher", cipher)
+    monkeypatch.setattr(directory, "decrypt_meta", lambda stored, own: own is cipher and stored)
+    if is_copy:
+        backup_dir.publish_copy(b"encrypted", lambda: None)
+    else:
+        backup_dir.publish(meta_of(), REPORT)
+    stored, where, open_index = read_meta.call_args.args
+    assert (bool(stored), "to be written" in where, open_index) == (
+        True,
+        True,
+        backup_dir.open_index,
+    )

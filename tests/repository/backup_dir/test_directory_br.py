@@ -250,7 +250,7 @@ def test_tables_are_known_by_their_names(tables: Path, tmp_path: Path) -> None:
     assert bkctl("restore", *options, "shop.orders").code == 0
 
 
-def test_tidbs_own_databases_have_their_names(tmp_path: Path) -> None:
+def test_system_databases_are_found_by_name(tmp_path: Path) -> None:
     renamed = "__TiDB_BR_Temporary_mysql"
     archive = of_tables(tmp_path / "b", indexed=True, database=renamed).publish()
     found = bkctl("get", "mysql.orders_r7", "--storage", archive, "--json")

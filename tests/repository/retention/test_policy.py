@@ -293,7 +293,7 @@ def test_a_future_end_timestamp_does_not_make_a_backup_newer():
     assert Chains("local:///r", [ahead, later]).find("latest") == later
 
 
-def test_the_later_state_of_a_store_is_newer_whatever_the_clock_said():
+def test_the_later_state_of_a_store_is_newer_despite_a_wrong_clock():
     """A table was dropped between them, which is not a commit, and the clock was set back."""
     made = START.timestamp()
 

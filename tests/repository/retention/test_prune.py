@@ -220,7 +220,7 @@ class Stopped(Exception):
 @settings(
     max_examples=rounds(6, soak=200), suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
-def test_a_dry_run_reports_what_the_real_run_does(
+def test_a_dry_run_reports_the_same_removals_as_the_real_run(
     tmp_path: Path, ends: list[tuple[bool, int]], last: int
 ) -> None:
     storage = LocalStorage(tmp_path / uuid4().hex)

@@ -64,7 +64,7 @@ def forget_hash(folder: Path) -> None:
     (folder / "report.json").write_text(json.dumps(report))
 
 
-def test_a_backup_just_taken_has_nothing_wrong(taken: Path) -> None:
+def test_a_new_backup_passes_verification(taken: Path) -> None:
     description = check_metadata(of(taken))
     assert description.findings == ()
     assert description.meta is not None
