@@ -1,4 +1,4 @@
-"""Writes to a store as TiKV does, until its standard input ends: the raft log first, synced.
+"""Writes to a store as TiKV does, in one burst for each line of its standard input.
 
     python -m tests.raft.raft_apply.live_store FOLDER
 
@@ -22,7 +22,7 @@ from bkctl.codec.varint import encode_uvarint
 from bkctl.mvcc.format.keys import versioned_key
 from tests.raft.raft_apply.apply_local import open_kv
 from tests.raft.raft_apply.apply_model import Peer, Region, encode
-from tests.raft.raft_log.live_writer import LiveWriter
+from tests.raft.raft_log.live_writer import BURST_FILES, LiveWriter
 from tests.raft.raft_log.writer import Batch
 
 FIRST = 6
@@ -98,9 +98,12 @@ def main() -> None:
     while len(store.recyclable) < _SPARE_FILES:
         store.step()
     print("ready", flush=True)
-    # It would outgrow its readers if it never paused.
-    while not select.select([sys.stdin], [], [], 0.002)[0]:
-        store.step()
+    for _ in sys.stdin:
+        last = store.number + BURST_FILES
+        while store.number < last:
+            store.step()
+            select.select([], [], [], 0.002)  # This spreads the burst over a backup's start.
+        print("ready", flush=True)
     store.step()
     store.families.clear()
     store.db.close()

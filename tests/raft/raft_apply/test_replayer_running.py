@@ -34,7 +34,9 @@ def test_backup_contains_all_writes_acknowledged_before_it(tmp_path: Path) -> No
         assert writer.stdout.readline() == "ready\n"
         for turn in range(ROUNDS):
             rows = acknowledged(store)
+            print(file=writer.stdin, flush=True)
             report = back_up(store, tmp_path / "repository", "--name", turn)
+            assert writer.stdout.readline() == "ready\n"
             assert report["total_kvs"] >= rows
             assert [replica["replica"] for replica in report["replicas"]] == ["complete"]
     finally:

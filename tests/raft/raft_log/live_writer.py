@@ -22,7 +22,7 @@ _FILE_SIZE = 64 << 10
 _KEPT_ENTRIES = 600
 _SPARE_FILES = 30
 # Fewer than a reader's attempts, so that it succeeds however little CPU time it gets.
-_BURST_FILES = 15
+BURST_FILES = 15
 
 
 class LiveWriter:
@@ -91,7 +91,7 @@ def main() -> None:
         writer.step()
     print("ready", flush=True)
     for _ in sys.stdin:
-        last = writer.number + _BURST_FILES
+        last = writer.number + BURST_FILES
         while writer.number < last:
             writer.step()
         print("ready", flush=True)

@@ -56,7 +56,7 @@ def with_idle_region(folder: Path) -> None:
     make_log(folder)[0].add(add(Batch(), 9, 10, 10, last=20)).write()
 
 
-def test_snapshot_reads_only_what_was_written_since_it_was_prepared(tmp_path: Path) -> None:
+def test_snapshot_reads_only_the_writes_since_its_preparation(tmp_path: Path) -> None:
     file, place, reads = busy_file(tmp_path, 1), EnginePlace((tmp_path,)), Counted()
     # The stale batches of a recycled file start exactly where the written ones end.
     file.write(b"".join(add(Batch(), 7, 5, 1).encode(99) for _ in range(3)))
