@@ -119,6 +119,8 @@ class Session:
         )
         # Only versions before 8.5 show the display width of integers.
         definition = re.sub(r"(?<=int)\(\d+\)", "", definition)
+        # TiDB 6.5 names the database of a referenced table, even if it is the table's own.
+        definition = definition.replace(f"REFERENCES `{database}`.", "REFERENCES ")
         return Table(
             definition,
             columns,

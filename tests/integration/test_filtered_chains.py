@@ -208,6 +208,8 @@ def test_random_nights_equal_sql(release, tmp_path, seed, stores):
             sql.run("SET GLOBAL tidb_enable_auto_analyze = OFF")
             sql.run("SET GLOBAL tidb_gc_life_time = '24h'")
             days = Days(sql, seed)
+            if release.version < (7, 1):
+                days.kinds.remove(days.reorganize)
             query = "SELECT 1 FROM mysql.tidb WHERE variable_name = 'tikv_gc_safe_point'"
             cluster.wait_for("TiDB's first GC safe point", lambda: sql.run(query))
             for night in range(NIGHTS):

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.cluster
 _COLUMNS = "id INT NOT NULL, n INT NOT NULL, s VARCHAR(40) COLLATE utf8mb4_general_ci"
 TABLES = {
     "parent": f"({_COLUMNS}, PRIMARY KEY (id) NONCLUSTERED, UNIQUE u (n) INVISIBLE, KEY p (s(3)))",
-    "child": f"({_COLUMNS}, PRIMARY KEY (id), FOREIGN KEY f (n) REFERENCES parent (id))",
+    "child": f"({_COLUMNS}, PRIMARY KEY (id), KEY f (n), FOREIGN KEY f (n) REFERENCES parent (id))",
     "common": f"({_COLUMNS}, d DECIMAL(9, 2) DEFAULT 1.5, PRIMARY KEY (id, s) CLUSTERED, "
     "UNIQUE u (n), KEY k (s, d), KEY e ((LOWER(s))))",
     "parted": f"({_COLUMNS}, KEY k (s), UNIQUE g (n) GLOBAL) PARTITION BY RANGE (id) "

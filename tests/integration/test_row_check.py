@@ -84,6 +84,8 @@ def test_the_verdict_is_that_of_admin_check_table(cluster, tables, tmp_path, see
     made = inject(tables, kind, FAULTS[seed % len(FAULTS)], chance)
     made = made or inject(tables, kind, "drop", chance)
     table = made.table
+    if cluster.release.version < (8, 4) and any(e["is_global"] for e in table.info["index_info"]):
+        pytest.skip("TiDB before 8.4 cannot create a global index")
     print(made.fault if is_faulty else "no fault", kind, table.name, made.index)
     storage = write_archive(tmp_path / "b", table, made.pairs if is_faulty else table.pairs)
     done = run_bkctl("verify", "--storage", storage, "--level", "rows", "--json", exit_code=None)

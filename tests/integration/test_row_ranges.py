@@ -60,15 +60,17 @@ VALUES = {
 }
 
 
-def tables():
+def tables(version):
     """Yield the type of the columns `a` and `c`, the keys and the options of each table."""
     for kind in VALUES:
-        yield kind, "PRIMARY KEY (a, b) CLUSTERED, KEY i (c)", ""
+        if "0900" not in kind or version >= (7, 4):
+            yield kind, "PRIMARY KEY (a, b) CLUSTERED, KEY i (c)", ""
     for kind in ("tinyint", "bigint unsigned", "decimal(4, 1)"):
         yield kind, "PRIMARY KEY (a) CLUSTERED, KEY i (c), UNIQUE KEY u (c, b)", ""
     yield "varchar(20)", "PRIMARY KEY (a(3), b) CLUSTERED, KEY i (c(2), b)", ""
     yield "varchar(20)", "PRIMARY KEY (b, a) NONCLUSTERED, KEY i (c)", "SHARD_ROW_ID_BITS = 4"
-    yield "tinyint", "KEY i (c), UNIQUE KEY g (a, c) GLOBAL", "PARTITION BY HASH (b) PARTITIONS 2"
+    unique = ", UNIQUE KEY g (a, c) GLOBAL" if version >= (8, 4) else ""
+    yield "tinyint", f"KEY i (c){unique}", "PARTITION BY HASH (b) PARTITIONS 2"
 
 
 def test_conditions_select_the_keys(release, tmp_path):
@@ -77,7 +79,7 @@ def test_conditions_select_the_keys(release, tmp_path):
         cluster.start()
         with cluster.sql() as sql:
             sql.run("SET sql_mode = ''")
-            for number, (kind, keys, options) in enumerate(tables()):
+            for number, (kind, keys, options) in enumerate(tables(release.version)):
                 columns = f"n varchar(9), a {kind}, b int, c {kind} NULL"
                 sql.run(f"CREATE TABLE test.t{number} ({columns}, {keys}) {options}")
                 pairs = [(a, b) for a in VALUES[kind] for b in (-3, 0, 255, 256)]
@@ -99,7 +101,7 @@ def test_conditions_select_the_keys(release, tmp_path):
                     for table_id in table.physical_ids
                     for problem in _check(sql, chain, table, table_id, chance)
                 ]
-    assert len(own) == len(list(tables()))
+    assert len(own) == len(list(tables(release.version)))
     assert not wrong, "\n".join(wrong[:30])
 
 

@@ -8,7 +8,7 @@ from enum import Enum
 from pathlib import Path
 
 from tests.integration.cluster import Cluster
-from tests.integration.identity.shapes import SHAPES
+from tests.integration.identity.shapes import shapes_for
 from tests.integration.identity.stage import History, Stage
 from tests.integration.identity.stories import Selection, Story, Way, make_up
 from tests.integration.identity.trial import Trial
@@ -27,7 +27,7 @@ def play_logged(
     cluster: Cluster, stage: Stage, log: Path, origin: Origin, first_seed: int
 ) -> Iterator[tuple[Trial, History]]:
     """Run a random history for each table shape, and yield them once the log backup has them."""
-    stories = [make_up(first_seed + n, shape) for n, shape in enumerate(SHAPES)]
+    stories = [make_up(first_seed + n, shape) for n, shape in enumerate(shapes_for(cluster))]
     with tempfile.TemporaryDirectory(dir=cluster.home) as base:
         _prepare(cluster, stage, stories, origin, base)
         histories = [stage.play(story) for story in stories]

@@ -90,3 +90,8 @@ SHAPES = (
     _family("cascades", _CLUSTERED, "CASCADE"),
     _family("sets_null", _NONCLUSTERED, "SET NULL"),
 )
+
+
+def shapes_for(cluster) -> list[Shape]:
+    """Return the shapes that a cluster supports. TiDB 6.5 does not enforce foreign keys."""
+    return [each for each in SHAPES if cluster.release.version >= (6, 6) or len(each.tables) == 1]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.identity.logged import Origin, play_logged
-from tests.integration.identity.shapes import SERVER_ZONE, SHAPES
+from tests.integration.identity.shapes import SERVER_ZONE, shapes_for
 from tests.integration.identity.stage import History, Stage
 from tests.integration.identity.stories import make_up
 from tests.integration.identity.trial import EXACT, LISTED, Trial
@@ -50,10 +50,12 @@ def _judge_all(played: Iterable[tuple[Trial, History]]) -> tuple[Counter[str], C
 
 
 def test_histories_from_the_cluster(cluster):
+    shapes = shapes_for(cluster)
+
     def play(stage):
         trial = Trial(stage, cluster.tidb, ("--pd", cluster.pd))
         for seed in range(rounds(78, 1000)):
-            story = make_up(seed, SHAPES[seed % len(SHAPES)])
+            story = make_up(seed, shapes[seed % len(shapes)])
             stage.fill(story)
             yield trial, stage.play(story)
 
