@@ -5,18 +5,30 @@ INSTALLER ?= pip
 VENV ?= .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
-AZURITE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl/azurite
+CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
+AZURITE := $(CACHE)/azurite
+GCS_EMULATOR := $(CACHE)/go/fake-gcs-server
 
-.PHONY: azurite demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
+.PHONY: lock gcs-emulator azurite dist mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
-$(STAMP): pyproject.toml
+$(STAMP): pyproject.toml requirements.lock
 	test -e $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install --quiet --upgrade $(firstword $(INSTALLER))
-	$(BIN)/python -m $(INSTALLER) install --quiet --no-compile --editable '.[dev]'
+	$(BIN)/pip install --quiet --constraint requirements.lock uv
+	$(BIN)/python -m $(INSTALLER) install --quiet --no-compile --requirement requirements.lock
+	$(BIN)/python -m $(INSTALLER) install --quiet --no-deps --no-build-isolation --editable .
 	$(BIN)/python -m compileall -q bkctl examples
 	touch $(STAMP)
+
+lock:  ## pin the newest libraries for all supported Pythons; needs an existing .venv
+	$(BIN)/uv pip compile pyproject.toml --extra dev --universal --python-version 3.10 --upgrade \
+		--no-annotate --custom-compile-command "make lock" --quiet --output-file requirements.lock
+
+gcs-emulator: $(GCS_EMULATOR)  ## build the Google Cloud Storage emulator for tests; needs Go
+
+$(GCS_EMULATOR):
+	GOBIN="$(@D)" go install github.com/fsouza/fake-gcs-server@v1.56.1
 
 azurite: $(AZURITE)/node_modules/.bin/azurite-blob  ## install the Azure Blob Storage emulator for tests
 
@@ -30,6 +42,7 @@ demo: $(STAMP)  ## take a nightly backup, rescue a damaged cluster and undo an a
 # Bytecode caching is always enabled, because the tests start about a thousand processes.
 # With ALL=1, the slower tests run too, which is faster than `test` and `thorough` in turn.
 test: $(STAMP)  ## run the quick tests (a few minutes)
+	@$(MAKE) --silent gcs-emulator || echo "Without the GCS emulator, its tests are skipped."
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest $(if $(ALL),-m "not cluster" -n 4,-m "not thorough and not cluster")
 
 # These tests spend much of their time waiting, so four run at once on any machine.
@@ -42,6 +55,11 @@ collect: $(STAMP)
 
 soak: $(STAMP)  ## run all tests with every combination and more random rounds (hours)
 	BKCTL_SOAK=1 $(BIN)/pytest -m "not cluster"
+
+SAMPLE ?= 200
+
+mutants: $(STAMP)  ## check that the tests catch SAMPLE random changes to the code that decides about data
+	PYTHONDONTWRITEBYTECODE= PATH="$(CURDIR)/$(BIN):$$PATH" sh tests/mutants.sh $(SAMPLE)
 
 # BKCTL_CLUSTER_BIN names the programs to test; see CONTRIBUTING.md.
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
@@ -117,6 +135,10 @@ $(RESCUE_VENV)/.installed: examples/rescue/tools.txt
 rescue: $(RESCUE_VENV)/.installed  ## build dist/bkctl-VERSION-MACHINE, one file with its own Python
 	$(RESCUE_VENV)/bin/python -m examples.rescue.pack --level $(LEVEL) $(MACHINE)
 
+dist: $(STAMP) rescue  ## build the wheel, the source archive and the single file, and try each
+	$(BIN)/python -m hatchling build
+	sh tests/examples/try_dist.sh "$$($(BIN)/python -m hatchling version)"
+
 rescue-lock: $(RESCUE_VENV)/.installed  ## pin the newest packages for the single file
 	$(RESCUE_VENV)/bin/python -m examples.rescue.lock
 
@@ -133,4 +155,4 @@ proto:  ## generate the protobuf code again after a change in bkctl/codec/proto
 	rm -rf $(PROTO_VENV)
 
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(RESCUE_VENV) dist .mypy_cache .pytest_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(PROTO_VENV) $(RESCUE_VENV) dist mutants .mypy_cache .pytest_cache .ruff_cache .hypothesis

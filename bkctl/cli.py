@@ -27,7 +27,12 @@ from bkctl.commands.framework.config_file import (
     warn_about_misspelled_variables,
 )
 from bkctl.commands.framework.declare import explain_point
-from bkctl.commands.framework.help import argument_metavar, write_help
+from bkctl.commands.framework.help import (
+    argument_metavar,
+    write_help,
+    write_manual_location,
+    write_paragraphs,
+)
 from bkctl.commands.framework.option_groups import flattened, side_options
 from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
 from bkctl.commands.options.store_choice import overridden_options
@@ -47,8 +52,8 @@ directories, and restore them.
 
 \b
 Example:
-  # Nightly backup: incremental, with a full backup every 7 days
-  bkctl backup --db /var/lib/tikv --storage /backups \\
+  # Nightly backup of the TiUP cluster prod, with a full backup every 7 days
+  bkctl backup --topology prod --storage /backups \\
       --incremental --full-every 7d
   # Find out how to save the data of a cluster that no longer starts
   bkctl doctor --db '/mnt/tikv*'
@@ -83,7 +88,7 @@ COMMANDS = {
     "completion": "Print a tab completion script for bash, zsh or fish.",
     "copy": "Copy backups and their base backups to another repository.",
     "delete": "Delete the named backups, complete or unfinished.",
-    "doctor": "Find the damage in stores, and print the command that saves the most.",
+    "doctor": "Find damage in stores, and print the best rescue command.",
     "export": "Export tables from a backup or stores to Parquet, CSV or SQL.",
     "get": "Read one key from a backup without restoring it.",
     "list": "List the backups in a repository, grouped by backup chain.",
@@ -103,6 +108,14 @@ COMMANDS = {
     "unpin": "Unpin backups, so that prune and delete can remove them.",
     "verify": "Check backups for corruption, or compare them with a store.",
 }
+_TASKS = {
+    "Back up and restore": "backup ranges restore status",
+    "Check and rescue": "verify doctor regions",
+    "Get data back": "changes undo export get scan",
+    "Manage backups": "list show prune delete pin unpin tag copy merge seal",
+    "Other commands": "tso bench completion",
+}
+"""The sections of the help, and their commands."""
 _MODULES = {
     "backup": "bkctl.commands.backup.command",
     "bench": "bkctl.commands.bench",
@@ -193,10 +206,19 @@ class BkctlGroup(TyperGroup):
         """Return the names of all commands."""
         return list(COMMANDS)
 
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write each command's summary to the help, without importing any command."""
-        commands = [TyperCommand(name, short_help=purpose) for name, purpose in COMMANDS.items()]
-        TyperGroup(commands=commands).format_commands(ctx, formatter)
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Write the program's help, with the commands grouped by task; import none of them."""
+        purpose, _, details = HELP.partition("\n\n")
+        self.format_usage(ctx, formatter)
+        write_paragraphs(formatter, purpose)
+        width = max(map(len, COMMANDS))
+        for task, names in _TASKS.items():
+            with formatter.section(task):
+                formatter.write_dl([(name.ljust(width), COMMANDS[name]) for name in names.split()])
+        with formatter.section("Options"):
+            formatter.write_dl([each.get_help_record(ctx) for each in self.get_params(ctx)])
+        write_paragraphs(formatter, details)
+        write_manual_location(formatter)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Load and return the named command, or None if the name is unknown.

@@ -20,22 +20,26 @@ if ! command -v bkctl >/dev/null; then
     echo "demo.sh: bkctl is not on the PATH. Run \`make demo\`, which installs it" >&2
     exit 2
 fi
+# The sample programs need the libraries of the Python in which bkctl is installed.
+PATH=$(dirname "$(realpath "$(command -v bkctl)")"):$PATH
 rm -rf demo
 mkdir demo
 
 part "1. The nightly backup"
 
-step "Create a sample store. With a real cluster, you use TiKV's data directory instead."
+step "Create a sample store and its Region map. A real cluster has TiKV's data directory, and pd-ctl region."
 run python examples/make_shop.py demo/store
 
 step "Show the key ranges that a backup reads, one for each Region."
-run bkctl ranges --db demo/store
+run bkctl ranges --db demo/store --region-map demo/store.regions.json
 
 step "Take a full backup of the data as it was at 01:00."
-run bkctl backup --db demo/store --storage demo/backups --end-ts 2026-01-01T01:00:00Z
+run bkctl backup --db demo/store --region-map demo/store.regions.json --storage demo/backups \
+    --end-ts 2026-01-01T01:00:00Z
 
-step "Take an incremental backup, which contains only the changes up to 02:00."
-run bkctl backup --db demo/store --storage demo/backups --end-ts 2026-01-01T02:00:00Z --incremental
+step "Take an incremental backup, which contains only the changes from 01:00 to 02:00."
+run bkctl backup --db demo/store --region-map demo/store.regions.json --storage demo/backups \
+    --start-ts 2026-01-01T01:00:00Z --end-ts 2026-01-01T02:00:00Z
 
 step "List the backups and verify their data."
 run bkctl list --storage demo/backups
@@ -92,5 +96,5 @@ cat <<'NEXT'
   Restore the newest backup into a RocksDB directory:
     bkctl restore latest --storage demo/backups --to demo/restored
 
-  To back up a real cluster, read docs/concepts.md and docs/operations.md.
+  To back up a real cluster, read docs/tutorial.md.
 NEXT

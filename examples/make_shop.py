@@ -3,7 +3,8 @@
 
     python examples/make_shop.py DIR
 
-DIR becomes the RocksDB directory of a one-store cluster. Its history on 2026-01-01 (UTC) is:
+DIR becomes the RocksDB directory of a one-store cluster, and DIR.regions.json its Region map. Its
+history on 2026-01-01 (UTC) is:
 
     00:00   the table is created, and 1,000 orders are inserted
     01:30   every 25th order is shipped, and orders 1 to 5 are deleted
@@ -20,14 +21,16 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+# Run as a script, this file imports its neighbors from the project's root directory.
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 try:
     from bkctl.bench.shop import schema
     from bkctl.codec.tso import compose
     from bkctl.tidb.schema.table_info import NOT_NULL
-    from examples.make_store import START_TS, row_key
+    from examples.make_store import START_TS, region_map_of, row_key
     from examples.tikv_store import TikvStore
 except ModuleNotFoundError as error:
-    advice = "Run `make demo` once, and then use .venv/bin/python"
+    advice = "Use the Python in which bkctl is installed, such as .venv/bin/python"
     raise SystemExit(f"make_shop: {error.name} is not installed. {advice}") from None
 
 ORDERS = 1000
@@ -54,6 +57,7 @@ def make_shop(path: Path) -> None:
     middle = row_key(_TABLE_ID, ORDERS // 2)
     with TikvStore(path) as store:
         store.set_regions([(2, b"", middle, 10), (6, middle, b"", 10)])
+        store.write_region_map(region_map_of(path))
         with store.batched():
             definitions = schema.definitions("shop", _DATABASE_ID, [_TABLE])
             _commit(store, definitions | schema.cluster_settings(), START_TS)

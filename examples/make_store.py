@@ -16,12 +16,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+# Run as a script, this file imports its neighbors from the project's root directory.
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 try:
     from bkctl.codec.tso import compose, format_ts
     from bkctl.errors import UsageError
     from examples.tikv_store import CLUSTER_ID, TikvStore
 except ModuleNotFoundError as error:
-    advice = "Run `make demo` once, and then use .venv/bin/python"
+    advice = "Use the Python in which bkctl is installed, such as .venv/bin/python"
     raise SystemExit(f"make_store: {error.name} is not installed. {advice}") from None
 
 STORE_ID = 1

@@ -63,10 +63,14 @@ def runtime_layer(machine: str, level: int) -> Path:
 
 
 def lay_out_bkctl(tree: Path) -> None:
-    """Create the directory `tree` with bkctl and the scripts that start it."""
+    """Create the directory `tree` with bkctl, its manual and the scripts that start it."""
     site, payload = tree / runtime.SITE, pins.HERE / "payload"
     hidden = shutil.ignore_patterns("__pycache__", ".*")
     shutil.copytree(pins.ROOT / "bkctl", site / "bkctl", ignore=hidden)
+    manual = site / "bkctl" / "manual"
+    shutil.copytree(pins.ROOT / "docs", manual / "docs", ignore=hidden)
+    for page in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md"):
+        shutil.copy(pins.ROOT / page, manual)
     info = site / f"bkctl-{bkctl.__version__}.dist-info"
     for source, folder in [
         (payload / "sitecustomize.py", site),

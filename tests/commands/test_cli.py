@@ -306,3 +306,9 @@ def test_arguments_are_shown_as_they_are_typed():
     shown = bkctl("verify", "--help").stdout
     assert shown.splitlines()[0].endswith("verify [OPTIONS] [NAME]...")
     assert "list[str]" not in shown
+
+
+def test_the_cloud_libraries_load_without_a_warning() -> None:
+    backends = ", ".join(f"bkctl.storage.{each}.backend" for each in ("gcs", "s3", "azure"))
+    done = subprocess.run([sys.executable, "-c", f"import {backends}"], capture_output=True)
+    assert (done.returncode, done.stderr) == (0, b"")

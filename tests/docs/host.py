@@ -3,6 +3,7 @@
 name in the manual          replacement in the tests
 /var/lib/tikv               a small store in which a TiDB has written the table shop.orders
 regions.json                its region map, in the folder that commands run in
+demo/store                  the store that `make demo` creates
 /mnt/tikv1, 2, 3            the stores of an offline cluster of three
 --topology prod             a TiUP cluster with these stores, on one SSH host
 /backups                    a repository with the backup of last night
@@ -26,6 +27,7 @@ from types import TracebackType
 
 from typing_extensions import Self
 
+from examples.make_shop import make_shop
 from examples.tikv_store import TikvStore
 from tests.cluster.stores import write_rocksdb
 from tests.cluster.writes import KEYS, a_write
@@ -120,6 +122,8 @@ class Host:
         if is_of_cluster and not (self._home / ".tiup").exists():
             hosts = self._stack.enter_context(SshHosts(self._home))
             hosts.add(sorted((self._root / "mnt").iterdir()))
+        if "demo/store" in text and not (self._home / "demo").exists():
+            make_shop(self._home / "demo" / "store")
         if "local:///backups" in text and not (self._root / "backups").exists():
             _take_backup(self._root)
         text = _PLACES.sub(str(self._root), text)

@@ -62,7 +62,9 @@ def read_help(*command: str) -> Help:
     asked = [*command, "--help-all"] if command else ["--help"]
     result = CliRunner().invoke(app, asked, terminal_width=_WIDE)
     assert result.exit_code == 0, result.stderr
-    told, *sections = _HEADING.split(result.stdout)
+    # The program's own sections list the commands, and stand between its paragraphs.
+    text = result.stdout if command else re.sub(r"(?m)^[A-Z].*:\n(  .*\n)+", "", result.stdout)
+    told, *sections = _HEADING.split(text)
     usage, *parts = re.split(r"\n\s*\n", told.rstrip())
     paragraphs: list[str] = []
     examples = ""
@@ -83,7 +85,7 @@ def read_help(*command: str) -> Help:
         {
             heading: dict(_options(section.strip("\n")))
             for heading, section in zip(sections[::2], sections[1::2], strict=True)
-            if heading != "Commands"
+            if heading != "Manual"
         },
     )
 

@@ -97,7 +97,9 @@ def test_verify_reads_the_bases_of_latest_and_says_when_it_does_not(site):
 
 @pytest.mark.parametrize("finder", ["verify", "restore", "copy", "merge"])
 @pytest.mark.parametrize(("corrupt", "base"), [("full", ""), ("incr", "full")])
-def test_the_next_backup_avoids_what_any_command_found(site, tmp_path, finder, corrupt, base):
+def test_the_next_backup_avoids_a_base_that_any_command_found_corrupt(
+    site, tmp_path, finder, corrupt, base
+):
     site.flip(corrupt)
     if finder == "copy":
         done = bkctl("copy", site.repo, tmp_path / "copy")
@@ -407,7 +409,7 @@ def test_a_filter_that_was_recorded_as_typed_is_the_same_filter(site):
         ("nas:/x", 2),
     ],
 )
-def test_a_misleading_path_is_literal_only_if_it_has_backups(
+def test_an_unexpanded_path_is_used_literally_only_if_it_contains_backups(
     site, tmp_path, monkeypatch, place, code
 ):
     monkeypatch.chdir(tmp_path)

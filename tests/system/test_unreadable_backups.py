@@ -92,7 +92,7 @@ def test_a_refusal_is_skipped_and_an_outage_is_not(endpoints, tmp_path, kind, pa
         ("", set()),
     ],
 )
-def test_only_what_is_provably_independent_is_pruned(gcs, tmp_path, files, removed):
+def test_only_backups_that_no_unreadable_backup_can_need_are_pruned(gcs, tmp_path, files, removed):
     storage, _ = retrying(url_of("gcs", gcs.endpoint, uuid4().hex))
     publish(storage, tmp_path, "incr", ts(2), ts(3))
     publish(storage, tmp_path, "dependent", ts(3), ts(4))

@@ -116,7 +116,8 @@ class KeyedSite(Site):
             done = bkctl("restore", "latest", *source, "--to", target, "--jobs", 1)
         if done.code:
             unread = (name for place, name in self.unread if place == repository)
-            assert any(name in done.stderr for name in unread), (day, repository, done.stderr)
+            said = done.stdout + done.stderr
+            assert any(name in said for name in unread), (day, repository, said)
             return
         assert age <= 26 * 3600
         first = max(n for n, (at, _) in enumerate(self.states) if at <= time.time() - age or not n)

@@ -45,9 +45,9 @@ read it; --no-schemas turns this off. --filter backs up selected tables only.
 
 \b
 Example:
-  bkctl backup --topology prod --storage local:///backups --incremental
-  bkctl backup --db /var/lib/tikv --storage /backups --incremental --full-every 7d
+  bkctl backup --topology prod --storage /backups --incremental --full-every 7d
   bkctl backup --db '/mnt/tikv*' --storage /backups   # an offline cluster
+  bkctl backup --db /var/lib/tikv --storage /backups  # a cluster of one store
   bkctl backup --start-ts 440000000000500000 --end-ts 440000000001000000
   bkctl backup --db /var/lib/tikv --region-map none --raw --storage /backups
   bkctl backup --part --incremental --db /var/lib/tikv --storage s3://backups

@@ -5,7 +5,10 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any
+
+import bkctl
 
 IS_ALL = "bkctl.help_all"
 _MOST_EXAMPLES = 3
@@ -28,7 +31,7 @@ _EVERYDAY = {
     "--end-key --csv",
     "regions": "--db --region-map --pd --check --raft",
     "restore": "--storage --at --log --to --update --pd --as-new --tidb --rename --filter "
-    "--start-key --end-key --dry-run",
+    "--topology --verify --resume --dry-run",
     "status": "--storage --log --max-age --store-id --metrics-file --json",
     "undo": "--txn --start-ts --end-ts --filter --tidb --apply --overwrite --pd --storage --log",
     "verify": "--storage --log --all --level --subset --against --topology --region-map --jobs",
@@ -56,6 +59,7 @@ def write_help(command: Any, ctx: Any, formatter: Any) -> None:
     if ctx.meta.get(IS_ALL):
         command.format_help_text(ctx, formatter)
         _write_options(ctx, formatter, command.get_params(ctx))
+        write_manual_location(formatter)
         return
     purpose, _, text = inspect.cleandoc(command.help or "").partition("\n")
     formatter.write_paragraph()
@@ -71,6 +75,23 @@ def write_help(command: Any, ctx: Any, formatter: Any) -> None:
     formatter.write_text(
         f"All {count} options, details and exit codes: {ctx.command_path} --help-all"
     )
+
+
+def write_paragraphs(formatter: Any, text: str) -> None:
+    """Write indented text to the help, after an empty line."""
+    formatter.write_paragraph()
+    with formatter.indentation():
+        formatter.write_text(text)
+
+
+def write_manual_location(formatter: Any) -> None:
+    """Write where the pages that the help and the messages cite as docs/NAME.md are installed."""
+    package = Path(bkctl.__file__).resolve().parent
+    is_checkout = not (package / "manual").is_dir()
+    with formatter.section("Manual"):
+        formatter.write_text(
+            f"\b\n{(package.parent if is_checkout else package / 'manual') / 'docs'}"
+        )
 
 
 def argument_metavar(parameter: Any) -> str:

@@ -9,6 +9,7 @@ import os
 import re
 import resource
 import struct
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -139,12 +140,22 @@ def lock_holder(db_dir: Path) -> int | None:
     """Return the PID that holds RocksDB's LOCK file, 0 if it is not visible here, or None."""
     try:
         with os.fdopen(open_regular(db_dir / "LOCK"), "rb") as lock:
+            if sys.platform != "linux":  # Other systems have another layout of the query.
+                return 0 if _may_be_locked(lock.fileno()) else None
             query = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
             answer = fcntl.fcntl(lock, fcntl.F_GETLK, query)
     except OSError:
         return None
     kind, *_, pid = struct.unpack("hhqqi4x", answer)
     return None if kind == fcntl.F_UNLCK else max(0, int(pid))
+
+
+def _may_be_locked(descriptor: int) -> bool:
+    try:
+        os.lockf(descriptor, os.F_TEST, 0)
+    except OSError:  # A file that cannot be tested counts as locked.
+        return True
+    return False
 
 
 def read_file_chunks(descriptor: int, size: int, key: FileKey | None = None) -> Iterator[bytes]:

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.datadir.open_and_link import is_open
 from bkctl.store.datadir.owner import find_owner, wal_size
 from bkctl.store.datadir.volume import Volume
 
@@ -55,3 +56,11 @@ def test_a_flush_needs_free_space_and_level_compaction(serve, monkeypatch):
     assert not find_owner(universal, {4: address}).has_levels
     monkeypatch.setattr(Volume, "free", lambda self: self.reserve)
     assert not find_owner(store, {4: address}).has_room
+
+
+@pytest.mark.parametrize("platform", ["linux", "darwin"])
+def test_a_running_store_is_recognized_on_any_system(serve, tmp_path, monkeypatch, platform):
+    store, _ = serve("store")
+    (tmp_path / "LOCK").touch()
+    monkeypatch.setattr(sys, "platform", platform)
+    assert (is_open(store.db_dir), is_open(tmp_path)) == (True, False)

@@ -133,7 +133,9 @@ def test_a_stopped_store_is_read_without_restrictions(store: Path) -> None:
 
 
 @pytest.mark.parametrize("with_rocksdb", [True, False])
-def test_the_limit_counts_what_is_read(store: Path, charged: list[int], with_rocksdb: bool) -> None:
+def test_the_limit_counts_the_bytes_read(
+    store: Path, charged: list[int], with_rocksdb: bool
+) -> None:
     with Source(SourceOptions(store, read_limit=FAST)) as source:
         read_all(source, with_rocksdb=with_rocksdb)
         assert VALUES <= sum(charged) < 1.5 * VALUES

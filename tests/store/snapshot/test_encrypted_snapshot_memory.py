@@ -103,7 +103,7 @@ def whole_scan(source: Source) -> memory_scan.MemoryScan:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("part", [1, 64 << 20])
-def test_what_only_rocksdb_can_read_is_read_in_memory(
+def test_files_that_only_rocksdb_can_read_are_read_in_memory(
     deleted_ranges: Path, shared_memory: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:
     monkeypatch.setattr(memory_scan, "_PART_BYTES", part)

@@ -44,6 +44,6 @@ def test_an_index_of_another_type_is_refused(kind: int) -> None:
 
 
 @pytest.mark.parametrize("tail", [b"\x63", b"\1\x05ab", b"\x11\x01k\x09\1\1", b"\x11\x80"])
-def test_what_cannot_be_parsed_is_left_to_rocksdb(tail: bytes) -> None:
+def test_unparsable_records_are_left_to_rocksdb(tail: bytes) -> None:
     whole = HEAD + b"\1" + string(b"\x11") + string(b"v")
     assert with_marked_indexes(whole + tail) is None
