@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
 AZURITE := $(CACHE)/azurite
-GCS_EMULATOR := $(CACHE)/go/fake-gcs-server
+GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 
 .PHONY: lock gcs-emulator azurite dist mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check

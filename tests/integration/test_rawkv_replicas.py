@@ -40,6 +40,7 @@ def test_joint_consensus_with_a_lagging_voter(release, tmp_path):
     with Cluster(tmp_path, release, Settings(stores=4, replicas=3, own_groups=True)) as cluster:
         cluster.start(tidb=False)
         assert cluster.tell_pd("config", {"replica-schedule-limit": 0, "region-schedule-limit": 0})
+        cluster.wait_for("the end of PD's balancing", lambda: not cluster.ask_pd("operators"))
         put(cluster, {b"k": b"old"})
         region = regions_of(cluster)[0]
         names = {cluster.store_id(name): name for name in cluster.store_names}

@@ -32,8 +32,6 @@ import pytest
 
 from tests.storage.gcs_sessions import Answer, GcsSessions
 
-TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "bkctl" / "go"
-
 
 def free_port() -> int:
     """Return a random free port below the ephemeral range, so that clients cannot take it."""
@@ -47,7 +45,7 @@ def free_port() -> int:
 
 def gcs_emulator() -> str:
     """Return the path of fake-gcs-server, or skip the test without it."""
-    if program := shutil.which("fake-gcs-server", path=f"{TOOLS}:{os.environ['PATH']}"):
+    if program := shutil.which("fake-gcs-server", path=f"{sys.prefix}/bin:{os.environ['PATH']}"):
         return program
     pytest.skip("fake-gcs-server is not installed; run `make gcs-emulator`")
 
