@@ -146,8 +146,9 @@ def test_a_wrong_key_is_no_finding_but_fails_status(site):
 
 
 @pytest.mark.parametrize("finder", ["verify", "restore", "copy", "merge"])
-def test_a_file_that_the_disk_cannot_read_is_a_finding(site, tmp_path, monkeypatch, finder):
-    pread, bad = os.pread, next(site.repo.glob("full/*.sst")).stat().st_ino
+@pytest.mark.parametrize("number", [0, -2, -1], ids=["other", "first values", "first versions"])
+def test_a_file_that_the_disk_cannot_read_is_a_finding(site, tmp_path, monkeypatch, finder, number):
+    pread, bad = os.pread, sorted(site.repo.glob("full/*.sst"))[number].stat().st_ino
 
     def failing(fd, *args):
         if os.fstat(fd).st_ino == bad:

@@ -85,7 +85,7 @@ def write_paragraphs(formatter: Any, text: str) -> None:
 
 
 def write_manual_location(formatter: Any) -> None:
-    """Write where the pages that the help and the messages cite as docs/NAME.md are installed."""
+    """Write where the manual's pages, which the help and the messages cite, are installed."""
     package = Path(bkctl.__file__).resolve().parent
     is_checkout = not (package / "manual").is_dir()
     with formatter.section("Manual"):

@@ -38,7 +38,7 @@ from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.source.planning import UNCHANGED
-from bkctl.storage.base import Storage
+from bkctl.storage.base import Storage, UnreadableFileError
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.verify.files.chain import load_checked_chain
@@ -242,7 +242,7 @@ def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool
         for link, usable in zip(links, coverage.usable, strict=True)
     ]
     # The merge reports the corruption when it reads the files.
-    with contextlib.suppress(CorruptionError):
+    with contextlib.suppress(CorruptionError, UnreadableFileError):
         return bool(SchemaReader(partial(pairs_of_chain, layers)).databases)
     return False
 
