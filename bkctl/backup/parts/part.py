@@ -477,9 +477,9 @@ def _own_share(setup: BackupSetup, part: Joined, whole: Plan) -> Plan:
     )
     nothing = ReadPlan(Plan((), (), ()), (), Cover((), ()))
     settled = settled_regions(setup, nothing)
-    unsettled_job = structs.replace(setup, running_quorums=frozenset())
+    unsettled_setup = structs.replace(setup, running_quorums=frozenset())
     (unsettled,) = with_recovery_points(
-        (CoveredKeys(setup.scope.window, 0),), unsettled_job, nothing, 0
+        (CoveredKeys(setup.scope.window, 0),), unsettled_setup, nothing, 0
     )
 
     def as_of(region_id: int) -> AsOf:

@@ -181,7 +181,7 @@ def ask(lease: Lease, question: Parcel) -> Parcel:
     return answer or Parcel(Refused("WorkerDiedError", lease.agent.death))
 
 
-def run_job(lease: Lease, topic: str, token: int, reading: Parcel) -> None:
+def run_job(lease: Lease, topic: str, token: int, job: Parcel) -> None:
     """Have the store-reading subprocess back up a batch of key ranges, and relay its progress.
 
     This runs as a Dask task. `lease` is the handle of the subprocess. Progress events are published
@@ -195,7 +195,7 @@ def run_job(lease: Lease, topic: str, token: int, reading: Parcel) -> None:
     if agent is None:
         log_event(topic, pickle.dumps((token, [JobLost(0, None, _GONE, Again.ALL)])))
         return
-    waiting = agent.send(reading)
+    waiting = agent.send(job)
     events: list[PoolEvent] = []
     due, is_over = 0.0, False
     while not is_over:
