@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import time_machine
 
+from bkctl.codec.proto import backup_pb2
 from bkctl.codec.tso import compose
 from bkctl.storage import local
 from bkctl.storage.base import ChangedError
@@ -163,6 +164,21 @@ def test_a_file_that_the_disk_cannot_read_is_a_finding(site, tmp_path, monkeypat
     assert (done.code, site.run("status").code) == (5, 5), done.stderr
     site.run("prune", "--keep-last", 1)
     assert "old" in site.names()
+
+
+def test_merge_keeps_the_schemas_after_a_transient_disk_error(site, monkeypatch):
+    pread, bad = os.pread, max(site.repo.glob("full/*.sst")).stat().st_ino
+
+    def failing(fd, *args):
+        if os.fstat(fd).st_ino == bad and not (site.repo / "merged").exists():
+            raise OSError(errno.EIO, "")
+        return pread(fd, *args)
+
+    monkeypatch.setattr(os, "pread", failing)
+    done = site.run("merge", "--name", "merged")
+    assert done.code == 0, done.stderr
+    meta = backup_pb2.BackupMeta.FromString((site.repo / "merged/backupmeta").read_bytes())
+    assert sorted(json.loads(each.table)["name"]["O"] for each in meta.schemas) == ["a", "b"]
 
 
 def test_a_renamed_backup_keeps_its_finding(site):

@@ -59,7 +59,7 @@ class LivingTidb:
             return [("tidb_enable_foreign_key", "ON" if self.enforces_foreign_keys else "OFF")]
         if "information_schema.check_constraints" in statement:
             return [(name,) for name in self.check_names]
-        if statement.startswith("SELECT MAX("):
+        if statement.startswith(("SELECT MAX(", "SELECT LOW_PRIORITY MAX(")):
             return [(self.highest_id,)]
         if statement == "SELECT CONNECTION_ID()":
             return [(7,)]

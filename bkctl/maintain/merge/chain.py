@@ -6,7 +6,6 @@ have no gaps.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -233,7 +232,7 @@ def _raw_column_family(storage: Storage, links: Sequence[LoadedBackup]) -> str:
 
 
 def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool:
-    """Return whether the backup chain has a complete, readable set of TiDB's table schemas."""
+    """Return whether the backup chain has all of TiDB's meta keys, and may have schemas in them."""
     covered = tuple(CoveredKeys(keys, 0) for keys in coverage.complete_keys.ranges)
     if not is_for_tables("full", links[-1].meta.api_version, covered):
         return False
@@ -241,10 +240,11 @@ def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool
         (BackupSnapshot(link.backup_dir, link.meta.files), usable)
         for link, usable in zip(links, coverage.usable, strict=True)
     ]
-    # The merge reports the corruption when it reads the files.
-    with contextlib.suppress(CorruptionError, UnreadableFileError):
+    try:
         return bool(SchemaReader(partial(pairs_of_chain, layers)).databases)
-    return False
+    except (CorruptionError, UnreadableFileError):
+        # The merge reads the files and then the schemas again, and reports an error that persists.
+        return True
 
 
 def _check_usable(backup_dir: BackupDir, meta: BackupMeta, cipher: Cipher | None) -> None:

@@ -127,7 +127,11 @@ def above_children(sql: SqlClient, table: Table, children: Collection[Reference]
     """Return a table's definition with its ID counters raised above the IDs in live `children`."""
 
     def next_after(expressions: Iterator[tuple[str, Reference]], at_least: int) -> int:
-        queries = (f"SELECT MAX({text}) FROM {quoted(*each.child)}" for text, each in expressions)
+        # This can scan a live table. It has no deadline, because a reused ID would adopt old rows.
+        queries = (
+            f"SELECT LOW_PRIORITY MAX({text}) FROM {quoted(*each.child)}"
+            for text, each in expressions
+        )
         used = (value for query in queries for (value,) in sql.rows(query))
         # A foreign key of TiDB 6.5 can join columns of any type.
         return max([at_least, *(int(value) + 1 for value in used if str(value).isdecimal())])

@@ -131,7 +131,7 @@ def test_a_parent_reuses_no_id_of_a_live_child(site, restored, is_raised):
     site.restore("orders")
 
     def answer(statement):
-        is_of_child = statement == "SELECT MAX(`id`) FROM `shop`.`orders`"
+        is_of_child = statement == "SELECT LOW_PRIORITY MAX(`id`) FROM `shop`.`orders`"
         return [(70_000,)] if is_of_child else site.tidb.answer(statement)
 
     site.sql.answer = answer
