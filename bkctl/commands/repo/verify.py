@@ -64,7 +64,7 @@ backup, prune and status.
                 counters; an incremental backup with its chain
 
 With --against, the backup is also compared with a store as of the backup's timestamps. Add
---region-map to also detect keys in ranges for which the backup has no file.
+--region-map to also detect keys in ranges that the backup does not cover.
 
 Hashes need no encryption key. The key must fit the named backups and the newest chain; other
 backups that it does not fit, as after a key rotation, are checked by their hashes.

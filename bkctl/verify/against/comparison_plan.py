@@ -55,7 +55,7 @@ class Against(Struct, frozen=True):
 
     - `source`, `others`: the first store, and further stores of the same cluster.
     - `load_regions`: loads the list of Regions, which reveals key ranges that the backup
-      missed. Without it, only the key ranges of the backup's files are compared.
+      missed. Without it, only the key ranges that the backup's report or files cover are compared.
     - `selects_replicas`: pick one replica of each Region by the same rules as `bkctl backup`, and
       compare with that replica. This is always done if there are several stores.
     - `allow_minority`: accept Regions without a Raft quorum.
@@ -329,11 +329,11 @@ def _planned(
 ) -> list[KeyRange]:
     """Return the ranges of user keys that a complete backup of the store would cover.
 
-    They are computed from the list of Regions. Return an empty list if that is not available.
+    They are computed from the list of Regions. Without it, they are the ranges in the report.
     """
-    if against.load_regions is None:
-        return []
     covered = [each.keys for each in (report.covered or () if report is not None else ())]
+    if against.load_regions is None:
+        return covered
     store_id: int | None = 0 if report is None else report.store_id
     if stores.regions is None:
         region_map, _ = against.load_regions(stores.first)

@@ -161,6 +161,16 @@ def test_without_a_region_map_the_ranges_of_all_backup_files_are_compared(chain:
     assert chain.differences("next", load_regions=None).total == 1
 
 
+@pytest.mark.parametrize("name", ["full", "next"])
+def test_without_a_region_map_a_covered_range_without_files_is_compared(chain, name):
+    chain.commit(b"later", 300)
+    chain.back_up("full", 100)
+    chain.back_up("next", 200)
+    chain.commit(b"a", 10)
+    found = chain.differences(name, load_regions=None)
+    assert [(each.raw_key, each.what) for each in found.first] == [(b"a", NOT_IN_BACKUP)]
+
+
 def test_a_backup_whose_base_is_missing_is_compared_alone_with_a_notice(chain: Chain) -> None:
     chain.commit(b"a", 10)
     chain.back_up("full", 100)
