@@ -109,7 +109,7 @@ class BaseReader:
 
 
 class Ranges:
-    """A scanner that backs up the transactional key ranges of one job, in order.
+    """Backs up the key ranges of one job in order, and keeps facts about the last in attributes.
 
     Adjacent ranges share a single scan where possible. Methods identify a range by its index in the
     job, `place`.
@@ -126,8 +126,8 @@ class Ranges:
         self._numbers = [number for number, _ in numbered]
         self._ranges = [brange for _, brange in numbered]
         self._shared: EntryScanner | None = None
-        # The index of the first range after those that the current scan covers.
-        self._stop = 0
+        # The indexes of the ranges that the shared scan has still to return, the next one first.
+        self._left = range(0)
         self.newest_ts = 0
         """The newest commit timestamp seen so far, even outside the backup's time range."""
         self.content = b""
@@ -207,20 +207,24 @@ class Ranges:
         self, place: int, scan: RangeScan, recorder: Recorder, lists: StoredKeyLists
     ) -> list[PendingFile] | None:
         """Write a range from the scan of adjacent ranges; return None if it needs its own scan."""
-        if place >= self._stop:
+        if place not in self._left[:1]:
             self._begin(place, scan.database)
         if self._shared is None:
             return None
+        # The scan goes on only after a complete range, or the next would get this one's keys.
+        left, self._left = self._left[1:], range(0)
         output = _open_output(scan)
         try:
             files = self._fill(output, self._shared, scan.brange, recorder, scan.advance)
-            return files + lists.flush()
+            files += lists.flush()
         except CancelledError:
             raise
         except BkctlError:  # The error may be in a later range.
             output.discard()
-            self._shared, self._stop = None, place + 1
+            self._shared = None
             return None
+        self._left = left
+        return files
 
     def _write_from_own_scan(
         self,
@@ -340,7 +344,7 @@ class Ranges:
                     stop -= 1
         is_shared = stop > place + 1
         self._shared = self._scanner(place, stop, database) if is_shared else None
-        self._stop = max(stop, place + 1)
+        self._left = range(place, stop)
 
     def _scanner(self, place: int, stop: int, database: Database) -> EntryScanner:
         first, last = self._ranges[place], self._ranges[stop - 1]

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
 import signal
 from bisect import bisect
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
 
 from bkctl.backup.pipeline import take_backup
+from bkctl.errors import SourceError
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
+from bkctl.mvcc.scan import snapshot_scan
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.repository.backup_dir.checkpoint import read_checkpoints
+from bkctl.source.worker import txn_range
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from bkctl.store.db.open_database import open_database
@@ -26,7 +31,10 @@ from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
 from tests.support.backup_model import MAX_TS, History
 from tests.support.forked import started
+from tests.support.inline_execution import at_once
 from tests.support.take_backup import Quiet, backup, files_of, request
+
+__all__ = ["at_once"]
 
 pytestmark = pytest.mark.thorough
 
@@ -139,6 +147,37 @@ def test_backup_with_joined_ranges_can_be_resumed(
     assert report.crc64xor == history.expected(0, END_TS).crc64xor
     stored = {path.name for path in (repository / "b").glob("*.sst")}
     assert stored == {file.name for file in files_of(repository, "b")}
+
+
+@pytest.mark.usefixtures("at_once")
+@pytest.mark.parametrize("error", [MemoryError(), OSError(errno.EMFILE, ""), SourceError("fails")])
+@pytest.mark.parametrize(
+    "failing", ["_open_output", "_recorder_of", "EntryScanner._next_batch", "pick"]
+)
+@pytest.mark.parametrize("batch_size", [None, 8], ids=["joined", "separate"])
+def test_a_failed_range_leaves_no_keys_to_the_next_range(
+    history, store, tmp_path, monkeypatch, error, failing, batch_size
+):
+    # The first call of `pick` gets the records of all ranges in the shared scan.
+    module, name, number = (txn_range, failing, 2)
+    if failing == "pick":
+        module, name, number = snapshot_scan, "Picker.pick", 0
+    original, calls = attrgetter(name)(module), count()
+
+    def fails_once(*args):
+        if next(calls) == number:
+            raise error
+        return original(*args)
+
+    monkeypatch.setattr(f"{module.__name__}.{name}", fails_once)
+    run = partial(backup, store, tmp_path / "r", end_ts=END_TS, name="b", batch_size=batch_size)
+    report = run()
+    assert next(calls) > number
+    if report.status != "ok":
+        report = run(resume=True)
+    expected = history.expected(0, END_TS)
+    assert report.status == "ok"
+    assert (report.total_kvs, report.crc64xor) == (expected.kvs, expected.crc64xor)
 
 
 def test_worker_death_fails_only_the_range_being_scanned(store: Path, tmp_path: Path) -> None:
