@@ -6,7 +6,7 @@
 4. plan      compute the key ranges to read
 5. claim     reserve the backup's name, or resume an unfinished backup
 6. scan      back up the ranges on the workers, and retry those that fail
-7. publish   write backupmeta, or a report of the errors
+7. publish   write the report, and then backupmeta if the backup is complete
 """
 
 from __future__ import annotations
@@ -18,23 +18,14 @@ from functools import partial
 from msgspec import Struct, structs
 
 from bkctl.backup.findings import follow_replica_findings, record_base_damage
-from bkctl.backup.incremental.base_selection import (
-    find_unfinished,
-    with_reached,
-)
+from bkctl.backup.incremental.base_selection import find_unfinished, with_reached
 from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.publish.br_schemas import find_schemas, with_schemas
 from bkctl.backup.publish.cache_update import update_cache
 from bkctl.backup.publish.claim import claim_directory
 from bkctl.backup.publish.keyspaces import read_keyspaces, with_keyspaces
-from bkctl.backup.publish.report import (
-    describe_store_problems,
-    make_meta,
-    refusal_report,
-)
-from bkctl.backup.publish.resume import (
-    was_started_by_table,
-)
+from bkctl.backup.publish.report import describe_store_problems, make_meta, refusal_report
+from bkctl.backup.publish.resume import was_started_by_table
 from bkctl.backup.publish.run_summary import summarize_run
 from bkctl.backup.publish.throughput import PaceNotes
 from bkctl.backup.request import BackupRequest
@@ -150,7 +141,7 @@ def take_backup(
 
 def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> Report:
     attempts = Attempts(context)
-    while True:  # The only place where a backup starts again. The scan retries its own ranges.
+    while True:  # Starts again with new snapshots. The scan retries its own ranges.
         with (
             attempts.retrying(),
             attempts.open_stores(request, partial(_for_comparison, context=context)) as source,
@@ -353,7 +344,11 @@ def _scan_again_as_partial(failed: ScannedBackup, context: RunContext) -> Scanne
 def _with_confirmed_time(
     setup: BackupSetup, result: RunResult, notify: Callable[[str], None]
 ) -> BackupSetup:
-    """Add the newest timestamp in earlier backups to `setup`, if the recovery point needs it."""
+    """Return `setup` with evidence that the cluster's time has passed the end timestamp.
+
+    The recovery point needs that evidence. If neither a base backup nor the scanned commits give
+    it, the newest timestamp of any earlier backup is put in `base.reached`.
+    """
     if is_clock_behind(setup, result.newest_ts):
         notify(_CLOCK_IS_BEHIND)
     elif not (setup.base.name or is_complete_at_end_ts(setup, result.newest_ts)):

@@ -49,13 +49,7 @@ from bkctl.bench.results import (
     StepResult,
 )
 from bkctl.bench.scores import Scores
-from bkctl.bench.stores import (
-    END_TS,
-    INCREMENT_TS,
-    StoreKind,
-    make_store,
-    region_map_of,
-)
+from bkctl.bench.stores import END_TS, INCREMENT_TS, StoreKind, make_store, region_map_of
 from bkctl.errors import BkctlError, DamagedBackupError, StorageError, UsageError
 from bkctl.process import interrupts
 from bkctl.process.shortage import cores

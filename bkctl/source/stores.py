@@ -17,10 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError
-from bkctl.raft.salvaged_stores import (
-    SalvagedStores,
-    open_salvaged_stores,
-)
+from bkctl.raft.salvaged_stores import SalvagedStores, open_salvaged_stores
 from bkctl.source.dispatch.local_executor import check_store
 from bkctl.source.dispatch.lost_readers import LostReaders, ReaderLostError
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
@@ -185,7 +182,7 @@ class Attempts:
     ) -> contextlib.closing[StoreSource]:
         """Snapshot the stores for a `with` block, after comparing their replicas if requested.
 
-        They are compared only in the first attempt, with the request that `for_comparison` returns.
+        They are compared at most once, with the request that `for_comparison` returns.
         """
         wanted: SourceRequest = request
         if (request.compares_replicas or request.outvoted) and request.replicas is None:

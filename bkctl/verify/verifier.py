@@ -44,9 +44,7 @@ from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.storage.base import UnreadableFileError
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.verify.against.chain_plan import ComparedChain, read_chain
-from bkctl.verify.against.comparison_plan import (
-    Against,
-)
+from bkctl.verify.against.comparison_plan import Against
 from bkctl.verify.against.difference_counts import Differences
 from bkctl.verify.files.file import WRONG_HASH, Finding, group_files_by_range
 from bkctl.verify.files.log_backup import LogChecker

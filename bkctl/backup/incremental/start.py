@@ -62,9 +62,10 @@ def find_start(
     """
 
     def find(kept: str = "") -> BaseBackup:
+        """Choose the base; the backup named `kept` is eligible even if its chain is corrupt."""
         if not request.incremental:
             return _find_base_at_start_ts(request, scope, subject, storage, notify, kept)
-        empty = None
+        empty = None  # the digest of a RawKV range without keys
         if scope.has_plain_keys:
             empty = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
         return find_base(storage, subject, scope.end_ts, request.full_every, empty, kept)

@@ -47,10 +47,7 @@ class _Identified(Exception):
 
 
 def open_round(
-    request: BackupRequest,
-    storage: Storage,
-    wait: float,
-    is_cancelled: Callable[[], bool],
+    request: BackupRequest, storage: Storage, wait: float, is_cancelled: Callable[[], bool]
 ) -> Round:
     """Join the `--part` backup (round) that another store has just started, or start one.
 

@@ -39,10 +39,7 @@ from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
 from bkctl.process.events import Listener
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.regions.spans import (
-    span_of,
-    subtract_spans,
-)
+from bkctl.regions.spans import span_of, subtract_spans
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys

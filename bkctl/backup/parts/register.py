@@ -13,10 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.findings import warn_if_outvoted
-from bkctl.backup.incremental.start import (
-    build_backup_identity,
-    find_start,
-)
+from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection

@@ -419,8 +419,7 @@ class _Sealing:
             skipped=(*plan.skipped, *map(self._unchanged, gathered.unchanged)),
             gaps=tuple(
                 KeyRange(
-                    to_raw_key(gap.start_key, self._plain),
-                    to_raw_key(gap.end_key, self._plain),
+                    to_raw_key(gap.start_key, self._plain), to_raw_key(gap.end_key, self._plain)
                 )
                 for gap in plan.gaps
             ),

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from bkctl.backup.publish.report import (
-    capture_lineages,
-)
+from bkctl.backup.publish.report import capture_lineages
 from bkctl.backup.publish.resume import (
     BY_TABLE,
     build_resume_settings,

@@ -5,9 +5,7 @@ from __future__ import annotations
 from msgspec import structs
 
 from bkctl.backup.publish.cost import explain_cost
-from bkctl.backup.publish.report import (
-    make_report,
-)
+from bkctl.backup.publish.report import make_report
 from bkctl.backup.state import BackupSetup, Claimed
 from bkctl.keys import KeyRange
 from bkctl.regions.spans import count_completed, span_of

@@ -21,13 +21,7 @@ from bkctl.commands.doctor.command_line import (
     with_settings,
 )
 from bkctl.commands.framework.config_file import skip_unusable, value_origin
-from bkctl.commands.framework.declare import (
-    Jobs,
-    Progress,
-    ProgressMode,
-    notify,
-    required,
-)
+from bkctl.commands.framework.declare import Jobs, Progress, ProgressMode, notify, required
 from bkctl.commands.options.doctor import DoctorOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.store_choice import overridden_options, with_defaults

@@ -8,13 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Annotated
 
-from bkctl.codec.tso import (
-    MAX_TSO,
-    compose,
-    format_ts,
-    is_in_future,
-    parse_timestamp,
-)
+from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_in_future, parse_timestamp
 from bkctl.commands.framework.declare import FromClock, explain_point, option, parse_point, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError

@@ -9,10 +9,7 @@ import typer
 from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import value_origin
-from bkctl.commands.framework.declare import (
-    notify,
-    required,
-)
+from bkctl.commands.framework.declare import notify, required
 from bkctl.commands.options.store import check_comparable
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.topology import pd_of_topology, remote_workers
@@ -30,11 +27,7 @@ from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, ty
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.commands.runtime.signals import stop_on_signal
-from bkctl.errors import (
-    CancelledError,
-    CorruptionError,
-    KeyIsLockedError,
-)
+from bkctl.errors import CancelledError, CorruptionError, KeyIsLockedError
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.exports import export_document, print_export, without_names
 from bkctl.ui.terminal import log, redaction

@@ -36,10 +36,7 @@ from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.job_count import bounded_jobs
-from bkctl.errors import (
-    UsageError,
-    missing_library,
-)
+from bkctl.errors import UsageError, missing_library
 
 if TYPE_CHECKING:
     from bkctl.export.model.request import ExportRequest

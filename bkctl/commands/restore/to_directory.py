@@ -9,11 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec.structs import asdict
 
 from bkctl.codec.tso import format_ts
-from bkctl.commands.framework.declare import (
-    ProgressMode,
-    notify,
-    option,
-)
+from bkctl.commands.framework.declare import ProgressMode, notify, option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.restore.damage_report import (
     print_ranges,

@@ -10,12 +10,7 @@ from bkctl.errors import UsageError
 from bkctl.export.model import rows_by_id
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas
-from bkctl.export.model.tables import (
-    ExportedTables,
-    chosen_tables,
-    databases_of,
-    pairs_as_table,
-)
+from bkctl.export.model.tables import ExportedTables, chosen_tables, databases_of, pairs_as_table
 from bkctl.regions.spans import Span
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput

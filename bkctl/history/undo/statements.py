@@ -17,14 +17,7 @@ from bkctl.history.schemas import Definition
 from bkctl.history.undo.column_history import ColumnHistory
 from bkctl.history.undo.decide import Row
 from bkctl.history.undo.expressions import UNKNOWN_VALUE, Expressions, Literals
-from bkctl.history.undo.literals import (
-    INVALID_ENUM,
-    NULL,
-    UTC,
-    exact_value,
-    for_any_zone,
-    for_utc,
-)
+from bkctl.history.undo.literals import INVALID_ENUM, NULL, UTC, exact_value, for_any_zone, for_utc
 from bkctl.history.undo.row_ids import row_id_of, substitute
 from bkctl.history.undo.steps import LENIENT_MODE, Action, Step, Values
 from bkctl.tidb.schema.ddl import quoted, string_literal

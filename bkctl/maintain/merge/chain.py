@@ -27,9 +27,7 @@ from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoi
 from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta
-from bkctl.repository.catalog.chain_coverage import (
-    ChainCoverage,
-)
+from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup

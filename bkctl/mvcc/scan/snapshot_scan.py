@@ -84,7 +84,7 @@ class EntryScanner:
 
     @property
     def newest_ts(self) -> int:
-        """The highest commit timestamp read so far, even if it is too new for the backup."""
+        """The highest commit timestamp read so far, which can be too new for the backup."""
         return self.picker.newest_ts
 
     def check_locks(

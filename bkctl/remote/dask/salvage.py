@@ -12,12 +12,7 @@ from bkctl.raft.open_store import OpenStore
 from bkctl.raft.salvaged_stores import Inspection, LeftOut, SalvagedStores, UnelectableError
 from bkctl.raft.stores import Stores
 from bkctl.remote.dask.cluster_file import ClusterStore
-from bkctl.remote.dask.open_stores import (
-    Readers,
-    RemoteOpener,
-    RemoteStores,
-    StoreFailedError,
-)
+from bkctl.remote.dask.open_stores import Readers, RemoteOpener, RemoteStores, StoreFailedError
 from bkctl.remote.dask.remote import RemoteSource
 from bkctl.remote.dask.store import WorkerStore
 from bkctl.store.open_store import SourceOptions

@@ -20,12 +20,7 @@ from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.select_tables import ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
-from bkctl.tidb.schema.ddl import (
-    create_database,
-    create_statement,
-    default_statements,
-    quoted,
-)
+from bkctl.tidb.schema.ddl import create_database, create_statement, default_statements, quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.schema.sequences import restart_statements
 from bkctl.tidb.schema.table_info import Table, read_model

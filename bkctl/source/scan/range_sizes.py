@@ -7,9 +7,7 @@ from collections.abc import Callable, Iterable
 from msgspec.structs import replace
 
 from bkctl.regions.plan import BackupRange
-from bkctl.regions.spans import (
-    group_by_store,
-)
+from bkctl.regions.spans import group_by_store
 from bkctl.source.dispatch.coalesce_ranges import join
 from bkctl.source.dispatch.digest_ranges import cut_by_contents, cut_by_sums
 from bkctl.source.dispatch.split_ranges import Sizes, balance, subdivided

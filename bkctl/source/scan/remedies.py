@@ -36,7 +36,7 @@ def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Rem
     """
     reading, context = rescan.reading, rescan.context
     if reading.is_part:
-        return []  # Other replicas may be selected, so the entire per-store backup is repeated.
+        return []  # With --part, all stores repeat the round, which may select other replicas.
     remedies: list[Remedy] = []
     if renews:
         renewals = Renewals(context.notify, has_plain_keys=reading.scope.has_plain_keys)
@@ -88,8 +88,9 @@ class _Repair:
 class _LockWait:
     """Retries locked ranges as `--resolve-locks` and `--wait-locks` allow.
 
-    The first asks the cluster to resolve the locks, and the second waits for their transactions to
-    end. The time for waiting is shared by all ranges.
+    These are the locks that the workers could not decide from the snapshots. The first option asks
+    the cluster to resolve them, and the second waits for their transactions to end. The time for
+    waiting is shared by all ranges.
     """
 
     def __init__(self, rescan: Rescan) -> None:

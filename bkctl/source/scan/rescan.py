@@ -18,10 +18,7 @@ from bkctl.errors import LowSpaceError, UsageError
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.regions.check import EPOCH_NOT_MATCH, NOT_LEADER
 from bkctl.regions.plan import BackupRange
-from bkctl.regions.spans import (
-    group_by_store,
-    span_of,
-)
+from bkctl.regions.spans import group_by_store, span_of
 from bkctl.source.dispatch.digest_ranges import cut_by_sums
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.source.model.context import Reading, ReadPlan, RunContext

@@ -9,12 +9,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError
 from bkctl.regions.plan import BackupRange
-from bkctl.regions.spans import (
-    Span,
-    keys_span,
-    span_of,
-    subtract_spans,
-)
+from bkctl.regions.spans import Span, keys_span, span_of, subtract_spans
 from bkctl.source.dispatch.coalesce_ranges import members_of
 from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.needed_files import NeededFiles
@@ -29,11 +24,7 @@ from bkctl.source.scan.remedies import remedies_for
 from bkctl.source.scan.renewal import released_before
 from bkctl.source.scan.rescan import Rescan, minority_keys
 from bkctl.source.scan.retry import retry_failures
-from bkctl.source.scan.snapshots import (
-    build_task,
-    prepare_lock_resolution,
-    scan_once,
-)
+from bkctl.source.scan.snapshots import build_task, prepare_lock_resolution, scan_once
 from bkctl.source.worker.messages import ScanTask
 
 # The number of segments that the ranges share, which bounds the report's size.

@@ -26,12 +26,7 @@ from botocore.session import Session
 
 from bkctl.errors import UsageError
 from bkctl.storage.base import failure
-from bkctl.storage.cloud.options import (
-    ca_option,
-    check_options,
-    endpoint_option,
-    timeouts_option,
-)
+from bkctl.storage.cloud.options import ca_option, check_options, endpoint_option, timeouts_option
 from bkctl.storage.s3.checksums import encoded_md5
 from bkctl.storage.s3.failures import credentials_unavailable_error, reporting
 from bkctl.storage.spec import StorageSpec

@@ -21,12 +21,7 @@ from bkctl.codec.log import (
 )
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.sst.format.file_reader import Pread
-from bkctl.store.datadir.open_and_link import (
-    current,
-    manifest_name,
-    opened_manifest,
-    size_of,
-)
+from bkctl.store.datadir.open_and_link import current, manifest_name, opened_manifest, size_of
 from bkctl.store.format.manifest import VersionSet
 from bkctl.store.snapshot.open_file import OpenFile
 

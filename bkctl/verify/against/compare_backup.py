@@ -18,12 +18,7 @@ from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.store.db.database import Database
 from bkctl.verify.against.difference_counts import SHOWN_DIFFERENCES, Counts, KeyDifference
-from bkctl.verify.against.differences import (
-    NOT_IN_STORE,
-    Found,
-    is_same_record,
-    merge_records,
-)
+from bkctl.verify.against.differences import NOT_IN_STORE, Found, is_same_record, merge_records
 from bkctl.verify.against.feeds import (
     BackupDamagedError,
     BackupFeed,
