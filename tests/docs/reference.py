@@ -32,6 +32,7 @@ commands have are described once, under [Shared options](#shared-options). `make
 generates the page from the program's help; `--help-all` prints all options of one command.
 """
 _VARIABLES = "In a variable's name, dots and dashes become underscores: `BKCTL_CRYPTER_KEY_FILE`.\n"
+_INTERRUPTED = "- `129`, `130`, `143`: interrupted\n"
 _EVERY_COMMAND = "Options of every command"
 
 Options = dict[str, str]
@@ -110,8 +111,8 @@ def reference() -> str:
         _HEAD,
         *map(_prose, program.paragraphs[1:]),
         _VARIABLES,
-        _table("Command", ((f"[{name}](#bkctl-{name})", _text(COMMANDS[name])) for name in helps)),
-        "These are the exit codes. Each command's section says what they mean for that command.\n",
+        f"Commands: {', '.join(f'[{name}](#bkctl-{name})' for name in helps)}.\n",
+        "These are the exit codes. Each command's section says what those below 129 mean for it.\n",
         _exit_codes(program.exit_codes),
     ]
     for name, each in helps.items():
@@ -128,7 +129,7 @@ def reference() -> str:
             _option_tables(own),
             _link_shared_options(linked.values()),
             "Exit codes:\n",
-            _exit_codes(each.exit_codes),
+            _exit_codes(each.exit_codes).replace(_INTERRUPTED, ""),
         ]
     parts.append("## Shared options\n")
     for section, members in _group_by_section(shared).items():

@@ -1,6 +1,6 @@
 """Check a backup against the requirements of `br restore txn` and `br restore raw`.
 
-The checks read backupmeta as br does, using only protobuf. `docs/br.md` locates each rule in br's
+The checks read backupmeta as br does, using only protobuf. README.md locates each rule in br's
 source. Functions are named after br's.
 """
 

@@ -1,7 +1,7 @@
 """Check a backup against the requirements of `br restore full`, `db` and `table`.
 
 The checks read the backup as br does, using only protobuf and JSON. The rules come from TiDB's
-packages metautil, snap_client, restore/utils and checksum; `docs/br.md` locates each rule.
+packages metautil, snap_client, restore/utils and checksum; README.md locates each rule.
 """
 
 from __future__ import annotations
