@@ -181,6 +181,40 @@ def test_merge_keeps_the_schemas_after_a_transient_disk_error(site, monkeypatch)
     assert sorted(json.loads(each.table)["name"]["O"] for each in meta.schemas) == ["a", "b"]
 
 
+@pytest.mark.parametrize("name", ["tags.json", "report.json"])
+def test_copy_publishes_no_backup_without_its_pin_or_report(site, tmp_path, monkeypatch, name):
+    assert site.run("pin", "old").code == 0
+    pread, bad, target = os.pread, (site.repo / "old" / name).stat().st_ino, tmp_path / "copy"
+
+    def failing(fd, *args):
+        if os.fstat(fd).st_ino == bad and (target / "old").exists():
+            raise OSError(errno.EIO, "")
+        return pread(fd, *args)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pread", failing)
+        done = bkctl("copy", site.repo, target)
+    assert (done.code, name in done.stderr) == (1, True), done.stderr
+    assert not (target / "old/backupmeta").exists()
+    assert bkctl("copy", site.repo, target).code == 0
+    assert (target / "old" / name).read_bytes() == (site.repo / "old" / name).read_bytes()
+
+
+@pytest.mark.parametrize("command", [("prune", "--keep-last", 5), ("delete", "old")])
+def test_a_backup_whose_metadata_is_briefly_missing_is_no_leftover(site, monkeypatch, command):
+    assert site.run("pin", "old").code == 0
+    for path in site.repo.rglob("*"):
+        os.utime(path, (site.now - 10 * 86400,) * 2)
+    stat, missing = local.LocalStorage.stat, ["old/backupmeta"]
+
+    def misreporting(self, name):
+        return missing.remove(name) if name in missing else stat(self, name)
+
+    monkeypatch.setattr(local.LocalStorage, "stat", misreporting)
+    done = site.run(*command)
+    assert (done.code, missing, site.names()) == (1, [], {"old", "full", "incr"}), done.stderr
+
+
 def test_a_renamed_backup_keeps_its_finding(site):
     site.flip("incr")
     assert site.run("verify").code == 5

@@ -18,7 +18,7 @@ from typing import Any, TypeGuard
 
 from msgspec import Struct
 
-from bkctl.errors import CancelledError, UsageError
+from bkctl.errors import CancelledError, StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.folders import temp_file_failure
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -159,7 +159,9 @@ class BackupCopy:
             except NotFoundError:
                 self._target.delete(self._target_dir.object_name(name))
                 continue
-            self.copy_file(WantedFile(name), self._staging / name)
+            # The file was intact when the repository was listed, so this is no finding.
+            if what := self.copy_file(WantedFile(name), self._staging / name):
+                raise StorageError(f"{self._source_dir.where}: {name} {what}; run copy again")
 
     def _is_already_copied(self, file: WantedFile) -> bool:
         """Return whether the target already has the file with the right size and hash."""

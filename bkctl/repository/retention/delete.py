@@ -22,6 +22,7 @@ from bkctl.repository.retention.prune import (
     PruneDecision,
     PrunePlan,
     check_is_repository,
+    check_is_unfinished,
     classify_finished,
     classify_unfinished,
     is_store_backup_running,
@@ -159,6 +160,7 @@ def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> Pr
             "nothing was deleted"
         )
     if backup.state is BackupState.UNFINISHED:
+        check_is_unfinished(storage, backup, objects)
         kind = classify_unfinished(backup)[0]
         if is_store_backup_running(objects, now):
             raise RepositoryLockedError(

@@ -253,6 +253,7 @@ def _judge_unfinished(
     store_id: int | None,
 ) -> PruneDecision:
     objects = BackupDir(storage, backup.name).list_files()
+    check_is_unfinished(storage, backup, objects)
     kind, is_kept, why = classify_unfinished(backup)
     if kind is not DirectoryKind.OTHER and store_id is not None and not backup.is_of(store_id):
         is_kept, why = True, "backup of another store"
@@ -273,6 +274,22 @@ def _judge_unfinished(
     return PruneDecision(
         backup, kind, is_kept, (why,), len(objects), sum(info.size for info in objects)
     )
+
+
+def check_is_unfinished(
+    storage: Storage, backup: BackupSummary, objects: Iterable[ObjectInfo]
+) -> None:
+    """Raise StorageError if `objects`, the files of a backup that seemed unfinished, publish it.
+
+    A network file system or a gateway can briefly report that an existing file is missing. The
+    backup's pin and its base are then unknown, so no backup may be removed.
+    """
+    meta_name = BackupDir(storage, backup.name).object_name(META_NAME)
+    if any(info.name == meta_name for info in objects):
+        raise StorageError(
+            f"{storage.url}: {meta_name} was missing a moment ago, but now exists; nothing was "
+            "removed. Run the command again"
+        )
 
 
 def is_store_backup_running(objects: Iterable[ObjectInfo], now: float) -> bool:
