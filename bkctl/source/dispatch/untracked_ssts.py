@@ -44,7 +44,14 @@ def check_untracked_ssts(source: RaftSource) -> None:
     """
     options = source.options
     for path in source.unknown_files:
-        if (sample := _sample(path, source)) is None:
+        try:
+            sample = _sample(path, source)
+        except (AccessError, StorageError) as e:
+            # A running TiKV creates and deletes such files all the time, and has no older ones.
+            if not source.is_live:
+                _doubt_unreadable(e, source)
+            continue
+        if sample is None:
             continue
         # A rebuild has already compared the file's sequence numbers with the WAL.
         if sample.sequence > source.last_sequence and not options.rebuilds:
@@ -70,8 +77,20 @@ def _refusal(path: Path, what: str, source: RaftSource) -> CorruptionError:
     )
 
 
+def _doubt_unreadable(error: AccessError | StorageError, source: RaftSource) -> None:
+    """Refuse a store with an unlisted file that cannot be read, or salvage it as uncertain."""
+    if isinstance(error, AccessError):
+        raise error
+    why = f"{error}; {source.manifest.name} does not list this file, which may have rows"
+    if not source.options.salvages:
+        raise CorruptionError(f"{why}; run bkctl doctor")
+    source.damage.uncertain += (
+        UncertainKeys(why, each.start_key, each.end_key) for each in source.held_keys().ranges
+    )
+
+
 def _sample(path: Path, source: RaftSource) -> _Sample | None:
-    """Read evenly spaced blocks of an SST file; return None if the file cannot be read."""
+    """Read evenly spaced blocks of an SST file; return None if it is unfinished or corrupt."""
     # Imported late, because they load NumPy.
     from bkctl.sst.format.properties import EXTERNAL_VERSION
     from bkctl.sst.read.reader import SstReader
@@ -91,7 +110,7 @@ def _sample(path: Path, source: RaftSource) -> _Sample | None:
                 kinds = zip(keys, trailers, strict=True)
                 puts = [key for key, trailer in kinds if trailer & 0xFF not in _DELETIONS]
                 sampled.update(puts[:1], puts[-1:])
-    except (AccessError, CorruptionError, StorageError, IndexError):
+    except (CorruptionError, IndexError):
         return None
     is_ingested = EXTERNAL_VERSION in properties.user
     return _Sample(properties.column_family_name, sorted(sampled), sequence, is_ingested)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 import subprocess
 from collections.abc import Callable
@@ -11,10 +13,11 @@ import pytest
 from msgspec.structs import replace
 from rocksdict import Options, Rdict
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import AccessError, CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.source.dispatch.local_executor import check_store
+from bkctl.store.datadir.damage import DATA_END, DATA_START
 from bkctl.store.db.open_database import open_database
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
@@ -83,6 +86,35 @@ def test_the_keys_of_a_removed_file_that_is_gone_are_lost(tmp_path: Path, tool: 
         (lost,) = source.lost
     assert (lost.lower, lost.upper) == (file.smallest_key, file.largest_key + b"\0")
     assert "until a repair tool removed it" in lost.why
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.EACCES])
+def test_an_unlisted_file_that_cannot_be_read_is_no_leftover(tmp_path, monkeypatch, code):
+    db_dir, older, _ = store_with(tmp_path)
+    unlist.without_trace(db_dir, older)
+    real_open = os.open
+
+    def failing(path, *args, **options):
+        if str(path) == str(db_dir / older.name):
+            raise OSError(code, os.strerror(code))
+        return real_open(path, *args, **options)
+
+    monkeypatch.setattr(os, "open", failing)
+    with pytest.raises(CorruptionError if code == errno.EIO else AccessError, match=older.name):
+        examine(SourceOptions(tmp_path))
+    if code == errno.EIO:
+        assert examine(SourceOptions(tmp_path, salvages=True))[1] == [(DATA_START, DATA_END)]
+    else:
+        with pytest.raises(AccessError):
+            examine(SourceOptions(tmp_path, salvages=True))
+
+
+@pytest.mark.parametrize("size", [0, 10, 100, -1])
+def test_an_unfinished_unlisted_file_is_a_leftover(tmp_path, size):
+    db_dir, older, _ = store_with(tmp_path)
+    truth = examine(SourceOptions(tmp_path))
+    (db_dir / "000900.sst").write_bytes((db_dir / older.name).read_bytes()[:size])
+    assert examine(SourceOptions(tmp_path)) == truth
 
 
 def test_a_removed_file_loses_only_its_corrupt_block(tmp_path: Path) -> None:
