@@ -78,7 +78,7 @@ class _Opened:
             self._saver = Saver(
                 self._storage, task.name, writer_bucket(task.storage), task.staging_cipher
             )
-            self._task, self._base = task, BaseReader(self._storage, task)
+            self._task = task
         if store_index not in self._databases:
             # Ranges arrive sorted by store, so earlier snapshots are rarely needed again.
             while len(self._databases) >= _MAX_SNAPSHOTS:
@@ -92,7 +92,9 @@ class _Opened:
 
     def base(self) -> BaseReader:
         """Return the reader of the base backups; `get` must have been called for this backup."""
-        assert self._base is not None
+        assert self._storage is not None
+        assert self._task is not None
+        self._base = self._base or BaseReader(self._storage, self._task)
         return self._base
 
     def decider(self, task: ScanTask) -> LockDecider | None:
@@ -137,19 +139,23 @@ class _Opened:
             self._deciding[number] = open_database(snapshot.deciding_dir, snapshot.source)
         return self._deciding[number]
 
+    def close_readers(self) -> None:
+        """Close the stores and the base backups, which are opened again when they are needed."""
+        for databases in (self._deciding, self._databases):
+            while databases:
+                databases.popitem()[1].close()
+        base, self._base = self._base, None
+        if base is not None:
+            base.close()
+
     def close(self) -> None:
         if self._saver is not None:
             self._saver.close()
-        for database in (*self._deciding.values(), *self._databases.values()):
-            database.close()
-        self._deciding.clear()
+        self.close_readers()
         self.lock_counts.clear()
-        self._databases.clear()
-        if self._base is not None:
-            self._base.close()
         if self._storage is not None:
             self._storage.close()
-        self._task = self._storage = self._saver = self._base = self._routes = None
+        self._task = self._storage = self._saver = self._routes = None
 
 
 _opened = _Opened()
@@ -299,19 +305,23 @@ class JobRun:
         """
         number, _ = self._numbered[place]
         self._emit(RangeStarted(number))
-        started_at = time.monotonic()
+        started_at, is_unexpected = time.monotonic(), False
         try:
             scanned = self._write_range(place, started_at)
         except CancelledError:
             raise
         except (BkctlError, OSError, MemoryError) as e:
             self._emit(_failure(number, e))
+            is_unexpected = isinstance(e, OSError | MemoryError | ShortageError)
         else:
             self._since = self._since if self._scanned else started_at
             self._scanned.append(scanned)
             is_due = time.monotonic() - self._since >= _REPORT_SECONDS
             if is_due or len(self._scanned) >= _SHARED_RANGES:
                 self._save()
+        if is_unexpected:  # Such an error can interrupt any code, and leave a cache half filled.
+            self._ranges = Ranges(self.task, self._numbered, _opened.base)
+            _opened.close_readers()
         self.report_saved(wait=False)
 
     def _write_range(self, place: int, started_at: float) -> _Scanned:

@@ -267,9 +267,10 @@ class Tables:
         """
         if self._files is None:
             state = self.state()
-            self._files = {name: [] for name in state.families}
+            files: dict[str, list[LiveFile]] = {name: [] for name in state.families}
             for file in state.live_files:
-                self._files[file.family].append(file)
+                files[file.family].append(file)
+            self._files = files
         return self._files
 
     def runs(self, family: str, lower: bytes, upper: bytes) -> list[SortedRun]:

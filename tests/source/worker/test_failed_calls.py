@@ -11,6 +11,7 @@ from itertools import count, pairwise
 import pytest
 
 from bkctl.source.worker.main import JobRun
+from bkctl.source.worker.txn_range import Ranges
 from examples.tikv_store import TikvStore
 from tests.support.backup_schedule import at, chain_shows, store_shows
 from tests.support.console import bkctl
@@ -114,3 +115,22 @@ def test_a_backup_is_exact_after_any_failed_call(made, tmp_path, monkeypatch, ki
         assert chain_shows(repository, "new") == expected, fault.place
         checked = run("verify", "--level", "deep")
         assert checked.code == 0, (fault.place, checked.stderr)
+
+
+def test_a_worker_reopens_its_store_after_a_lack_of_memory(made, tmp_path, monkeypatch):
+    store, repository = made[0], tmp_path / "repository"
+    original, used = Ranges.backup, []
+
+    def failing(self, place, database, *args):
+        used.append(database)
+        if len(used) == 2:
+            raise MemoryError
+        return original(self, place, database, *args)
+
+    monkeypatch.setattr(Ranges, "backup", failing)
+    options = "--db", store, "--storage", repository, "--batch-size", 8
+    assert bkctl(*COMMANDS["full"], *options).code == 3
+    assert used[0] is used[1]
+    assert used[1] not in used[2:]
+    assert bkctl(*COMMANDS["full"], *options, "--resume").code == 0
+    assert chain_shows(repository) == store_shows(store)
