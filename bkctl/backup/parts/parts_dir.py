@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from bkctl.backup.parts.state import MAX_STATE_BYTES, PartState, read_digest, read_state
 from bkctl.codec.json_struct import Hex, decode, encode
-from bkctl.errors import CorruptionError, RepositoryLockedError
+from bkctl.errors import CorruptionError, RepositoryLockedError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.checkpoint import (
     FinishedRange,
@@ -34,7 +34,7 @@ from bkctl.repository.backup_dir.checkpoint import (
 )
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backupmeta.names import PARTS_DONE_FOLDER, PARTS_FOLDER
+from bkctl.repository.backupmeta.names import META_NAME, PARTS_DONE_FOLDER, PARTS_FOLDER
 from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
 from bkctl.storage.base import NotFoundError, Storage
@@ -205,14 +205,18 @@ class PartsFolder:
         self.storage.delete_all([name for name in present if name not in names])
 
     def keep(self, store_id: int, kept: Sequence[FinishedRange]) -> None:
-        """Delete all checkpoints and SST files of a store except those in `kept`."""
+        """Delete all checkpoints and SST files of a store except those in `kept`.
+
+        Raise UsageError if the backup is published, because its checkpoints are gone then.
+        """
         folder = records_of(store_id)
         wanted = {self._own(file.name) for record in kept for file in record.files}
         wanted |= keep_checkpoints(self.storage, self.name, kept, folder)
+        names = [info.name for info in self.backup_dir.list_files()]
+        if self._own(META_NAME) in names:
+            raise UsageError(f"{self.backup_dir.where} is already sealed; use a different --name")
         others = [
-            info.name
-            for info in self.backup_dir.list_files()
-            if info.name not in wanted and self._belongs_to_store(store_id, info.name)
+            name for name in names if name not in wanted and self._belongs_to_store(store_id, name)
         ]
         self.storage.delete_all(others)
         self.storage.discard_staging(self._own(folder))

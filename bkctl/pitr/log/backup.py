@@ -67,6 +67,9 @@ class LogBackup:
         index = PartIndex(backup_dir, names, compactions)
         if read_truncation(backup_dir) > start_ts:
             raise StorageError(f"{self.where}: br log truncate has just run; repeat the command")
+        # A directory that is no longer mounted would look like a log without commits.
+        if storage.stat(backup_dir.object_name(META_NAME)) is None:
+            raise StorageError(f"{self.where}: the log backup has vanished; check its storage")
         return index
 
     @cached_property

@@ -70,7 +70,9 @@ def read_migrations(storage: Storage, backup_dir: BackupDir) -> Migrations:
     """
     base = storage.stat(backup_dir.object_name(BASE))
     listed = list_log_files(storage, backup_dir, MIGRATIONS_FOLDER)
-    names = [name for name in listed if name == BASE or name.endswith(".mgrt")]
+    names = [name for name in listed if name.endswith(".mgrt")]
+    if base is not None or BASE in listed:
+        names.append(BASE)
     found = list(map_concurrently(lambda name: _read(backup_dir, name), names))
     return Migrations(
         base,

@@ -318,3 +318,11 @@ def test_sealed_report_lists_the_per_store_backups(taken: Fleet) -> None:
     assert stored["parts"] == done.document["parts"]
     shown = bkctl("show", taken.name, "--storage", taken.storage, "--json")
     assert shown.document["report"]["parts"] == stored["parts"]
+
+
+def test_a_late_run_keeps_the_files_of_a_sealed_backup(taken, monkeypatch):
+    assert taken.seal().code == 0
+    files = sorted(taken.folder.glob("*.sst"))
+    monkeypatch.setattr("bkctl.backup.parts.register._refuse_sealed", lambda folder: None)
+    done = taken.part(0)
+    assert (done.code, sorted(taken.folder.glob("*.sst"))) == (2, files), done.stderr

@@ -11,6 +11,7 @@ import pytest
 from bkctl.codec.proto.log_backup_pb2 import Migration
 from bkctl.errors import DamagedBackupError, StorageError
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.log import backup as log_backup
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.storage.local import LocalStorage
@@ -233,3 +234,25 @@ def test_the_empty_directories_of_a_truncated_restore_are_no_damage(tmp_path):
     (files / "1.sst").write_bytes(b"rows")
     with pytest.raises(DamagedBackupError, match="extbackupmeta is missing"):
         read(tmp_path)
+
+
+def test_base_is_read_even_if_the_listing_lacks_it(tmp_path, monkeypatch):
+    commits = busy_log(tmp_path)
+    compact(tmp_path, START, END)
+    migrate(tmp_path)
+    monkeypatch.setattr("bkctl.pitr.log.migrations.list_log_files", lambda *args: {})
+    assert read(tmp_path) == commits
+
+
+def test_a_log_that_vanishes_after_it_was_opened_is_not_empty(tmp_path, monkeypatch):
+    busy_log(tmp_path / "log")
+    list_metadata = log_backup.list_metadata
+
+    def unmounted(*args):
+        (tmp_path / "log").rename(tmp_path / "away")
+        (tmp_path / "log").mkdir()
+        return list_metadata(*args)
+
+    monkeypatch.setattr(log_backup, "list_metadata", unmounted)
+    with pytest.raises(StorageError):
+        read(tmp_path / "log")
