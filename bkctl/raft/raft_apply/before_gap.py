@@ -9,6 +9,7 @@ from bkctl.raft.raft_apply.stored_replicas import APPLY_START, RAFT
 from bkctl.store.datadir.snapshot_files import SnapshotFiles
 from bkctl.store.db.encrypted_database import EncryptedDatabase
 from bkctl.store.format.wal_batch import apply_batch
+from bkctl.store.format.wal_files import matching_files
 from bkctl.store.format.wal_reader import read_batches
 from bkctl.store.format.wal_salvage import GapStart
 from bkctl.store.scan.table_cache import Tables
@@ -42,7 +43,7 @@ def records_before(db_dir: Path, source: Path, gap: GapStart) -> dict[bytes, byt
                 records.update(found)
     finally:
         database.close()
-    for number, path in sorted((int(path.stem), path) for path in db_dir.glob("*.log")):
+    for number, path in sorted((int(path.stem), path) for path in matching_files(db_dir, "*.log")):
         if first_log <= number <= gap.log:
             batches = read_batches(path, number, lambda copy: files.open(copy.name))
             for position, batch in enumerate(batches):

@@ -26,6 +26,7 @@ from bkctl.errors import CorruptionError
 from bkctl.process.folders import temp_file_errors
 from bkctl.store.datadir.snapshot_files import OWN, SnapshotFiles, is_encrypted_snapshot
 from bkctl.store.db.database import Database
+from bkctl.store.format.wal_files import matching_files
 from bkctl.store.format.wal_reader import read_batches
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.wal_replay import FLUSH_BUFFER, flush_logs_in_process
@@ -43,7 +44,7 @@ def replay_wal(view: StoreSnapshot, keep_from: Mapping[int, int]) -> Database:
 
     `keep_from` maps a Region ID to the first Raft index that is needed.
     """
-    logs = sorted(view.db_dir.glob("*.log"), key=lambda log: int(log.stem))
+    logs = sorted(matching_files(view.db_dir, "*.log"), key=lambda log: int(log.stem))
     if view.is_live:
         for log in logs:
             if any(_compactions(batch, keep_from) for batch in _batches(view, log)):

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
 
+_ATTEMPTS = 3
 _NAME = b"tikv_gc_safe_point"
 _TIME = re.compile(r"(\d{8}-\d\d:\d\d:\d\d)(?:\.(\d{1,3})\d*)? ([+-]\d{4})")
 _TIME_BYTES = re.compile(_TIME.pattern.encode())
@@ -65,13 +66,15 @@ def stored_safe_point(stores: Stores) -> int | None:
     if not _may_have_safe_point(stores):
         return None
     table = None
-    # The backup itself reports corruption; unreadable keys are skipped here.
     with contextlib.suppress(CorruptionError):
         table = _find_table(SchemaReader(partial(latest_pairs, stores.sources)))
     safe_points: list[int | None] = []
     for source in stores.sources:
-        with contextlib.suppress(CorruptionError, SourceError):
-            safe_points += _search(source) if table is None else [_read(source, table)]
+        # The scan reports an error that persists, but would not notice a transient one.
+        for _ in range(_ATTEMPTS):
+            with contextlib.suppress(CorruptionError, SourceError):
+                safe_points += _search(source) if table is None else [_read(source, table)]
+                break
     return max((point for point in safe_points if point is not None), default=None)
 
 

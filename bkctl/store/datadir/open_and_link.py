@@ -18,6 +18,7 @@ from bkctl.errors import CorruptionError, OpenFileLimitError, SourceError
 from bkctl.process.files.small import open_regular, read_small
 from bkctl.process.host_errors import read_failure
 from bkctl.process.open_files import count_open_files, raise_soft_limit
+from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
 from bkctl.store.format.manifest import MAX_BYTES
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
 _MAX_CURRENT = 4096
 _PIECE = 1 << 20
+_UNTESTED_LOCK = {errno.EIO, errno.ESTALE, *DENIED_ERRNOS, *SHORTAGE_ERRNOS}
 _SPARE_DESCRIPTORS = 256
 
 
@@ -137,15 +139,18 @@ def is_open(db_dir: Path) -> bool:
 
 
 def lock_holder(db_dir: Path) -> int | None:
-    """Return the PID that holds RocksDB's LOCK file, 0 if it is not visible here, or None."""
+    """Return the PID that holds RocksDB's LOCK file, 0 if it is not visible here, or None.
+
+    A file that cannot be tested counts as locked, unless its file system has no locks.
+    """
     try:
         with os.fdopen(open_regular(db_dir / "LOCK"), "rb") as lock:
             if sys.platform != "linux":  # Other systems have another layout of the query.
                 return 0 if _may_be_locked(lock.fileno()) else None
             query = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
             answer = fcntl.fcntl(lock, fcntl.F_GETLK, query)
-    except OSError:
-        return None
+    except OSError as e:
+        return 0 if e.errno in _UNTESTED_LOCK else None
     kind, *_, pid = struct.unpack("hhqqi4x", answer)
     return None if kind == fcntl.F_UNLCK else max(0, int(pid))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import os
 import re
 from collections.abc import Iterable
@@ -111,7 +112,13 @@ class HeldLogs:
 
 def is_in_place(log: OpenLog) -> bool:
     """Return whether an open WAL file has been neither deleted nor renamed for reuse."""
-    return os.path.exists(log.path)
+    try:
+        log.path.stat()
+    except FileNotFoundError:
+        return False
+    except OSError as e:
+        raise read_failure(f"{log.path}:", e) from None
+    return True
 
 
 def choose_wal_dir(db_dir: Path, configured: Path, min_number: int) -> Path:
@@ -155,3 +162,8 @@ def file_numbers(folder: Path, extension: str) -> list[int]:
     """Return the numbers of the files in `folder` with an extension; raise OSError on failure."""
     matches = map(re.compile(rf"([0-9]+)\.{extension}").fullmatch, os.listdir(folder))
     return [int(match[1]) for match in matches if match]
+
+
+def matching_files(folder: Path, pattern: str) -> list[Path]:
+    """Return the paths in `folder` that match a pattern. Unlike `Path.glob`, raise any OSError."""
+    return [folder / name for name in fnmatch.filter(os.listdir(folder), pattern)]

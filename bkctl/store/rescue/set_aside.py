@@ -19,7 +19,7 @@ from msgspec import Struct, field
 
 from bkctl.codec.log import BLOCK_SIZE, BrokenLogError, read_blocks
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import SourceError
+from bkctl.errors import CorruptionError, SourceError, StorageError
 from bkctl.sst.check.unindexed import FORMAT_VERSION, Checksums, leading_blocks, plain_block
 from bkctl.sst.format.blocks import data_entries
 from bkctl.sst.format.compression import Decompressor
@@ -110,9 +110,11 @@ class LostFolder:
         for number, path in numbered(self._folder, r"(\d+)\.log").items():
             self._check_cancelled()
             try:
-                with contextlib.suppress(*UNREADABLE), self._opened(path) as file:
+                with contextlib.suppress(CorruptionError), self._opened(path) as file:
                     for _ in located_batches(file, number):
                         pass
+            except StorageError:
+                yield SetAside(path, "records that cannot be read")
             except BrokenLogError as e:
                 # A crash leaves a broken record only in the last block.
                 if not e.is_cut and e.offset // BLOCK_SIZE < (size_of(path) - 1) // BLOCK_SIZE:

@@ -34,7 +34,7 @@ from bkctl.store.datadir.open_and_link import allow_descriptors, reading
 from bkctl.store.format.manifest import LiveFile, ManifestState
 from bkctl.store.format.removals import RemovalTracker
 from bkctl.store.format.version_edit import NEXT_FILE, decode_edit
-from bkctl.store.format.wal_files import HeldLogs, OpenLog, file_numbers
+from bkctl.store.format.wal_files import HeldLogs, OpenLog, file_numbers, matching_files
 from bkctl.store.snapshot.held_files import HeldFiles
 from bkctl.store.snapshot.named_manifest import FollowedManifest, NamedManifest
 from bkctl.store.snapshot.removed_files import find_removals, refusal
@@ -249,7 +249,7 @@ class Capture:
         RocksDB writes an OPTIONS file after the MANIFEST with which it opens a store.
         """
         with reading(self._layout.db_dir):
-            names = [path.name for path in self._layout.db_dir.glob("OPTIONS-*")]
+            names = [path.name for path in matching_files(self._layout.db_dir, "OPTIONS-*")]
         numbers = [int(digits) for name in names if (digits := name.partition("-")[2]).isdecimal()]
         return max(numbers, default=first) < first - 1
 

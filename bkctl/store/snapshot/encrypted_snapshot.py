@@ -34,7 +34,7 @@ from bkctl.store.datadir.snapshot_files import KEYS, OWN, take_added
 from bkctl.store.encryption.decrypted import FileKey
 from bkctl.store.encryption.snapshot_keys import encode_keys
 from bkctl.store.format.manifest import LiveFile
-from bkctl.store.format.wal_files import OpenLog
+from bkctl.store.format.wal_files import OpenLog, matching_files
 from bkctl.store.format.wal_reader import read_batches
 from bkctl.store.snapshot.encrypted_writer import EncryptedWriter, log_pieces, write_encrypted
 from bkctl.store.snapshot.named_manifest import missing_entry_error
@@ -100,7 +100,7 @@ class EncryptedSnapshot(StoreSnapshot):
         self._read_state()
 
     def _flush(self) -> None:
-        logs = {int(path.stem): path for path in sorted(self.db_dir.glob("*.log"))}
+        logs = {int(path.stem): path for path in sorted(matching_files(self.db_dir, "*.log"))}
         batches = ((number, self._batches(path, number)) for number, path in logs.items())
         keys, cipher = self._keys, self._own_cipher
         writer = EncryptedWriter(self.db_dir, keys, cipher, self.state, self.manifest)

@@ -29,6 +29,7 @@ from bkctl.store.datadir.snapshot_files import open_plain, own_manifest
 from bkctl.store.encryption.decrypted import FileKey
 from bkctl.store.format.manifest import LiveFile, ManifestState, read_manifest
 from bkctl.store.format.manifest_writer import empty_manifest, with_files
+from bkctl.store.format.wal_files import matching_files
 
 # Space reserved for RocksDB's own files.
 _REPLAY_SPARE = 16 << 20
@@ -95,7 +96,7 @@ class EncryptedWriter:
     ) -> None:
         self._db_dir, self._keys, self._cipher = db_dir, keys, cipher
         self._manifest, self.state = manifest, state
-        logs = (int(path.stem) for path in db_dir.glob("*.log"))
+        logs = (int(path.stem) for path in matching_files(db_dir, "*.log"))
         self._numbers = count(max([state.next_file, *logs]) + 1)
 
     def replay(

@@ -19,7 +19,7 @@ from bkctl.store.datadir.open_and_link import reading
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.removals import RemovalTracker, RemovedSst
 from bkctl.store.format.version_edit import NEXT_FILE
-from bkctl.store.format.wal_files import file_numbers
+from bkctl.store.format.wal_files import file_numbers, matching_files
 from bkctl.store.snapshot.named_manifest import NamedManifest
 
 _REMOVED = "a repair tool has removed this file from the MANIFEST"
@@ -51,7 +51,7 @@ def _all_removals(
     if not found or not found[0].starts_manifest:
         return found
     with reading(layout.db_dir):
-        names = [path.name for path in layout.db_dir.glob("MANIFEST-*[0-9]")]
+        names = [path.name for path in matching_files(layout.db_dir, "MANIFEST-*[0-9]")]
         is_on_disk = found[0].file.number in file_numbers(layout.db_dir, "sst")
     older = sorted((name for name in names if _order(name) < _order(manifest.name)), key=_order)
     if not (older or is_on_disk):

@@ -55,7 +55,7 @@ from bkctl.store.format.manifest_writer import (
     without_history,
 )
 from bkctl.store.format.version_state import FAMILY, Lineage
-from bkctl.store.format.wal_files import OpenLog
+from bkctl.store.format.wal_files import OpenLog, matching_files
 from bkctl.store.snapshot.capture import Capture
 from bkctl.store.snapshot.held_files import HeldFiles
 from bkctl.store.snapshot.open_file import OpenFile
@@ -168,7 +168,7 @@ class StoreSnapshot:
             self.edits, self.lineage = self.state.edits, self._lineage()
             self.ingest_history = IngestHistory.of(self.state, self.lineage)
             self.add_file(FILE_NAME, [msgpack.encode(self.ingest_history)])
-            self.has_wal = any(self.db_dir.glob("*.log"))
+            self.has_wal = any(matching_files(self.db_dir, "*.log"))
         except BaseException:
             self.close()
             raise

@@ -21,7 +21,7 @@ from bkctl.store.datadir.read_policy import PolicyReader
 from bkctl.store.format.manifest import ManifestState
 from bkctl.store.format.version_state import FAMILY
 from bkctl.store.format.wal_checks import check_logs, without_advice
-from bkctl.store.format.wal_files import OpenLog, is_in_place
+from bkctl.store.format.wal_files import OpenLog, is_in_place, matching_files
 from bkctl.store.format.wal_reader import (
     WalProgress,
     WalSummary,
@@ -189,7 +189,7 @@ class WalCopies:
         """
         has_writes = any(end is not None for end in ends.values())
         with temp_file_errors(self._db_dir):
-            for path in self._db_dir.glob("*.log"):
+            for path in matching_files(self._db_dir, "*.log"):
                 if not (has_writes and int(path.stem) in ends):
                     path.unlink()
         return max(((end or 0) - 1 for end in ends.values()), default=0)

@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.tso import parse_timestamp
+from bkctl.errors import CorruptionError
 from bkctl.raft.stores import Stores
+from bkctl.source.plan import tidb_safe_point
 from bkctl.source.plan.tidb_safe_point import parse_time, stored_safe_point
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
@@ -44,6 +46,22 @@ def test_latest_safe_point_of_several_stores_is_used(tmp_path: Path) -> None:
         for source in sources:
             source.close()
     assert told == parse_timestamp("2026-01-06T00:00:00Z")
+
+
+def test_a_transient_read_error_does_not_hide_the_safe_point(tmp_path, monkeypatch):
+    with TikvStore(tmp_path / "store") as store:
+        point = {1: b"tikv_gc_safe_point", 2: b"20260106-00:00:00.000 +0000", 3: None}
+        MadeTidb(store, START_TS).put(row_key(20, number(9)), row_v1(point))
+    read, errors = tidb_safe_point._read, [CorruptionError("Input/output error")]
+
+    def failing(*args):
+        if errors:
+            raise errors.pop()
+        return read(*args)
+
+    monkeypatch.setattr(tidb_safe_point, "_read", failing)
+    with Stores([Source(SourceOptions(tmp_path / "store"))], None, allow_minority=False) as stores:
+        assert (stored_safe_point(stores), errors) == (parse_timestamp("2026-01-06T00:00:00Z"), [])
 
 
 def test_safe_point_is_found_without_the_meta_keys_in_its_store(tmp_path: Path) -> None:
