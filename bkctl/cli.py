@@ -42,6 +42,7 @@ from bkctl.commands.runtime.remedies import PARAMS, with_remedy
 from bkctl.errors import BkctlError
 from bkctl.process import interrupts, phases
 from bkctl.process.files.access import private_files
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.shortage import SHORTAGE_ERRNOS, describe_failure, shortage_from_error
 from bkctl.process.surroundings import working_directory
 from bkctl.ui.terminal import log, quiet, redaction
@@ -430,7 +431,7 @@ def _flush_or_discard_stdout() -> None:
         with contextlib.suppress(OSError):
             null = os.open(os.devnull, os.O_WRONLY)
             os.dup2(null, sys.stdout.fileno())
-            os.close(null)
+            close_descriptor(null)
 
 
 @contextlib.contextmanager

@@ -10,7 +10,6 @@ import contextlib
 import json
 import os
 import platform
-import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -52,6 +51,7 @@ from bkctl.bench.scores import Scores
 from bkctl.bench.stores import END_TS, INCREMENT_TS, StoreKind, make_store, region_map_of
 from bkctl.errors import BkctlError, DamagedBackupError, StorageError, UsageError
 from bkctl.process import interrupts
+from bkctl.process.files.trees import OwnedFolder
 from bkctl.process.shortage import cores
 from bkctl.store.datadir.layout import is_encrypted, is_in_use, locate
 
@@ -158,8 +158,9 @@ def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
 class _Bench:
     """The state of a running benchmark."""
 
-    def __init__(self, request: BenchRequest, watcher: Watcher, folder: Path) -> None:
-        self._request, self._watcher, self._folder = request, watcher, folder
+    def __init__(self, request: BenchRequest, watcher: Watcher, folder: OwnedFolder) -> None:
+        self._request, self._watcher, self._folder = request, watcher, folder.path
+        self._owned = folder
         peers = find_peers(request.measurements) if request.kinds or request.own else {}
         self._peers = {name: path for name, path in peers.items() if path}
         self.notes = [f"{name} is not on this machine" for name in peers if name not in self._peers]
@@ -180,7 +181,7 @@ class _Bench:
         )
         self._measure(self._subject(own), kind.total_rows(rows))
         if not self._request.keep:
-            shutil.rmtree(path)
+            self._owned.remove_entries(path.name)
 
     def measure_production(self, production: Production, started_at: str) -> ProductionFindings:
         """Benchmark the production-shaped store, after generating it if necessary."""
@@ -194,7 +195,7 @@ class _Bench:
             with self._run_folder() as folder:
                 runs[commands.index(step)].append(step.run(folder))
         if production.kept is None and not request.keep:
-            shutil.rmtree(path)
+            self._owned.remove_entries(path.name)
         results = []
         for step, outcomes in zip(commands, runs, strict=True):
             measured, temporary = zip(*outcomes, strict=True)
@@ -277,7 +278,7 @@ class _Bench:
                 self._run_command(step, subject, scores)
             else:
                 self._run_backup(step, subject, scores)
-        shutil.rmtree(self._folder / _BACKUP, ignore_errors=True)
+        self._owned.remove_entries(_BACKUP)
         sizes = [file.stat().st_size for file in subject.files.glob("*.sst")]
         self.stores.append(BenchmarkStore(name, rows, len(sizes), sum(sizes)))
         self.results += scores.results()
@@ -340,7 +341,7 @@ class _Bench:
         try:
             yield folder
         finally:
-            shutil.rmtree(folder)
+            self._owned.remove_entries(_RUN)
 
     def _leave_out(
         self, name: str, error: BkctlError, subject: BenchmarkInput, scores: Scores
@@ -398,7 +399,7 @@ class _Bench:
 
 
 @contextlib.contextmanager
-def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[Path]:
+def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[OwnedFolder]:
     """Create the benchmark's temporary directory, and remove it on exit.
 
     If `request.keep` is set, generated stores are kept. Termination signals are ignored during the
@@ -406,21 +407,21 @@ def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[Path]:
     """
     try:
         path = Path(tempfile.mkdtemp(prefix=_FOLDER, dir=request.work_dir)).absolute()
+        owned = OwnedFolder(path)
     except OSError as e:
         raise StorageError(
             f"{request.work_dir or tempfile.gettempdir()}: the work directory cannot be written "
             f"({e.strerror}). Set TMPDIR or --work-dir to a writable directory with free space"
         ) from None
     try:
-        yield path
+        yield owned
     finally:
-        with interrupts.handled_by(lambda signum, frame: None):
+        with owned, interrupts.handled_by(lambda signum, frame: None), contextlib.suppress(OSError):
             if request.keep and (request.kinds or (path / "production").exists()):
-                for name in (_RUN, _BACKUP):
-                    shutil.rmtree(path / name, ignore_errors=True)
                 watcher.show_notice(f"the stores are kept in {path}; their --end-ts is {END_TS}")
+                owned.remove_entries(_RUN, _BACKUP)
             else:
-                shutil.rmtree(path, ignore_errors=True)
+                owned.remove()
 
 
 def _machine() -> dict[str, str | int]:

@@ -26,7 +26,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from bkctl.errors import BkctlError, ShortageError, StorageError, TempSpaceError, UsageError
-from bkctl.process.files.trees import OPEN_FOLDER, empty_folder, opened_folder, remove_tree
+from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.trees import OwnedFolder, not_owned, opened_folder
 from bkctl.process.host_errors import read_failure
 from bkctl.process.shortage import (
     DENIED_ERRNOS,
@@ -111,13 +112,8 @@ class PrivateFolder:
         with making(base):
             left = _reuse_leftover(base, prefix, kept) if kept else None
             remove_leftovers(base, prefix)
-            if left is not None:
-                self.path, self._folder, self._owner = left
-                return
-            unnamed = Path(tempfile.mkdtemp(prefix=f".{prefix}", dir=base))
-            self._folder = os.open(unnamed, OPEN_FOLDER)
-            self._owner = _lock_owner_file(self._folder)
-            self.path = unnamed.rename(base / unnamed.name.removeprefix("."))
+            self._folder, self._owner = left or _create(base, prefix)
+            self.path = self._folder.path
 
     def __enter__(self) -> Path:
         return self.path
@@ -127,10 +123,9 @@ class PrivateFolder:
 
     def close(self) -> None:
         """Remove the directory; calling this again has no effect."""
-        if self._folder < 0:
+        if self._owner < 0:
             return
-        with contextlib.suppress(OSError), _opened_base(self.path.parent) as base:
-            _remove(base, self.path.name, self._folder)
+        _remove(self._folder)
         self._release()
 
     def leave(self) -> None:
@@ -139,7 +134,7 @@ class PrivateFolder:
         `kept` is the constructor's argument. If that subdirectory has no files, the whole temporary
         directory is removed.
         """
-        if self._folder < 0:
+        if self._owner < 0:
             return
         is_kept = True
         with contextlib.suppress(OSError):
@@ -150,9 +145,9 @@ class PrivateFolder:
             self.close()
 
     def _release(self) -> None:
-        os.close(self._folder)
-        os.close(self._owner)
-        self._folder = self._owner = -1
+        owner, self._owner = self._owner, -1
+        self._folder.close()
+        close_descriptor(owner)
 
 
 def refuse_work_dir_in(root: str, base: Path | None) -> None:
@@ -176,45 +171,38 @@ def remove_leftovers(base: Path, prefix: str) -> None:
     Directories that are still in use are kept.
     """
     ours = re.compile(rf"(\.?){re.escape(prefix)}{_RANDOM}")
-    with contextlib.suppress(OSError), _opened_base(base) as parent:
-        for name in os.listdir(parent):
+    with contextlib.suppress(OSError):
+        for name in os.listdir(base):
             if match := ours.fullmatch(name):
                 with contextlib.suppress(OSError):
-                    _remove_leftover(parent, name, is_unnamed=bool(match[1]))
+                    _remove_leftover(base / name, is_unnamed=bool(match[1]))
 
 
-def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int] | None:
+def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[OwnedFolder, int] | None:
     """Find and take over a temporary directory that an earlier bkctl run left in `base`.
 
     Its name must start with `prefix`, and its subdirectory `kept` must contain files. It is
     renamed, so that a leftover subprocess of the earlier run cannot write to it.
 
-    Return (new path, directory descriptor, lock file descriptor), or None if none was found.
+    Return the directory and the descriptor of its lock file, or None if none was found.
     """
     ours = re.compile(rf"{re.escape(prefix)}{_RANDOM}")
     names: list[str] = []
     with contextlib.suppress(OSError):
         names = sorted(filter(ours.fullmatch, os.listdir(base)))
     for name in names:
-        folder = owner = -1
-        try:
-            folder = os.open(base / name, OPEN_FOLDER)
-            owner = os.open(OWNER, _OPEN_OWNER, dir_fd=folder)
-            if os.fstat(folder).st_uid == os.geteuid() and stat.S_ISREG(os.fstat(owner).st_mode):
-                fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                path = base / f"{prefix}{os.urandom(4).hex()}"
-                os.rename(base / name, path)
-                if _clear_except(folder, kept):
-                    return path, folder, owner
-        except OSError:
-            pass  # in use by a running process, or not created by bkctl
-        for descriptor in (folder, owner):
-            if descriptor >= 0:
-                os.close(descriptor)
+        # An error means that it is in use by a running process, or was not created by bkctl.
+        with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
+            folder = opened.enter_context(OwnedFolder(base / name))
+            owner = _take_over(folder, opened)
+            folder.rename(f"{prefix}{os.urandom(4).hex()}")
+            if _clear_except(folder, kept):
+                opened.pop_all()
+                return folder, owner
     return None
 
 
-def _clear_except(folder: int, kept: str) -> bool:
+def _clear_except(folder: OwnedFolder, kept: str) -> bool:
     """Empty the open directory `folder`, except for its lock file and the subdirectory `kept`.
 
     Return True if it was emptied.
@@ -222,79 +210,74 @@ def _clear_except(folder: int, kept: str) -> bool:
     If that subdirectory is empty or missing, delete nothing and return False.
     """
     try:
-        with opened_folder(kept, folder) as inner:
+        with opened_folder(kept, folder.descriptor) as inner:
             if not os.listdir(inner):
                 return False
     except OSError:
         return False
-    for name in os.listdir(folder):
-        if name not in (OWNER, kept):
-            remove_tree(folder, name)
+    folder.empty(OWNER, kept)
     return True
 
 
-def _remove_leftover(parent: int, name: str, *, is_unnamed: bool) -> None:
-    with opened_folder(name, parent) as folder:
-        status = os.fstat(folder)
-        if status.st_uid != os.geteuid():
+def _remove_leftover(path: Path, *, is_unnamed: bool) -> None:
+    with OwnedFolder(path) as folder, contextlib.ExitStack() as opened:
+        if is_unnamed and folder.status.st_mtime >= time.time() - _HOUR:
             return
-        if not is_unnamed:
-            _remove_unowned(parent, name, folder)
-        elif status.st_mtime < time.time() - _HOUR:
-            _remove(parent, name, folder)
+        try:
+            _take_over(folder, opened)
+        except FileNotFoundError:
+            # This succeeds only if it is empty: its creation or its removal was interrupted.
+            os.rmdir(path)
+        else:
+            _remove(folder)
 
 
-def _remove_unowned(parent: int, name: str, folder: int) -> None:
-    try:
-        owner = os.open(OWNER, _OPEN_OWNER, dir_fd=folder)
-    except FileNotFoundError:
-        # succeeds only if empty: the removal was interrupted at its last step
-        os.rmdir(name, dir_fd=parent)
-        return
-    try:
-        if stat.S_ISREG(os.fstat(owner).st_mode):
-            fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            _remove(parent, name, folder)
-    finally:
-        os.close(owner)
-
-
-def _remove(parent: int, name: str, folder: int) -> None:
-    """Remove the open temporary directory `name` and its contents, ignoring errors.
+def _remove(folder: OwnedFolder) -> None:
+    """Remove a temporary directory and its contents, ignoring errors.
 
     The lock file `owner` is removed last, so that a later run can finish an interrupted removal.
     """
     with contextlib.suppress(OSError):
-        empty_folder(folder, kept=OWNER)
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(OWNER, dir_fd=folder)
-        os.rmdir(name, dir_fd=parent)
+        folder.empty(OWNER)
+        folder.remove()
 
 
-def _lock_owner_file(folder: int) -> int:
-    """Create and lock the file `owner`, which marks a temporary directory as in use.
+def _create(base: Path, prefix: str) -> tuple[OwnedFolder, int]:
+    """Create a temporary directory, and return it with the descriptor of its lock file."""
+    with contextlib.ExitStack() as opened:
+        unnamed = base / Path(tempfile.mkdtemp(prefix=f".{prefix}", dir=base)).name
+        folder = opened.enter_context(OwnedFolder(unnamed))
+        opened.callback(_remove, folder)
+        owner = _lock_owner_file(folder, opened, os.O_CREAT)
+        folder.rename(unnamed.name.removeprefix("."))
+        opened.pop_all()
+    return folder, owner
 
-    Other bkctl processes then do not remove the directory as abandoned.
 
-    `folder` is the directory's file descriptor. The lock lasts until the returned descriptor is
-    closed.
-    """
-    owner = os.open(OWNER, _OPEN_OWNER | os.O_CREAT, 0o600, dir_fd=folder)
+def _take_over(folder: OwnedFolder, opened: contextlib.ExitStack) -> int:
+    """Lock a leftover's owner file; raise OSError unless `folder` is a leftover of this user."""
+    if folder.status.st_uid != os.geteuid():
+        raise not_owned(folder.path)
+    return _lock_owner_file(folder, opened)
+
+
+def _lock_owner_file(folder: OwnedFolder, opened: contextlib.ExitStack, flags: int = 0) -> int:
+    """Lock the file `owner`, and return its descriptor, which `opened` closes."""
+    owner = os.open(OWNER, _OPEN_OWNER | flags, 0o600, dir_fd=folder.descriptor)
+    opened.callback(close_descriptor, owner)
+    if not stat.S_ISREG(os.fstat(owner).st_mode):
+        raise not_owned(folder.path)
     fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return owner
 
 
-@contextlib.contextmanager
-def _opened_base(base: Path) -> Iterator[int]:
-    """Open `base`, the parent of bkctl's temporary directories, and yield its file descriptor.
-
-    A symbolic link is followed, since the user may well specify one as the work directory.
-    """
-    descriptor = os.open(base, OPEN_FOLDER & ~os.O_NOFOLLOW)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
+def remove_temporary(path: Path) -> None:
+    """Recursively remove `path` if it exists; raise OSError unless it is in a `PrivateFolder`."""
+    parent = Path(os.path.realpath(path.parent))
+    if work_dir_of(parent) is None:
+        raise not_owned(path)
+    with OwnedFolder(parent) as folder:
+        folder.remove_entries(path.name)
 
 
 def state_directory() -> Path:

@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
+from bkctl.process.files.closing import close_descriptor
+
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 _AGAIN_SECONDS = 0.05
@@ -174,7 +176,7 @@ def _leave_terminal() -> None:
             if e.args[0] == errno.EIO:
                 nowhere = os.open(os.devnull, os.O_WRONLY)
                 os.dup2(nowhere, stream)
-                os.close(nowhere)
+                close_descriptor(nowhere)
 
 
 def _end(signum: int, frame: FrameType | None) -> None:

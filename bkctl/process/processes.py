@@ -25,6 +25,7 @@ from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
 from bkctl.process import priority
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.shortage import (
     NoThreadError,
     can_start_threads,
@@ -164,7 +165,7 @@ def _silence_libraries() -> None:
         return  # stderr is closed or missing
     sys.stderr = os.fdopen(stderr, "w", buffering=1, errors="backslashreplace")
     os.dup2(null, _STDERR)
-    os.close(null)
+    close_descriptor(null)
 
 
 def _end_with_thread(args: threading.ExceptHookArgs) -> None:
@@ -246,7 +247,7 @@ def _parent_sentinel() -> int:
         return parent.sentinel
     # The usual sentinel is useless after a fork, because siblings inherit its write end.
     sentinel, writing_end = _lifeline
-    os.close(writing_end)
+    close_descriptor(writing_end)
     _lifeline = None
     return sentinel
 

@@ -23,6 +23,7 @@ from msgspec import Struct
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.process import heartbeat
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.shortage import os_error_reason
 
 BURST_SECONDS = 0.25
@@ -119,4 +120,4 @@ class TokenBucket:
         """Close the file through which processes share the rate limit. Closing twice is allowed."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
-            os.close(fd)
+            close_descriptor(fd)

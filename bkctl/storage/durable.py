@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from bkctl.process.files.access import FILE_MODE, FOLDER_MODE
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.files.sync import fsync_directory
 from bkctl.storage.base import TEMPORARY_PREFIX, map_concurrently
@@ -72,7 +73,7 @@ class FolderMaker:
                 fsync_directory(parent)
                 self._durable.add(known)
         except BaseException:
-            os.close(child)
+            close_descriptor(child)
             raise
         return child
 
@@ -95,12 +96,12 @@ def make_directories(path: Path) -> None:
     try:
         fsync_directory(fd)
     finally:
-        os.close(fd)
+        close_descriptor(fd)
 
 
 def create_empty(folder: int, name: str) -> None:
     """Create an empty file; raise FileExistsError if the name exists."""
-    os.close(os.open(name, _OPEN_NEW, FILE_MODE, dir_fd=folder))
+    close_descriptor(os.open(name, _OPEN_NEW, FILE_MODE, dir_fd=folder))
 
 
 def remove_files(folder: int, names: Sequence[str]) -> bool:
@@ -214,7 +215,7 @@ def _locked_file(folder: int, name: str) -> Iterator[int]:
                 yield fd
                 return
         finally:
-            os.close(fd)
+            close_descriptor(fd)
 
 
 def move_into(folder: int, name: str, path: Path) -> None:
@@ -232,7 +233,7 @@ def move_into(folder: int, name: str, path: Path) -> None:
         try:
             copy_into(folder, name, source)
         finally:
-            os.close(source)
+            close_descriptor(source)
         os.unlink(path)
 
 

@@ -21,9 +21,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from bkctl.errors import StorageError
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.files.sync import fsync_directory
-from bkctl.process.files.trees import remove_tree
+from bkctl.process.files.trees import remove_reserved
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
 from bkctl.storage.base import (
     STAGING_FOLDER,
@@ -172,7 +173,7 @@ class LocalStorage(Storage):
                 raise not_found(self.url, name) from None
             status = os.fstat(fd)
             if not stat.S_ISREG(status.st_mode):
-                os.close(fd)
+                close_descriptor(fd)
                 raise failure(self.url, name, "is not a regular file", "move it away")
         return LocalReader(self.url, name, fd, status.st_size)
 
@@ -274,7 +275,7 @@ class LocalStorage(Storage):
                 os.fsync(source)
                 drop_synced(source)
             finally:
-                os.close(source)
+                close_descriptor(source)
 
     def staging_dir(self, backup_name: str) -> Path:
         """Create and return the private directory in which a backup's files are written first.
@@ -287,8 +288,8 @@ class LocalStorage(Storage):
             self._reporting("cannot be created", f"{backup_name}/{STAGING_FOLDER}"),
             self._folder(backup_name.split("/"), create=True) as fd,
         ):
-            remove_tree(fd, STAGING_FOLDER)
-            os.close(self._maker.open_child(fd, STAGING_FOLDER, mode=0o700))
+            remove_reserved(fd, STAGING_FOLDER)
+            close_descriptor(self._maker.open_child(fd, STAGING_FOLDER, mode=0o700))
         return self._root / backup_name / STAGING_FOLDER
 
     def discard_staging(self, backup_name: str) -> None:
@@ -303,7 +304,7 @@ class LocalStorage(Storage):
                         elif not parts and not _is_old(fd, leaf):
                             continue
                         elif leaf == STAGING_FOLDER:
-                            remove_tree(fd, leaf)
+                            remove_reserved(fd, leaf)
                         else:
                             os.unlink(leaf, dir_fd=fd)
             except FileNotFoundError:
@@ -380,11 +381,11 @@ class LocalStorage(Storage):
                     child = self._maker.open_child(fd, part, is_shared=_is_shared(parts[0]))
                 else:
                     child = open_child(fd, part)
-                os.close(fd)
+                close_descriptor(fd)
                 fd = child
             yield fd
         finally:
-            os.close(fd)
+            close_descriptor(fd)
 
 
 def _is_shared(name: str) -> bool:
@@ -440,7 +441,7 @@ class LocalReader(RandomReader):
         """Close the file."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
-            os.close(fd)
+            close_descriptor(fd)
 
 
 def _pread(fd: int, length: int, offset: int) -> bytes:

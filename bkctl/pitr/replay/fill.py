@@ -14,7 +14,6 @@ new ID, and its older rows were deleted on purpose.
 from __future__ import annotations
 
 import posixpath
-import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -30,7 +29,7 @@ from bkctl.pitr.log.schemas import first_of_each
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.pitr.replay.temporary_backup import publish_temporary, write_schemas
-from bkctl.process.folders import PrivateFolder, temp_file_errors
+from bkctl.process.folders import PrivateFolder, remove_temporary, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.schema_entries import schema_entries
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
@@ -186,8 +185,8 @@ def filling(request: FillRequest) -> Iterator[Filled]:
                 except DamagedBackupError:  # A backup of the same chain can share the damage.
                     if name == names[-1]:
                         raise
-                    if folder.exists():
-                        shutil.rmtree(folder)
+                    with temp_file_errors(folder):
+                        remove_temporary(folder)
         yield filled
 
 

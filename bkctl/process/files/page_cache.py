@@ -24,6 +24,8 @@ import os
 import re
 from pathlib import Path
 
+from bkctl.process.files.closing import close_descriptor
+
 _PAGE = mmap.PAGESIZE
 _READAHEAD_REACH = 16 << 20
 _FAR_PAST_THE_END = 1 << 30
@@ -110,7 +112,7 @@ def _read_direct(descriptor: int, length: int, offset: int) -> bytes | None:
             return None
         raise
     finally:
-        os.close(direct)
+        close_descriptor(direct)
 
 
 def _mincore(descriptor: int, start: int, length: int) -> bytes | None:

@@ -12,6 +12,8 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from bkctl.process.files.closing import close_descriptor
+
 _OPEN = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _KINDS = {
     stat.S_IFDIR: "a directory",
@@ -45,7 +47,7 @@ def open_regular(path: Path | str, limit: int | None = None) -> int:
         if limit is not None and status.st_size > limit:
             raise _too_large(path, f"{status.st_size:,}", limit)
     except BaseException:
-        os.close(descriptor)
+        close_descriptor(descriptor)
         raise
     return descriptor
 
@@ -73,7 +75,7 @@ def read_pieces(path: Path | str, limit: int, *, waits: bool = False) -> Iterato
             left -= len(chunk)
             yield chunk
     finally:
-        os.close(descriptor)
+        close_descriptor(descriptor)
     if not left:
         raise _too_large(path, "too many", limit)
 

@@ -6,6 +6,8 @@ import errno
 import os
 from pathlib import Path
 
+from bkctl.process.files.closing import close_descriptor
+
 _NO_FSYNC = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP})
 
 
@@ -25,4 +27,4 @@ def sync_directory_at(path: Path) -> None:
     try:
         fsync_directory(fd)
     finally:
-        os.close(fd)
+        close_descriptor(fd)

@@ -1,4 +1,7 @@
-"""Removes directory trees without following symbolic links.
+"""Removes directory trees that bkctl owns. No other module deletes recursively.
+
+Each removal first proves the ownership: the directory is still the one that `OwnedFolder` opened,
+or it has a name that is reserved for bkctl.
 
 Every step uses an open directory descriptor and a single name, so an entry that is or becomes a
 symbolic link is only unlinked. Mount points are not entered.
@@ -10,12 +13,15 @@ import errno
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from msgspec import Struct
 
+from bkctl.process.files.closing import close_descriptor
+
 OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_RESERVED_PREFIX = ".bkctl-"
 
 
 @contextmanager
@@ -29,35 +35,81 @@ def opened_folder(name: Path | str, parent: int | None = None) -> Iterator[int]:
     try:
         yield folder
     finally:
-        os.close(folder)
+        close_descriptor(folder)
 
 
-def remove_folder(path: Path) -> None:
-    """Remove a directory tree, ignoring errors; do nothing if `path` is a symbolic link."""
-    with suppress(OSError), opened_folder(path) as folder:
-        empty_folder(folder)
-        os.rmdir(path)
+class OwnedFolder:
+    """An open directory that bkctl has created, or that the caller has identified as bkctl's.
 
-
-def remove_tree(parent: int, name: str) -> None:
-    """Recursively remove the file or directory `name` from the open directory `parent`.
-
-    A missing entry is not an error. After a failure, continue with the other entries and raise the
-    first OSError at the end.
+    A removal continues after a failure, and raises the first OSError at the end.
     """
-    problem = _empty([_OpenDirectory(parent, "", [name])])
-    if problem is not None:
-        raise problem
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.descriptor = os.open(path, OPEN_FOLDER)
+        try:
+            self.status = os.fstat(self.descriptor)
+        except BaseException:
+            self.close()
+            raise
+
+    def __enter__(self) -> OwnedFolder:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the directory without removing it; later removals fail."""
+        descriptor, self.descriptor = self.descriptor, -1
+        if descriptor >= 0:
+            close_descriptor(descriptor)
+
+    def rename(self, name: str) -> None:
+        """Rename the directory within its parent."""
+        self._prove()
+        self.path = self.path.rename(self.path.with_name(name))
+        # Some network file systems derive the inode number from the path.
+        self.status = os.fstat(self.descriptor)
+
+    def remove_entries(self, *names: str) -> None:
+        """Recursively remove those of the named entries that exist."""
+        self._prove()
+        _remove_all(self.descriptor, list(names))
+
+    def empty(self, *kept: str) -> None:
+        """Recursively remove all entries except those named in `kept`."""
+        self._prove()
+        _remove_all(self.descriptor, [e for e in os.listdir(self.descriptor) if e not in kept])
+
+    def remove(self) -> None:
+        """Remove the directory with its contents."""
+        self.empty()
+        os.rmdir(self.path)
+
+    def _prove(self) -> None:
+        """Raise OSError unless the descriptor still leads to the directory that was opened."""
+        if not os.path.samestat(os.fstat(self.descriptor), self.status):
+            raise not_owned(self.path)
 
 
-def empty_folder(folder: int, kept: str = "") -> None:
-    """Recursively remove all entries of an open directory, except the one named `kept`.
+def remove_reserved(parent: int, name: str) -> None:
+    """Recursively remove an entry of `parent` whose name is reserved for bkctl, if it exists."""
+    if not name.startswith(_RESERVED_PREFIX):
+        raise not_owned(name)
+    _remove_all(parent, [name])
 
-    After a failure, continue with the other entries and raise the first OSError at the end.
-    """
-    names = [name for name in os.listdir(folder) if name != kept]
-    problem = _empty([_OpenDirectory(folder, "", names)])
-    if problem is not None:
+
+def not_owned(path: Path | str) -> OSError:
+    """Return the error that refuses the removal of `path`."""
+    return OSError(errno.EINVAL, "not removed, because it does not belong to bkctl", str(path))
+
+
+def _remove_all(folder: int, names: list[str]) -> None:
+    for name in names:
+        if name in ("", ".", "..") or "/" in name:
+            raise not_owned(name)
+    if (problem := _empty([_OpenDirectory(folder, "", names)])) is not None:
         raise problem
 
 
@@ -89,7 +141,7 @@ def _empty(levels: list[_OpenDirectory]) -> OSError | None:
                 elif len(levels) == 1:
                     return problem
                 else:
-                    os.close(levels.pop().folder)
+                    close_descriptor(levels.pop().folder)
                     os.rmdir(level.name, dir_fd=levels[-1].folder)
             except FileNotFoundError:
                 pass
@@ -97,7 +149,7 @@ def _empty(levels: list[_OpenDirectory]) -> OSError | None:
                 problem = problem or e
     finally:
         for level in levels[1:]:
-            os.close(level.folder)
+            close_descriptor(level.folder)
 
 
 def _remove_next(levels: list[_OpenDirectory]) -> None:

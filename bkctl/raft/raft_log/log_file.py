@@ -25,6 +25,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.host_errors import read_failure
 from bkctl.raft.raft_log.unsupported import MAX_PLAUSIBLE, UnsupportedLogError
 from bkctl.sst.format.file_reader import Pread
@@ -115,7 +116,7 @@ class PlainFile:
 
     def close(self) -> None:
         if self._descriptor >= 0:
-            os.close(self._descriptor)
+            close_descriptor(self._descriptor)
             self._descriptor = -1
 
 

@@ -5,7 +5,6 @@ A process keeps its connections to the storage and the cluster from one job to t
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable
 from functools import lru_cache, partial
 from pathlib import Path
@@ -17,7 +16,7 @@ from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.process import heartbeat
-from bkctl.process.folders import temp_file_errors
+from bkctl.process.folders import PrivateFolder
 from bkctl.process.shortage import describe_failure
 from bkctl.remote.dask.messages import Refused
 from bkctl.restore.cluster.fencing import writable_until
@@ -74,16 +73,10 @@ _storage = OpenedStorage()
 def run_host_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
     """Run a `HostJob`, and emit its result, or its error as `Refused`."""
     try:
-        with temp_file_errors(job.work_dir):
-            folder = tempfile.TemporaryDirectory(dir=job.work_dir)
         # Requests to the storage and to the cluster have their own time limits.
-        with folder, heartbeat.waiting():
+        with PrivateFolder("bkctl-job-", job.work_dir) as folder, heartbeat.waiting():
             loader = _loader(job.target, job.lease, job.work_dir)
-            emit(
-                job.work(
-                    HostContext(_storage.get(job.storage), loader, Path(folder.name)), job.argument
-                )
-            )
+            emit(job.work(HostContext(_storage.get(job.storage), loader, folder), job.argument))
     except BkctlError as e:
         emit(Refused.of(e))
     except (OSError, MemoryError) as e:

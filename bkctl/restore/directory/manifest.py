@@ -26,6 +26,7 @@ from msgspec.structs import asdict
 from bkctl.codec.json_struct import Count, Hex, decode, encode
 from bkctl.errors import StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.small import open_regular
 from bkctl.process.files.sync import sync_directory_at
 from bkctl.process.shortage import os_error_reason
@@ -145,7 +146,7 @@ class RestoredDirectory:
                 )
             yield
         finally:
-            os.close(lock)
+            close_descriptor(lock)
 
     def _lock(self) -> int:
         try:
@@ -158,7 +159,7 @@ class RestoredDirectory:
         try:
             fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
-            os.close(lock)
+            close_descriptor(lock)
             raise UsageError(
                 f"cannot update {self.path}: the directory is open in another process. Stop "
                 "that process first"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.process.files.trees import remove_folder
+from bkctl.process.files.trees import opened_folder, remove_reserved
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 from bkctl.source.worker.messages import ScanTask
@@ -101,4 +101,5 @@ class ScanOutput(Struct, frozen=True):
         try:
             yield given
         finally:
-            remove_folder(given)
+            with contextlib.suppress(OSError), opened_folder(given.parent) as parent:
+                remove_reserved(parent, given.name)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.host_errors import read_failure
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS, os_error_reason
 
@@ -74,7 +75,7 @@ class FileReader:
         """Close the file; a second call does nothing."""
         if self._open:
             self._open = False
-            os.close(self._fd)
+            close_descriptor(self._fd)
 
     def __enter__(self) -> FileReader:
         return self

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from bkctl.errors import ShortageError, SourceError, TempSpaceError
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.folders import PrivateFolder, remove_leftovers
 from bkctl.process.shortage import os_error_reason
 
@@ -77,7 +78,7 @@ class MemoryFile:
     def close(self) -> None:
         """Close the file and free its memory; safe to call twice."""
         if self._fd >= 0:
-            os.close(self._fd)
+            close_descriptor(self._fd)
             self._fd = -1
 
 

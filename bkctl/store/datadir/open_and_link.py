@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.errors import CorruptionError, OpenFileLimitError, SourceError
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.small import open_regular, read_small
 from bkctl.process.host_errors import read_failure
 from bkctl.process.open_files import count_open_files, raise_soft_limit
@@ -45,7 +46,7 @@ def opened_manifest(manifest: Path) -> Iterator[tuple[int, int]]:
     try:
         yield descriptor, os.fstat(descriptor).st_size
     finally:
-        os.close(descriptor)
+        close_descriptor(descriptor)
 
 
 @contextlib.contextmanager
@@ -102,7 +103,7 @@ def open_sized(path: Path, size: int | None, listed_by: str) -> int:
         raise read_failure(f"{path}:", e) from None
     found = os.fstat(descriptor).st_size
     if size is not None and found != size:
-        os.close(descriptor)
+        close_descriptor(descriptor)
         raise CorruptionError(describe_size(path, found, size))
     return descriptor
 

@@ -12,6 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import SourceError
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.small import open_regular
 from bkctl.process.host_errors import read_failure
 
@@ -106,7 +107,7 @@ class HeldLogs:
                     raise read_failure(f"{path}:", e) from None
 
     def _close(self, number: int) -> None:
-        os.close(self._logs.pop(number).descriptor)
+        close_descriptor(self._logs.pop(number).descriptor)
         self._complete.discard(number)
 
 

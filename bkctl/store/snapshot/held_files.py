@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from bkctl.errors import CorruptionError
+from bkctl.process.files.closing import close_descriptor
 from bkctl.store.datadir.open_and_link import link_open, open_sized
 from bkctl.store.datadir.released_files import held_descriptors, revoke
 
@@ -70,7 +71,7 @@ class HeldFiles:
         with self._closing:
             descriptor = self._descriptors.pop(name)
         held_descriptors.discard(descriptor)
-        os.close(descriptor)
+        close_descriptor(descriptor)
 
     def release(self, names: Iterable[str]) -> None:
         """Close the named store files to free disk space; the snapshot's links to them then fail.

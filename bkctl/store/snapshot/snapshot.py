@@ -21,7 +21,6 @@ snapshot's own SST files (`wal_replay`), so that no worker replays it or holds i
 from __future__ import annotations
 
 import contextlib
-import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -32,7 +31,7 @@ from msgspec.structs import replace
 from bkctl.codec.log import read_blocks
 from bkctl.errors import CancelledError, SourceError
 from bkctl.process.files.page_cache import can_read_direct, read_sparing
-from bkctl.process.folders import PrivateFolder, temp_file_errors
+from bkctl.process.folders import PrivateFolder, remove_temporary, temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.damage import DamageLog
 from bkctl.store.datadir.layout import StoreLayout
@@ -287,7 +286,7 @@ class StoreSnapshot:
         hidden_names = {file.name for file in hidden}
         narrow = self.folder / "narrow"
         with temp_file_errors(narrow):
-            shutil.rmtree(narrow, ignore_errors=True)
+            remove_temporary(narrow)
             narrow.mkdir()
             for file in self.state.live_files:
                 if file.name not in hidden_names:
@@ -399,7 +398,7 @@ class StoreSnapshot:
             for log in capture.logs
         ]
         with temp_file_errors(self.db_dir):
-            shutil.rmtree(self.db_dir)
+            remove_temporary(self.db_dir)
             self.db_dir.mkdir()
         copies = WalCopies(
             self._layout,

@@ -17,6 +17,7 @@ from msgspec import Struct
 from bkctl.codec.log import BrokenLogError
 from bkctl.errors import CancelledError, WorkerDiedError
 from bkctl.process import priority
+from bkctl.process.files.closing import close_descriptor
 from bkctl.process.heap import keep_memory
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.store.datadir.open_and_link import reading
@@ -157,6 +158,6 @@ def _filter_file(request: _FilterRequest) -> Iterator[_Answer]:
                 yield held
                 held, size = [], 0
     finally:
-        os.close(descriptor)
+        close_descriptor(descriptor)
     yield held
     yield progress.summary

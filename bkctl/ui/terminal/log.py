@@ -24,6 +24,7 @@ from enum import Enum
 from pathlib import Path
 
 from bkctl.errors import UsageError
+from bkctl.process.files.closing import close_descriptor
 from bkctl.ui.terminal import quiet, redaction
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.printable import printable
@@ -61,7 +62,7 @@ def set_log_file(path: Path | None) -> None:
     A new file is accessible only to its owner. Raises UsageError if it cannot be opened.
     """
     if _CurrentLog.file is not None:
-        os.close(_CurrentLog.file)
+        close_descriptor(_CurrentLog.file)
     _CurrentLog.file, _CurrentLog.path = None, path
     if path is None:
         return

@@ -10,11 +10,11 @@ import pytest
 
 from bkctl.process.files.trees import (
     OPEN_FOLDER,
-    empty_folder,
+    OwnedFolder,
     opened_folder,
-    remove_folder,
-    remove_tree,
+    remove_reserved,
 )
+from bkctl.process.folders import PrivateFolder, remove_temporary
 
 
 @pytest.fixture
@@ -41,19 +41,21 @@ def tree(path: Path, victim: Path) -> Path:
 
 
 def test_a_tree_is_removed_without_following_symlinks(tmp_path: Path, victim: Path) -> None:
-    remove_folder(tree(tmp_path / "tree", victim))
+    with OwnedFolder(tree(tmp_path / "tree", victim)) as folder:
+        folder.remove()
     assert not (tmp_path / "tree").exists()
     assert_whole(victim)
 
 
 def test_a_link_in_the_place_of_a_tree_is_unlinked_or_left(tmp_path: Path, victim: Path) -> None:
     (tmp_path / "link").symlink_to(victim)
-    remove_folder(tmp_path / "link")
+    with pytest.raises(NotADirectoryError):
+        OwnedFolder(tmp_path / "link")
     assert (tmp_path / "link").is_symlink()
-    with opened_folder(tmp_path) as parent:
-        remove_tree(parent, "link")
+    with OwnedFolder(tmp_path) as parent:
+        parent.remove_entries("link")
         assert not (tmp_path / "link").is_symlink()
-        remove_tree(parent, "link")
+        parent.remove_entries("link")
     assert_whole(victim)
 
 
@@ -70,8 +72,8 @@ def test_a_folder_that_becomes_a_link_is_not_entered(
         return open_(name, flags, **handles)
 
     monkeypatch.setattr(os, "open", swap_first)
-    with opened_folder(tmp_path) as parent, pytest.raises(OSError):  # noqa: PT011 - of a system call
-        remove_tree(parent, "tree")
+    with OwnedFolder(tmp_path) as parent, pytest.raises(OSError):  # noqa: PT011 - of a system call
+        parent.remove_entries("tree")
     assert_whole(victim)
 
 
@@ -87,8 +89,8 @@ def test_removal_continues_after_a_failure(
         unlink(name, **handles)
 
     monkeypatch.setattr(os, "unlink", refuse)
-    with opened_folder(folder) as handle, pytest.raises(PermissionError):
-        empty_folder(handle)
+    with OwnedFolder(folder) as handle, pytest.raises(PermissionError):
+        handle.empty()
     assert [str(path.relative_to(folder)) for path in folder.rglob("*")] == ["a", "a/pipe"]
 
 
@@ -102,8 +104,8 @@ def test_a_tree_of_any_depth_is_removed(tmp_path: Path) -> None:
     os.close(handle)
     gc.collect()  # Files of earlier tests must not be closed meanwhile.
     before = len(os.listdir("/proc/self/fd"))
-    with opened_folder(tmp_path) as parent:
-        remove_tree(parent, "d")
+    with OwnedFolder(tmp_path) as parent:
+        parent.remove_entries("d")
     assert not list(tmp_path.iterdir())
     assert len(os.listdir("/proc/self/fd")) == before
 
@@ -111,6 +113,43 @@ def test_a_tree_of_any_depth_is_removed(tmp_path: Path) -> None:
 def test_the_kept_entry_is_not_removed(tmp_path: Path) -> None:
     for name in ("kept", "other"):
         (tmp_path / name).write_bytes(b"")
-    with opened_folder(tmp_path) as folder:
-        empty_folder(folder, kept="kept")
+    with OwnedFolder(tmp_path) as folder:
+        folder.empty("kept")
     assert os.listdir(tmp_path) == ["kept"]
+
+
+def test_a_reused_descriptor_removes_nothing(tmp_path, victim):
+    with OwnedFolder(tree(tmp_path / "tree", victim)) as folder, opened_folder(victim) as other:
+        os.dup2(other, folder.descriptor)
+        for removal in (folder.remove, folder.empty, lambda: folder.remove_entries("deep")):
+            with pytest.raises(OSError, match="does not belong to bkctl"):
+                removal()
+    assert_whole(victim)
+
+
+def test_only_own_names_and_temporary_files_are_removed(tmp_path, victim):
+    with OwnedFolder(tree(tmp_path / "tree", victim)) as folder, opened_folder(tmp_path) as parent:
+        for removal in (
+            lambda: folder.remove_entries(".."),
+            lambda: folder.remove_entries("../victim"),
+            lambda: remove_reserved(parent, "victim"),
+            lambda: remove_temporary(victim),
+        ):
+            with pytest.raises(OSError, match="does not belong to bkctl"):
+                removal()
+    assert_whole(victim)
+
+
+def test_a_failed_close_removes_nothing_beside_a_private_folder(tmp_path, victim, monkeypatch):
+    folder, close = PrivateFolder("bkctl-x-", tmp_path, kept="kept"), os.close
+
+    def fail(descriptor):
+        close(descriptor)
+        raise OSError(5, "Input/output error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "close", fail)
+        folder.close()
+    folder.leave()
+    assert os.listdir(tmp_path) == ["victim"]
+    assert_whole(victim)
