@@ -144,7 +144,7 @@ rescue-lock: $(RESCUE_VENV)/.installed  ## pin the newest packages for the singl
 
 # Generated code supports the protobuf runtime of its own major version and of the next one.
 PROTO_VENV := .proto-venv
-GRPC_PROTOS := $(addprefix bkctl/codec/proto/,pdpb.proto tikvpb.proto import_service.proto backup_service.proto debug_service.proto etcd_lease.proto)
+GRPC_PROTOS := $(addprefix bkctl/codec/proto/,pdpb.proto tikvpb.proto import_service.proto backup_service.proto debug_service.proto etcd.proto)
 
 proto:  ## generate the protobuf code again after a change in bkctl/codec/proto
 	$(PYTHON) -m venv $(PROTO_VENV)

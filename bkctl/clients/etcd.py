@@ -1,51 +1,27 @@
-"""Reads keys from the etcd in PD, through its HTTP gateway."""
+"""Reads keys from the etcd in PD over gRPC, as br does.
+
+etcd's HTTP gateway can be turned off, and it fails if PD has several names in `cert-allowed-cn`.
+"""
 
 from __future__ import annotations
 
-import base64
-import json
 from collections.abc import Iterator
 
-import msgspec
-from msgspec import Struct
-
-from bkctl.clients.pd_server import ask_pd
-from bkctl.security import Tls
+from bkctl.clients.pd import PdClient
+from bkctl.codec.proto.etcd_pb2 import RangeRequest
 
 
-class _Pair(Struct, frozen=True):
-    key: bytes
-    value: bytes = b""
-
-
-class _Page(Struct, frozen=True):
-    kvs: list[_Pair] = []
-    more: bool = False
-
-
-def read_pairs(
-    urls: str, tls: Tls | None, prefix: bytes, limit: int = 4096
-) -> Iterator[tuple[bytes, bytes]]:
+def read_pairs(pd: PdClient, prefix: bytes, limit: int = 4096) -> Iterator[tuple[bytes, bytes]]:
     """Yield the etcd keys under `prefix`, with the prefix removed, and their values.
 
-    `prefix` must end with a slash.
-
-    A request asks for `limit` keys. Raise PdRouteMissingError if PD has the gateway turned off.
+    `prefix` must end with a slash. A request asks for `limit` keys.
     """
-    start, end = prefix, prefix[:-1] + b"0"
+    from bkctl.codec.proto.etcd_pb2_grpc import KVStub
+
+    request = RangeRequest(key=prefix, range_end=prefix[:-1] + b"0", limit=limit)
     while True:
-        bounds = {"key": start, "range_end": end}
-        query = {name: base64.b64encode(key).decode() for name, key in bounds.items()}
-        content = json.dumps({**query, "limit": limit}).encode()
-        page = ask_pd(urls, "/v3/kv/range", _read_page, tls, content)
+        page = pd.ask_leader(lambda to, timeout: KVStub(to).Range(request, timeout=timeout))
         yield from ((each.key.removeprefix(prefix), each.value) for each in page.kvs)
         if not page.more or not page.kvs:
             return
-        start = page.kvs[-1].key + b"\0"
-
-
-def _read_page(document: object) -> _Page:
-    try:
-        return msgspec.convert(document, _Page)
-    except msgspec.ValidationError as e:
-        raise ValueError(f"the response is not a list of etcd's keys ({e})") from None
+        request.key = page.kvs[-1].key + b"\0"

@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bkctl.clients.pd import PdClient
-from bkctl.codec.proto.etcd_lease_pb2 import LeaseGrantRequest, LeaseRequest
+from bkctl.codec.proto.etcd_pb2 import LeaseGrantRequest, LeaseRequest
 
 if TYPE_CHECKING:
     import grpc
 
-    from bkctl.codec.proto.etcd_lease_pb2_grpc import LeaseStub
+    from bkctl.codec.proto.etcd_pb2_grpc import LeaseStub
 
 
 def grant(pd: PdClient, seconds: int) -> int:
@@ -56,6 +56,6 @@ def revoke(pd: PdClient, lease: int) -> None:
 
 
 def _stub(channel: grpc.Channel) -> LeaseStub:
-    from bkctl.codec.proto.etcd_lease_pb2_grpc import LeaseStub
+    from bkctl.codec.proto.etcd_pb2_grpc import LeaseStub
 
     return LeaseStub(channel)

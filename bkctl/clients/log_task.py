@@ -15,30 +15,26 @@ from google.protobuf import empty_pb2, unknown_fields
 from google.protobuf.message import DecodeError
 
 from bkctl.clients.etcd import read_pairs
-from bkctl.clients.pd_server import PdRouteMissingError
-from bkctl.security import Tls
+from bkctl.clients.pd import PdClient
 
 _TASKS, _RANGES = b"/tidb/br-stream/info/", b"/tidb/br-stream/ranges/"
 _START_TS = 2
 
 
-def read_tasks(urls: str, tls: Tls | None) -> Iterator[tuple[str, list[tuple[bytes, bytes]]]]:
+def read_tasks(pd: PdClient) -> Iterator[tuple[str, list[tuple[bytes, bytes]]]]:
     """Yield the name and the raw key ranges of each task, whether it is running or paused."""
-    for name, _ in read_pairs(urls, tls, _TASKS):
-        yield name.decode(errors="replace"), list(read_pairs(urls, tls, _RANGES + name + b"/"))
+    for name, _ in read_pairs(pd, _TASKS):
+        yield name.decode(errors="replace"), list(read_pairs(pd, _RANGES + name + b"/"))
 
 
-def read_task_ranges(urls: str, tls: Tls | None, start_ts: int) -> list[tuple[bytes, bytes]] | None:
+def read_task_ranges(pd: PdClient, start_ts: int) -> list[tuple[bytes, bytes]] | None:
     """Return the raw key ranges of the task that started at `start_ts`, or None if there is none.
 
-    Raise UsageError if PD does not answer.
+    Raise ClusterError if PD does not answer.
     """
-    try:
-        for name, info in read_pairs(urls, tls, _TASKS):
-            if _start_ts(info) == start_ts:
-                return list(read_pairs(urls, tls, _RANGES + name + b"/")) or None
-    except PdRouteMissingError:
-        return None  # PD runs with enable-grpc-gateway = false
+    for name, info in read_pairs(pd, _TASKS):
+        if _start_ts(info) == start_ts:
+            return list(read_pairs(pd, _RANGES + name + b"/")) or None
     return None
 
 

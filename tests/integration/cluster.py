@@ -272,7 +272,7 @@ class Cluster:
         """Return TLS settings, under a program's keys for the CA, certificate, key and names."""
         if self.tls is None:
             return ""
-        values = str(self.tls.ca), str(self.tls.cert), str(self.tls.key), ["stand-in"]
+        values = str(self.tls.ca), str(self.tls.cert), str(self.tls.key), ["tidb", "stand-in"]
         return "\n".join(f"{table}{k} = {json.dumps(v)}" for k, v in zip(keys, values, strict=True))
 
     def _pd_config(self, name: str) -> str:

@@ -153,6 +153,6 @@ def running_cluster(
                 if ts > after_ts and record[0] in (PUT, DELETE):
                     yield raw_key, ts
 
-        ranges = read_task_ranges(endpoints, tls, log.task_start_ts)
+        ranges = read_task_ranges(pd, log.task_start_ts)
         observed = None if ranges is None else KeySet.of(KeyRange(*each) for each in ranges)
         yield Witness("the cluster", commits, observed)

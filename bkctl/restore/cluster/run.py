@@ -235,7 +235,7 @@ class _ClusterRestore:
             warn_of_other_application(self._chain, self._plan.requested, warn)
         if self._is_in_use:
             warn_of_ingest_race(self._pd, warn)
-        subscribers = find_subscribers(self._request.pd, self._request.tls)
+        subscribers = find_subscribers(self._pd)
         found = () if self._layout.is_raw else subscribers.of_keys(KeySet.of(self._windows))
         self._bypassed = [describe_bypass(each, "the restored rows") for each in found]
         if self._table_ids.has_ids and self._table_ids.counted_at:

@@ -16,10 +16,8 @@ from msgspec import Struct
 
 from bkctl.clients.etcd import read_pairs
 from bkctl.clients.log_task import read_tasks
-from bkctl.clients.pd_server import PdRouteMissingError
-from bkctl.clients.safe_point import fetch_gc_services
+from bkctl.clients.pd import PdClient
 from bkctl.keys import KeyRange, KeySet
-from bkctl.security import Tls
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.table_filter import TableFilter
 
@@ -106,21 +104,13 @@ def describe_bypass(subscriber: Subscriber, what: str) -> str:
     return f"{subscriber.label} does not get {what}, because they are ingested; {subscriber.remedy}"
 
 
-def find_subscribers(urls: str, tls: Tls | None) -> Subscribers:
-    """Ask PD for the log backup tasks and changefeeds; raise UsageError if it does not answer."""
-    try:
-        tasks = [
-            LogTask(f"log backup task {name!a}", KeySet.of(KeyRange(*e) for e in own) or ALL_TABLES)
-            for name, own in read_tasks(urls, tls)
-        ]
-        return Subscribers(tasks, list(_changefeeds(urls, tls)))
-    except PdRouteMissingError:
-        # Without etcd's gateway, only their service GC safe points show that they exist.
-        services = fetch_gc_services(urls, tls)
-        return Subscribers(
-            [LogTask("the log backup task")] * ("log-backup-coordinator" in services),
-            [Changefeed("a TiCDC changefeed")] * any(e.startswith("ticdc") for e in services),
-        )
+def find_subscribers(pd: PdClient) -> Subscribers:
+    """Ask PD for the log backup tasks and changefeeds; raise ClusterError if it does not answer."""
+    tasks = [
+        LogTask(f"log backup task {name!a}", KeySet.of(KeyRange(*e) for e in own) or ALL_TABLES)
+        for name, own in read_tasks(pd)
+    ]
+    return Subscribers(tasks, list(_changefeeds(pd)))
 
 
 class _Filter(Struct, frozen=True, rename="kebab"):
@@ -139,8 +129,8 @@ class _Info(Struct, frozen=True, rename="kebab"):
     config: _Config = _Config()
 
 
-def _changefeeds(urls: str, tls: Tls | None) -> Iterator[Changefeed]:
-    for key, value in read_pairs(urls, tls, b"/tidb/cdc/", _INFOS_PER_REQUEST):
+def _changefeeds(pd: PdClient) -> Iterator[Changefeed]:
+    for key, value in read_pairs(pd, b"/tidb/cdc/", _INFOS_PER_REQUEST):
         if (found := _INFO.fullmatch(key)) is None:
             continue
         label = f"TiCDC changefeed {found[1].decode(errors='replace')!a}"

@@ -267,7 +267,7 @@ class _OverwriteRun:
         transactions can violate a unique index, which stops a changefeed.
         """
         what = f"changes of more than {MOST_KEYS:,} keys or {MOST_BYTES >> 20} MiB"
-        subscribers = find_subscribers(self._request.pd, self._request.tls)
+        subscribers = find_subscribers(self._pd)
         for each in subscribers.of_keys(part.keys, self._names or None):
             self._warn(describe_bypass(each, f"these {what}"))
 

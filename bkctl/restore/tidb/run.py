@@ -163,9 +163,7 @@ class _TableRestore:
         self._tables.in_place = {name for name, e in self._records.items() if e.is_in_place}
 
     def _find_subscribers(self) -> None:
-        into = self._request.into
-        subscribers = find_subscribers(into.pd, into.tls)
-        self._methods = LoadMethods(subscribers, self._tables, self._records)
+        self._methods = LoadMethods(find_subscribers(self._pd), self._tables, self._records)
 
     @cached_property
     def _borders(self) -> list[bytes]:

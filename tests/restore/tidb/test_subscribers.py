@@ -108,11 +108,11 @@ def test_a_standby_that_may_have_kept_the_table_is_named_before_any_write(site, 
     assert ("still has newer rows" in site.restore().stderr) == bool(events)
 
 
-def test_safe_points_show_the_subscribers_if_etcd_has_no_gateway(site):
-    holds = dict.fromkeys(["ticdc-default-1", "log-backup-coordinator"], (1, 1 << 40))
-    site.cluster.placement.service_safe_points.update(holds)
+def test_the_plan_names_the_subscribers_on_every_page_of_etcd(site):
+    others = {b"/tidb/cdc/a/%d" % number: b"" for number in range(40)}
+    site.cluster.placement.etcd = others | LOG | feed()
     planned = site.restore("--dry-run").document["tables"][0]
-    assert planned["written_for"] == ["the log backup task", "a TiCDC changefeed"]
+    assert planned["written_for"] == ["log backup task 'pitr'", "TiCDC changefeed 'standby'"]
 
 
 def test_a_large_table_is_ingested_with_warnings_before_and_after(site, monkeypatch):

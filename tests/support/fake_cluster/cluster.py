@@ -21,16 +21,16 @@ import grpc
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.codec.proto.backup_service_pb2_grpc import add_BackupServicer_to_server
 from bkctl.codec.proto.debug_service_pb2_grpc import add_DebugServicer_to_server
-from bkctl.codec.proto.etcd_lease_pb2_grpc import add_LeaseServicer_to_server
+from bkctl.codec.proto.etcd_pb2_grpc import add_KVServicer_to_server, add_LeaseServicer_to_server
 from bkctl.codec.proto.import_service_pb2_grpc import add_ImportSSTServicer_to_server
 from bkctl.codec.proto.pdpb_pb2_grpc import add_PDServicer_to_server
 from bkctl.codec.proto.tikvpb_pb2_grpc import add_TikvServicer_to_server
 from tests.support.fake_cluster.backing_up import BackupService
 from tests.support.fake_cluster.data import Change, FileReader, StoreData
 from tests.support.fake_cluster.debugging import DebugService
+from tests.support.fake_cluster.etcd import KeyService, LeaseService
 from tests.support.fake_cluster.faults import Faults
 from tests.support.fake_cluster.importing import ImportService
-from tests.support.fake_cluster.leases import LeaseService
 from tests.support.fake_cluster.placement import CLUSTER_ID, Placement, PlacementService
 from tests.support.fake_cluster.reading import Read, locks_in, raw_rows, visible
 from tests.support.fake_cluster.records import MAX_TS, Lock, Write, encode_key, versioned
@@ -118,6 +118,7 @@ class Cluster:
             service = PlacementService(self.state, self.placement, place)
             add_PDServicer_to_server(service, server)
             add_LeaseServicer_to_server(leases, server)
+            add_KVServicer_to_server(KeyService(self.placement), server)
             port = server.add_insecure_port("127.0.0.1:0")
             server.start()
             self._others.append(server)

@@ -52,7 +52,7 @@ class Placement:
     )
     changed: dict[str, object] = field(default_factory=dict)
     rules: dict[str, object] = field(default_factory=dict)
-    etcd: dict[bytes, bytes] | None = None  # None if the HTTP gateway is turned off
+    etcd: dict[bytes, bytes] = field(default_factory=dict)
     scattered: list[int] = field(default_factory=list)
     scheme: str = "http"
     store_labels: dict[int, dict[str, str]] = field(default_factory=dict)

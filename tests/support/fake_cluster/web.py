@@ -9,7 +9,6 @@ import json
 import socket
 import ssl
 import threading
-from base64 import b64decode, b64encode
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -161,8 +160,6 @@ def answer_http(state: State, placement: Placement, method: str, url: str, body:
             raise Rejected(500, "etcdserver: request timed out")
         if path == "/resource-manager/api/v1/config/group":
             return put_resource_group(state, placement, method, json.loads(body))
-        if path == "/v3/kv/range" and placement.etcd is not None:
-            return _etcd_range(placement.etcd, json.loads(body))
         if path == "config/placement-rule":
             return put_rule_groups(state, placement, json.loads(body), "partial" in query)
         return _post(placement, method, path, query, json.loads(body or b"null"))
@@ -173,16 +170,6 @@ def _keyspaces(placement: Placement, start: int, limit: int) -> object:
     found = [{"id": each, "name": placement.keyspaces[each], "state": "ENABLED"} for each in ids]
     token = str(ids[limit]) if len(ids) > limit else ""
     return {"keyspaces": found[:limit] or None, "next_page_token": token}
-
-
-def _etcd_range(etcd, query):
-    start, end, limit = b64decode(query["key"]), b64decode(query["range_end"]), query["limit"]
-    found = [
-        {"key": b64encode(key).decode(), "value": b64encode(value).decode()}
-        for key, value in sorted(etcd.items())
-        if start <= key < end
-    ]
-    return {"kvs": found[:limit], "more": len(found) > limit}
 
 
 def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -> object:

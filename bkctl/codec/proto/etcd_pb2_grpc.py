@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from bkctl.codec.proto import etcd_lease_pb2 as bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2
+from bkctl.codec.proto import etcd_pb2 as bkctl_dot_codec_dot_proto_dot_etcd__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
@@ -18,11 +18,83 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in bkctl/codec/proto/etcd_lease_pb2_grpc.py depends on'
+        + ' but the generated code in bkctl/codec/proto/etcd_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
+
+
+class KVStub(object):
+    """Missing associated documentation comment in .proto file."""
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Range = channel.unary_unary(
+                '/etcdserverpb.KV/Range',
+                request_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.RangeRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.RangeResponse.FromString,
+                _registered_method=True)
+
+
+class KVServicer(object):
+    """Missing associated documentation comment in .proto file."""
+
+    def Range(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_KVServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Range': grpc.unary_unary_rpc_method_handler(
+                    servicer.Range,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.RangeRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.RangeResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'etcdserverpb.KV', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('etcdserverpb.KV', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class KV(object):
+    """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def Range(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdserverpb.KV/Range',
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.RangeRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.RangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
 
 class LeaseStub(object):
@@ -36,23 +108,23 @@ class LeaseStub(object):
         """
         self.LeaseGrant = channel.unary_unary(
                 '/etcdserverpb.Lease/LeaseGrant',
-                request_serializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseGrantRequest.SerializeToString,
-                response_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.FromString,
+                request_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseGrantRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.FromString,
                 _registered_method=True)
         self.LeaseRevoke = channel.unary_unary(
                 '/etcdserverpb.Lease/LeaseRevoke',
-                request_serializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseRequest.SerializeToString,
-                response_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.FromString,
+                request_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.FromString,
                 _registered_method=True)
         self.LeaseKeepAlive = channel.stream_stream(
                 '/etcdserverpb.Lease/LeaseKeepAlive',
-                request_serializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseRequest.SerializeToString,
-                response_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.FromString,
+                request_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.FromString,
                 _registered_method=True)
         self.LeaseTimeToLive = channel.unary_unary(
                 '/etcdserverpb.Lease/LeaseTimeToLive',
-                request_serializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseRequest.SerializeToString,
-                response_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.FromString,
+                request_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.FromString,
                 _registered_method=True)
 
 
@@ -88,23 +160,23 @@ def add_LeaseServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'LeaseGrant': grpc.unary_unary_rpc_method_handler(
                     servicer.LeaseGrant,
-                    request_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseGrantRequest.FromString,
-                    response_serializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.SerializeToString,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseGrantRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.SerializeToString,
             ),
             'LeaseRevoke': grpc.unary_unary_rpc_method_handler(
                     servicer.LeaseRevoke,
-                    request_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseRequest.FromString,
-                    response_serializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.SerializeToString,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.SerializeToString,
             ),
             'LeaseKeepAlive': grpc.stream_stream_rpc_method_handler(
                     servicer.LeaseKeepAlive,
-                    request_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseRequest.FromString,
-                    response_serializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.SerializeToString,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.SerializeToString,
             ),
             'LeaseTimeToLive': grpc.unary_unary_rpc_method_handler(
                     servicer.LeaseTimeToLive,
-                    request_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseRequest.FromString,
-                    response_serializer=bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.SerializeToString,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -132,8 +204,8 @@ class Lease(object):
             request,
             target,
             '/etcdserverpb.Lease/LeaseGrant',
-            bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseGrantRequest.SerializeToString,
-            bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.FromString,
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseGrantRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -159,8 +231,8 @@ class Lease(object):
             request,
             target,
             '/etcdserverpb.Lease/LeaseRevoke',
-            bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseRequest.SerializeToString,
-            bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.FromString,
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -186,8 +258,8 @@ class Lease(object):
             request_iterator,
             target,
             '/etcdserverpb.Lease/LeaseKeepAlive',
-            bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseRequest.SerializeToString,
-            bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.FromString,
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -213,8 +285,8 @@ class Lease(object):
             request,
             target,
             '/etcdserverpb.Lease/LeaseTimeToLive',
-            bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseRequest.SerializeToString,
-            bkctl_dot_codec_dot_proto_dot_etcd__lease__pb2.LeaseResponse.FromString,
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_etcd__pb2.LeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

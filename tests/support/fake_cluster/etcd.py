@@ -1,12 +1,27 @@
-"""The etcd leases of the fake PD, which expire by the cluster's clock."""
+"""The fake PD's etcd: its keys, and leases that expire by the cluster's clock."""
 
 from __future__ import annotations
 
 import grpc
 
-from bkctl.codec.proto.etcd_lease_pb2 import LeaseResponse
-from bkctl.codec.proto.etcd_lease_pb2_grpc import LeaseServicer
+from bkctl.codec.proto.etcd_pb2 import KeyValue, LeaseResponse, RangeResponse
+from bkctl.codec.proto.etcd_pb2_grpc import KVServicer, LeaseServicer
 from tests.support.fake_cluster.state import LOGICAL_BITS, State
+
+
+class KeyService(KVServicer):
+    """Serves the keys on all PDs."""
+
+    def __init__(self, placement) -> None:
+        self._placement = placement
+
+    def Range(self, request, context):
+        found = [
+            KeyValue(key=key, value=value)
+            for key, value in sorted(self._placement.etcd.items())
+            if request.key <= key < request.range_end
+        ]
+        return RangeResponse(kvs=found[: request.limit], more=len(found) > request.limit)
 
 
 class LeaseService(LeaseServicer):
