@@ -1,4 +1,4 @@
-"""Decides how each table is loaded, so that log backups and changefeeds get its rows."""
+"""Decides how each table is loaded, so that subscribers get its rows and no store is harmed."""
 
 from __future__ import annotations
 
@@ -25,19 +25,27 @@ class LoadMethods(Struct, frozen=True):
     subscribers: Subscribers
     tables: NewTables
     records: Mapping[TableName, TableProgress]
+    unsafe_version: str
+    """The version of a store that ingestion can corrupt, or an empty string."""
 
     def choose(self, source: BackedUpTables) -> None:
         """Choose between SST ingestion and transactions for each table that is not created yet.
 
         Tables that a log backup or changefeed captures get transactions, smallest first, up to
-        `MOST_BYTES` in total. So does a table whose rename a changefeed could not follow.
+        `MOST_BYTES` in total. So does a table whose rename a changefeed could not follow. Where
+        ingestion is unsafe, the other tables get the rest of that size.
         """
-        if not (self.subscribers.tasks or self.subscribers.feeds):
+        if not (self.subscribers.tasks or self.subscribers.feeds or self.unsafe_version):
             return
         sizes, counted, total = source.file_sizes(), set[str](), 0
-        for each in sorted(self.tables.with_rows, key=lambda e: sum(sizes[e.new_name].values())):
+
+        def priority(each: ChosenTable) -> tuple[bool, int]:
+            name = each.new_name
+            return not self.subscribers.of_new_table(name), sum(sizes[name].values())
+
+        for each in sorted(self.tables.with_rows, key=priority):
             name, record = each.new_name, self.records[each.new_name]
-            if is_wanted := bool(self.subscribers.of_new_table(name)):
+            if is_wanted := bool(self.subscribers.of_new_table(name) or self.unsafe_version):
                 total += sum(size for file, size in sizes[name].items() if file not in counted)
                 counted.update(sizes[name])
             if record.stage is not Stage.NEW:
@@ -101,10 +109,13 @@ class LoadMethods(Struct, frozen=True):
                 yield describe_bypass(feed, f"the rows of {_names(own)}")
 
     def written_for(self, each: ChosenTable) -> tuple[str, ...]:
-        """Return the log backups and changefeeds for which a table is loaded in transactions."""
+        """Return the subscribers, or else the TiKV, for which a table is loaded in transactions."""
         if not self.records[each.new_name].is_logged:
             return ()
-        return tuple(one.label for one in self.subscribers.of_new_table(each.new_name))
+        labels = tuple(one.label for one in self.subscribers.of_new_table(each.new_name))
+        if labels or not self.unsafe_version:
+            return labels
+        return (f"TiKV {self.unsafe_version}, which cannot safely ingest files",)
 
 
 def _names(tables: list[ChosenTable]) -> str:

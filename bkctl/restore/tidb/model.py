@@ -37,7 +37,7 @@ class RestoredTable(Struct, frozen=True):
     - `problem`: describes a check that failed after the data was loaded.
     - `temporary`: the temporary name that the table keeps after a failed check.
     - `left_out`: the reason why the table is not restored at all.
-    - `written_for`: the log backup tasks and changefeeds for which it is written as transactions.
+    - `written_for`: the subscribers, or the TiKV release, for which it is written as transactions.
     """
 
     old_name: str

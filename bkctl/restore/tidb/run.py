@@ -21,6 +21,7 @@ from contextlib import ExitStack
 from functools import cached_property
 
 from bkctl.clients.pd import PdClient
+from bkctl.clients.release import INGEST_RACE
 from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import UsageError
@@ -163,7 +164,8 @@ class _TableRestore:
         self._tables.in_place = {name for name, e in self._records.items() if e.is_in_place}
 
     def _find_subscribers(self) -> None:
-        self._methods = LoadMethods(find_subscribers(self._pd), self._tables, self._records)
+        unsafe = INGEST_RACE.version_among(self._pd.stores())
+        self._methods = LoadMethods(find_subscribers(self._pd), self._tables, self._records, unsafe)
 
     @cached_property
     def _borders(self) -> list[bytes]:

@@ -225,3 +225,13 @@ def test_a_table_that_is_not_analyzed_gets_its_row_count(site, monkeypatch, most
     assert done.document["tables"][0]["notes"][-1].endswith("ANALYZE TABLE `shop`.`orders`")
     (count,) = site.statements("INSERT INTO mysql.stats_meta")
     assert f"{site.tidb.tables['shop', 'orders']['id']}, 30, 30)" in count
+
+
+@pytest.mark.parametrize("fits", [True, False])
+def test_a_release_with_the_ingest_race_gets_transactions(site, fits, monkeypatch):
+    site.cluster.state.version = "8.5.3"
+    if not fits:
+        monkeypatch.setattr(load_methods, "MOST_BYTES", 10)
+    site.assert_exact(done := site.restore())
+    assert bool(site.ingested) == ("tikv#19891" in done.stderr) == (not fits)
+    assert ("TiKV 8.5.3" in str(done.document["tables"][0]["written_for"])) == fits
