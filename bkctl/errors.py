@@ -56,6 +56,10 @@ class SourceError(UsageError):
     """The directory to read is not a TiKV store, or standard RocksDB cannot read it."""
 
 
+class UnsupportedStoreError(UsageError):
+    """An intact store cannot be read with these settings, so there is nothing to salvage."""
+
+
 class DamagedStoreError(SourceError):
     """A store cannot be opened, because one of the files that describe it is missing or invalid."""
 
@@ -71,6 +75,10 @@ class CorruptionError(BkctlError):
     """Stored data is corrupt: a checksum, length or key order is wrong, or data is missing."""
 
     kind = "corruption"
+
+
+class MissingValueError(CorruptionError):
+    """A write record has no value in the default CF, as is normal while TiKV destroys a range."""
 
 
 class DamagedBackupError(CorruptionError):
@@ -118,6 +126,24 @@ class StorageError(BkctlError):
     """File I/O failed in the backup storage, the output location or a temporary directory."""
 
     kind = "storage"
+
+
+class ReadError(StorageError):
+    """A file or directory could not be read, although the read was retried.
+
+    It may exist, be permitted and be intact, so nothing may be concluded from this error.
+    `tests/static/continuations.toml` lists the places that continue after it.
+    """
+
+
+class StoreReadError(ReadError):
+    """A file of a store could not be read. Another replica may have its data."""
+
+    exit_code = 2
+
+
+class OutageError(ReadError):
+    """A storage service has failed a request for as long as requests are retried."""
 
 
 class ShortageError(BkctlError):

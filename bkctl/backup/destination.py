@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from bkctl.backup.request import BackupRequest
+from bkctl.process.files.reads import exists
 from bkctl.process.folders import state_directory
 
 
@@ -56,7 +57,7 @@ def remember_destination(request: BackupRequest) -> None:
     if note.is_relative_to(home) and not os.path.isdir(home):
         return  # A service account's home, such as /nonexistent, must not be created.
     with suppress(OSError):
-        known = os.fsdecode(note.read_bytes()) if note.exists() else ""
+        known = os.fsdecode(note.read_bytes()) if exists(note) else ""
         if known != mount and not _is_unmounted(known):
             note.parent.mkdir(parents=True, exist_ok=True)
             note.write_bytes(os.fsencode(mount))

@@ -17,6 +17,7 @@ from bkctl.errors import (
     CorruptionError,
     DamagedStoreError,
     ShortageError,
+    UnsupportedStoreError,
     WorkerDiedError,
 )
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
@@ -140,13 +141,14 @@ def check_store(options: SourceOptions, is_cancelled: Callable[[], bool]) -> Sto
     The store is opened a second time only to learn whether rebuilding its MANIFEST helps. Raise
     ShortageError or WorkerDiedError if this host cannot finish the check.
     """
-    seen = StoreCheck(options, last_write(options.path), is_in_use(options.path))
+    seen = StoreCheck(options, 0.0, False)
     error, is_corrupt = "", False
     for rebuilds in (False, True):
         try:
+            seen = StoreCheck(options, last_write(options.path), is_in_use(options.path))
             with open_salvaged([replace(options, rebuilds=rebuilds)], is_cancelled) as stores:
                 return _inspect(replace(seen, needs_rebuild=rebuilds), stores, is_cancelled)
-        except (CancelledError, ShortageError, WorkerDiedError):
+        except (CancelledError, ShortageError, UnsupportedStoreError, WorkerDiedError):
             raise
         except AccessError as e:
             return replace(seen, error=str(e), is_denied=True)

@@ -14,7 +14,6 @@ directory owned by this user, and is removed through its descriptor.
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import os
 import re
@@ -27,8 +26,9 @@ from pathlib import Path
 
 from bkctl.errors import BkctlError, ShortageError, StorageError, TempSpaceError, UsageError
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import IO_ERRNOS
 from bkctl.process.files.trees import OwnedFolder, not_owned, opened_folder
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host_errors import read_failure, unusable_work_dir
 from bkctl.process.shortage import (
     DENIED_ERRNOS,
     SHORTAGE_ERRNOS,
@@ -58,19 +58,19 @@ def temp_file_errors(place: Path) -> Iterator[None]:
 def temp_file_failure(place: Path, error: OSError) -> BkctlError:
     """Return the error for a failure to write temporary files at or in `place`.
 
-    It is a ShortageError, except for an I/O error or a denied read of another file, either of which
-    may concern the file that was being copied.
+    It is a ShortageError, unless the error names the file of a store that was being copied.
     """
     if error.errno in SPACE_ERRNOS:
         return ran_out_of_space(place, error)
-    path = Path(error.filename) if isinstance(error.filename, str) else place
+    named = error.filename2 or error.filename
+    path = Path(named) if isinstance(named, str) else place
     is_foreign = not (path.absolute().is_relative_to(place.absolute()) or work_dir_of(path))
-    if error.errno in DENIED_ERRNOS and is_foreign:
+    if error.errno in DENIED_ERRNOS | IO_ERRNOS and is_foreign:
         return read_failure(f"{path}:", error)
     message = f"cannot create temporary files in {path}: {os_error_reason(error)}"
     if error.errno in SHORTAGE_ERRNOS:
         return ShortageError(message)
-    return (StorageError if error.errno == errno.EIO else TempSpaceError)(
+    return TempSpaceError(
         f"{message}. Set --work-dir or TMPDIR to a writable directory with free space"
     )
 
@@ -82,6 +82,8 @@ def write_failure(path: Path, what: str, error: OSError) -> BkctlError:
     """
     if error.errno in SPACE_ERRNOS and work_dir_of(path) is not None:
         return ran_out_of_space(path, error)
+    if error.errno in IO_ERRNOS and work_dir_of(path) is not None:
+        return unusable_work_dir(path, error)
     is_shortage = error.errno in SHORTAGE_ERRNOS - SPACE_ERRNOS
     return (ShortageError if is_shortage else StorageError)(
         f"{error.filename or path}: {what} ({os_error_reason(error)}){write_error_advice(error)}"

@@ -18,7 +18,7 @@ from pathlib import Path
 from signal import SIGTERM
 from typing import Any
 
-from bkctl.errors import BkctlError, CancelledError, ShortageError, WorkerDiedError
+from bkctl.errors import BkctlError, CancelledError, ShortageError, StorageError, WorkerDiedError
 from bkctl.process import heartbeat, phases, processes
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
 from bkctl.process.host_errors import read_failure
@@ -250,9 +250,11 @@ def _serve(connection: Connection, heartbeats: Heartbeats, cancel_flag: Any) -> 
             connection.send((_END, None))
         except BkctlError as e:
             connection.send((_ERROR, e))
-        except PermissionError as e:
-            connection.send((_ERROR, read_failure(f"{e.filename or 'a file'}:", e)))
         except Exception as e:
-            if (shortage := shortage_from_error(e)) is None:
+            if (shortage := shortage_from_error(e)) is not None:
+                connection.send((_ERROR, ShortageError(describe_failure(shortage))))
+            elif isinstance(e, OSError) and not isinstance(e, ConnectionError):
+                failure = read_failure(f"{e.filename or 'a file'}:", e, StorageError)
+                connection.send((_ERROR, failure))
+            else:
                 raise
-            connection.send((_ERROR, ShortageError(describe_failure(shortage))))

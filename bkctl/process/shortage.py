@@ -11,6 +11,8 @@ import os
 import resource
 import threading
 
+from bkctl.process.files.reads import IO_ERRNOS
+
 SHORTAGE_ERRNOS = frozenset(
     {
         errno.ENOSPC,
@@ -99,6 +101,8 @@ def write_error_advice(error: OSError) -> str:
     Return an empty string if a resource such as disk space ran out. The message for such an error
     already includes advice.
     """
+    if error.errno in IO_ERRNOS:
+        return "; check the disk or the mount, and the kernel log"
     return "" if error.errno in SHORTAGE_ERRNOS else "; check the file and directory permissions"
 
 

@@ -54,6 +54,7 @@ class RaftSource(Source):
         self.replica_statuses: tuple[ReplicaStatus, ...] = ()
         self.is_log_ignored = options.raft_log is RaftLogMode.IGNORE
         super().__init__(options, is_cancelled, self._raft)
+        self.warnings += tuple(self._raft.warnings)
 
     @contextmanager
     def replaying(self) -> Iterator[RaftReplayer | None]:

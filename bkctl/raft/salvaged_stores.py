@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import AccessError, CorruptionError, SourceError
+from bkctl.errors import AccessError, CorruptionError, SourceError, StoreReadError
 from bkctl.raft.lending import share_entries
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
@@ -36,7 +36,7 @@ Inspection = Callable[[RaftSource, Callable[[], bool]], _T]
 
 The function and its result must be picklable.
 """
-_UNREADABLE = (CorruptionError, SourceError)
+_UNREADABLE = (CorruptionError, SourceError, StoreReadError)
 
 
 class LeftOut(Struct, frozen=True):

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
 from bkctl.maintain.fetch.download import FetchSettings, ReadyFile
 from bkctl.process import heartbeat
+from bkctl.process.files.reads import exists
 from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted, JobLost, PoolEvent, WorkerPool
 from bkctl.process.shortage import describe_failure
@@ -138,7 +139,7 @@ def _find_corrupt_files(ready: Sequence[ReadyFile]) -> Iterator[Finding]:
     Validate each fetched file, and yield the name and the problem of each corrupt one.
     """
     for file in ready:
-        if file.path is None or not file.path.exists():
+        if file.path is None or not exists(file.path):
             continue
         name = file.planned.shown_name
         try:

@@ -6,7 +6,14 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
-from bkctl.errors import BkctlError
+from bkctl.errors import (
+    BkctlError,
+    CorruptionError,
+    ShortageError,
+    StoreReadError,
+    UnsupportedStoreError,
+    WorkerDiedError,
+)
 from bkctl.keys import KeyRange
 from bkctl.mvcc.format.lock import BlockingLock, DecidedLock
 from bkctl.regions.plan import BackupRange
@@ -28,7 +35,7 @@ class RangeFailure(Struct, frozen=True):
     - `lock`: the transaction lock that the scan found, if that is the cause.
     - `is_held`: whether the cluster has said that a running transaction still blocks the range.
     - `is_host_lost`: whether the store's host is gone, so that other replicas must be read.
-    - `host_error`: the error's class, if the host caused it, so that the data may be intact.
+    - `error`: the error's class, if it is known.
     """
 
     backup_range: BackupRange
@@ -38,7 +45,18 @@ class RangeFailure(Struct, frozen=True):
     lock: BlockingLock | None = None
     is_held: bool = False
     is_host_lost: bool = False
-    host_error: type[BkctlError] | None = None
+    error: type[BkctlError] = BkctlError
+
+    @property
+    def host_error(self) -> type[BkctlError] | None:
+        """The kind of error, if the host or bkctl caused it, so that the data may be intact."""
+        kinds = ShortageError, UnsupportedStoreError, WorkerDiedError
+        return next((each for each in kinds if issubclass(self.error, each)), None)
+
+    @property
+    def is_damage(self) -> bool:
+        """Whether this replica is corrupt or unreadable, so that another one may be read."""
+        return self.kind == CorruptionError.kind or issubclass(self.error, StoreReadError)
 
 
 class RunResult(Struct):

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import CorruptionError, ReadError, StorageError
 from bkctl.process.shortage import NoThreadError
 from bkctl.process.threads import Threads
 
@@ -76,7 +76,7 @@ class DeniedError(UnavailableError):
     modified = 0.0
 
 
-class UnreadableFileError(DeniedError):
+class UnreadableFileError(ReadError):
     """Raised if the disk or the file system fails each time that a file is read.
 
     Checks record such a data file as corrupt. Such metadata makes its backup unreadable instead, so

@@ -19,6 +19,7 @@ from pathlib import Path
 from bkctl.process.files.access import FILE_MODE, FOLDER_MODE
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.page_cache import drop_synced
+from bkctl.process.files.reads import is_dir, retried, retried_pread
 from bkctl.process.files.sync import fsync_directory
 from bkctl.storage.base import TEMPORARY_PREFIX, map_concurrently
 
@@ -36,7 +37,7 @@ def open_child(parent: int, name: str) -> int:
 
     Symbolic links are not followed. Raises FileNotFoundError if the subdirectory does not exist.
     """
-    return os.open(name, OPEN_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+    return retried(os.open, name, OPEN_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
 
 
 class FolderMaker:
@@ -65,7 +66,7 @@ class FolderMaker:
         try:
             if was_created and is_shared and not os.listdir(child):
                 _inherit_owner(parent, child)
-            status = os.fstat(child)
+            status = retried(os.fstat, child)
             known = (status.st_dev, status.st_ino)
             # Sync an existing directory too: the process that created it may not have synced it
             # yet.
@@ -86,7 +87,7 @@ class FolderMaker:
 
 def make_directories(path: Path) -> None:
     """Create a directory and its missing parents, and sync their entries to disk."""
-    if path.is_dir():
+    if is_dir(path):
         return
     if path.parent != path:
         make_directories(path.parent)
@@ -122,7 +123,7 @@ def remove_files(folder: int, names: Sequence[str]) -> bool:
 
 def _inherit_owner(folder: int, new: int) -> None:
     """Give a new file the owner and group of its directory, so that root locks no user out."""
-    if os.geteuid() == 0 and (status := os.fstat(folder)).st_uid:
+    if os.geteuid() == 0 and (status := retried(os.fstat, folder)).st_uid:
         with suppress(OSError):  # A share can refuse this, and then chooses the owner itself.
             os.fchown(new, status.st_uid, status.st_gid)
 
@@ -155,7 +156,7 @@ def locked_content(folder: int, name: str, limit: int) -> Iterator[bytes]:
     """
     with ExitStack() as stack:
         try:
-            content = os.pread(stack.enter_context(_locked_file(folder, name)), limit, 0)
+            content = retried_pread(stack.enter_context(_locked_file(folder, name)), limit, 0)
         except OSError as e:
             if e.errno not in _NO_LOCKS:
                 raise
@@ -211,7 +212,7 @@ def _locked_file(folder: int, name: str) -> Iterator[int]:
                 mode = os.O_RDWR
                 continue
             named = os.stat(name, dir_fd=folder, follow_symlinks=False)
-            if os.path.samestat(os.fstat(fd), named):
+            if os.path.samestat(retried(os.fstat, fd), named):
                 yield fd
                 return
         finally:

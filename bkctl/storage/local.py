@@ -20,9 +20,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from bkctl.errors import StorageError
+from bkctl.errors import ReadError, StorageError
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.page_cache import drop_synced
+from bkctl.process.files.reads import DISK_ERRNOS, IO_ERRNOS, retried, retried_pread
 from bkctl.process.files.sync import fsync_directory
 from bkctl.process.files.trees import remove_reserved
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
@@ -69,10 +70,8 @@ _NO_HARD_LINKS = frozenset(
 # The locks, records of checks, pins and tags. They hold no user data, and all runs must read them.
 _SHARED_NAME = re.compile(r"bkctl\.lock|\.bkctl-(locks|checks)(/.*)?|[^/]+/tags\.json")
 
-# ext4 and XFS report a wrong checksum and a corrupt structure with the last two.
-_DISK_ERRNOS = frozenset({errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)})
 _OPENING, _READING = "cannot be opened", "cannot be read"
-_READ_TRIES = 3
+_LOOKING_UP, _LISTING = "cannot be looked up", "cannot be listed"
 
 _DAY = 86400.0
 _TRIES = 10
@@ -110,10 +109,10 @@ class LocalStorage(Storage):
     def stat(self, name: str) -> ObjectInfo | None:
         check_name(name)
         *folder, leaf = name.split("/")
-        with self._reporting("cannot be looked up", name):
+        with self._reporting(_LOOKING_UP, name):
             try:
                 with self._folder(folder) as fd:
-                    status = os.stat(leaf, dir_fd=fd, follow_symlinks=False)
+                    status = retried(os.stat, leaf, dir_fd=fd, follow_symlinks=False)
             except FileNotFoundError:
                 return None
         return _info(name, status) if stat.S_ISREG(status.st_mode) else None
@@ -121,36 +120,48 @@ class LocalStorage(Storage):
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
         """Yield the files under the directory `prefix`, sorted by name, after scanning them all."""
         folder = folder_parts(prefix)
-        with self._reporting("cannot be listed", prefix):
+        with self._reporting(_LISTING, prefix):
             # Sort by full name: "a-b/x" comes before "a/x", which a directory walk would not
             # produce.
-            found = sorted(self._walk(folder), key=lambda info: info.name)
+            found = retried(lambda: sorted(self._walk(folder), key=lambda info: info.name))
         yield from (info for info in found if info.name > after)
 
-    def _walk(self, folder: tuple[str, ...]) -> Iterator[ObjectInfo]:
-        try:
-            with self._folder(folder) as top:
-                for path, folders, files, fd in os.fwalk(
-                    ".", dir_fd=top, onerror=_raise_unless_not_found
-                ):
-                    parts = (*folder, *path.split("/")[1:])
-                    folders[:] = [part for part in folders if _is_listed((*parts, part))]
-                    for leaf in files:
-                        if _is_listed((*parts, leaf)):
-                            with suppress(FileNotFoundError):
-                                status = os.stat(leaf, dir_fd=fd, follow_symlinks=False)
-                                if stat.S_ISREG(status.st_mode):
-                                    yield _info("/".join((*parts, leaf)), status)
-        except FileNotFoundError:
-            if not folder:
-                raise
+    def _walk(self, top: tuple[str, ...]) -> Iterator[ObjectInfo]:
+        # os.fwalk would end a directory silently at some errors.
+        left = [top]
+        while left:
+            folder = left.pop()
+            try:
+                folders, files = self._entries(folder)
+            except FileNotFoundError:
+                if not folder:
+                    raise
+                continue
+            left += filter(_is_listed, ((*folder, each) for each in folders))
+            yield from files
+
+    def _entries(self, folder: tuple[str, ...]) -> tuple[Sequence[str], Sequence[ObjectInfo]]:
+        """Return the names of a directory's subdirectories, and its objects."""
+        folders, files = [], []
+        with self._folder(folder) as fd, os.scandir(fd) as entries:
+            for entry in entries:
+                parts = (*folder, entry.name)
+                if entry.is_dir(follow_symlinks=False):
+                    folders.append(entry.name)
+                elif entry.is_file(follow_symlinks=False) and _is_listed(parts):
+                    with suppress(FileNotFoundError):
+                        files.append(_info("/".join(parts), entry.stat(follow_symlinks=False)))
+        return folders, files
+
+    def _subfolders(self, folder: tuple[str, ...]) -> Sequence[str]:
+        with self._folder(folder) as fd, os.scandir(fd) as entries:
+            return [each.name for each in entries if each.is_dir(follow_symlinks=False)]
 
     def list_folders(self, prefix: str = "") -> tuple[str, ...]:
         folder = folder_parts(prefix)
-        with self._reporting("cannot be listed", prefix):
+        with self._reporting(_LISTING, prefix):
             try:
-                with self._folder(folder) as fd, os.scandir(fd) as entries:
-                    names = [e.name for e in entries if e.is_dir(follow_symlinks=False)]
+                names = retried(self._subfolders, folder)
             except FileNotFoundError:
                 if not folder:
                     raise
@@ -165,13 +176,14 @@ class LocalStorage(Storage):
     def open(self, name: str) -> LocalReader:
         check_name(name)
         *folder, leaf = name.split("/")
-        with self._reporting(_OPENING, name):
+        # A directory that fails says nothing about the file, so its error is one of the lookup.
+        with self._reporting(_LOOKING_UP, name):
             try:
-                with self._folder(folder) as parent:
-                    fd = os.open(leaf, OPEN_FILE, dir_fd=parent)
-            except FileNotFoundError:
+                with self._folder(folder) as parent, self._reporting(_OPENING, name):
+                    fd = retried(os.open, leaf, OPEN_FILE, dir_fd=parent)
+            except (FileNotFoundError, NotFoundError):
                 raise not_found(self.url, name) from None
-            status = os.fstat(fd)
+            status = retried(os.fstat, fd)
             if not stat.S_ISREG(status.st_mode):
                 close_descriptor(fd)
                 raise failure(self.url, name, "is not a regular file", "move it away")
@@ -265,7 +277,7 @@ class LocalStorage(Storage):
         with self._reporting(f"cannot be saved from {path}", name):
             source = os.open(path, OPEN_FILE)
             try:
-                if not stat.S_ISREG(os.fstat(source).st_mode):
+                if not stat.S_ISREG(retried(os.fstat, source).st_mode):
                     raise failure(
                         self.url,
                         name,
@@ -374,7 +386,7 @@ class LocalStorage(Storage):
         """
         if create:
             make_directories(self._root)
-        fd = os.open(self._root, OPEN_DIRECTORY)
+        fd = retried(os.open, self._root, OPEN_DIRECTORY)
         try:
             for part in parts:
                 if create:
@@ -406,11 +418,6 @@ def _is_directory(folder: int, leaf: str) -> bool:
     return stat.S_ISDIR(os.stat(leaf, dir_fd=folder, follow_symlinks=False).st_mode)
 
 
-def _raise_unless_not_found(error: OSError) -> None:
-    if not isinstance(error, FileNotFoundError):
-        raise error
-
-
 def _info(name: str, status: os.stat_result) -> ObjectInfo:
     return ObjectInfo(name, status.st_size, status.st_mtime)
 
@@ -430,7 +437,7 @@ class LocalReader(RandomReader):
         length = self._available(offset, length)
         pieces = []
         try:
-            while length and (piece := _pread(self._fd, length, offset)):
+            while length and (piece := retried_pread(self._fd, length, offset)):
                 pieces.append(piece)
                 offset, length = offset + len(piece), length - len(piece)
         except OSError as e:
@@ -444,17 +451,6 @@ class LocalReader(RandomReader):
             close_descriptor(fd)
 
 
-def _pread(fd: int, length: int, offset: int) -> bytes:
-    """Read from a file, and try again after a disk error, which a network file system can fake."""
-    for _ in range(_READ_TRIES - 1):
-        try:
-            return os.pread(fd, length, offset)
-        except OSError as e:
-            if e.errno not in _DISK_ERRNOS:
-                raise
-    return os.pread(fd, length, offset)
-
-
 def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     """Convert an OSError into a StorageError that names the object, the cause and a remedy."""
     code = error.errno or 0
@@ -462,8 +458,10 @@ def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     storage_error = failure(url, name, f"{what} ({os.strerror(code) if code else error})", check)
     if code in (errno.ENOSPC, errno.EDQUOT):
         return NoSpaceError(str(storage_error))
-    if code in _DISK_ERRNOS and what in (_OPENING, _READING):
+    if code in DISK_ERRNOS and what in (_OPENING, _READING):
         return UnreadableFileError(str(storage_error))
+    if code in IO_ERRNOS and what in (_OPENING, _READING, _LOOKING_UP, _LISTING):
+        return ReadError(str(storage_error))
     if code in DENIED_ERRNOS:
         return DeniedError(str(storage_error))
     if code in SHORTAGE_ERRNOS:

@@ -2,7 +2,8 @@
 
 A TransientError is retried with exponential backoff and jitter until a deadline; every other error
 is raised immediately. The deadline counts only time without progress, so a call that gets further
-on each attempt, such as a large upload, may take as long as it needs.
+on each attempt, such as a large upload, may take as long as it needs. Once a call has given up,
+no other call is retried until one succeeds.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import TypeVar
 
 from msgspec import Struct
 
-from bkctl.errors import StorageError
+from bkctl.errors import OutageError, StorageError
 from bkctl.process import heartbeat
 from bkctl.storage.base import (
     AlreadyExistsError,
@@ -26,7 +27,6 @@ from bkctl.storage.base import (
     ObjectInfo,
     Storage,
     TransientError,
-    UnavailableError,
     map_concurrently,
 )
 from bkctl.storage.wrapping import WrappedStorage
@@ -69,7 +69,7 @@ class RetryStorage(WrappedStorage):
     """A storage wrapper that retries each call according to a RetryPolicy.
 
     `on_retry` is called with the operation and the error before each retry. When a call gives up,
-    it raises a StorageError with the last error, the number of attempts and the time spent.
+    it raises an OutageError with the last error, the number of attempts and the time spent.
     """
 
     def __init__(
@@ -85,7 +85,11 @@ class RetryStorage(WrappedStorage):
         super().__init__(inner)
         self.policy = policy or RetryPolicy()
         self.clock, self.sleep, self.chance, self.on_retry = clock, sleep, chance, on_retry
-        self.has_answered = False
+        self.has_answered = self.is_down = False
+
+    def succeeded(self) -> None:
+        """Record that the storage works."""
+        self.has_answered, self.is_down = True, False
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
         """Run the storage operation `attempt`, and retry it after each TransientError.
@@ -100,10 +104,10 @@ class RetryStorage(WrappedStorage):
             except TransientError as e:
                 tries.failed(e)
             except (AlreadyExistsError, ChangedError, NotFoundError):
-                self.has_answered = True
+                self.succeeded()
                 raise
             else:
-                self.has_answered = True
+                self.succeeded()
                 return result
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
@@ -118,7 +122,7 @@ class RetryStorage(WrappedStorage):
             except TransientError as e:
                 tries.failed(e)
             else:
-                self.has_answered = True
+                self.succeeded()
                 return
 
     def create(self, name: str, data: bytes) -> None:
@@ -216,7 +220,7 @@ class _Tries:
 
     def progressed(self) -> None:
         """Reset the storage call's failure count and deadline, because it has made progress."""
-        self._storage.has_answered = True
+        self._storage.succeeded()
         self._failures = 0
         self._since = self._began = self._storage.clock()
 
@@ -238,9 +242,10 @@ class _Tries:
         delay = max(policy.delay(self._failures, storage.chance()), error.pause)
         deadline = policy.deadline if storage.has_answered else policy.start_deadline
         # The next try is expected to take as long as this one did: it must end in time too.
-        if now - self._since + delay + took > deadline:
+        if storage.is_down or now - self._since + delay + took > deadline:
+            storage.is_down = True
             tries = "1 try" if self._tries == 1 else f"{self._tries} tries"
-            raise (StorageError if error.is_answer else UnavailableError)(
+            raise OutageError(
                 f"{error} (gave up after {tries}, {now - self._since:.0f} s without success)"
             ) from error
         storage.on_retry(self._operation, error)

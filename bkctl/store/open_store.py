@@ -157,6 +157,7 @@ class SourceOptions(Struct, frozen=True):
       they always do with `salvages`.
     - `jobs`: how many processes may read the WAL of a stopped store.
     - `prover`: supplies the `proof` before each snapshot, with which the Raft log is not read.
+    - `lacks_raft_log`: whether the Raft log that the store names belongs to another store.
     """
 
     path: Path
@@ -177,6 +178,7 @@ class SourceOptions(Struct, frozen=True):
     jobs: int = 1
     prover: Prover | None = None
     proof: Proof | None = None
+    lacks_raft_log: bool = False
 
     @property
     def can_use_proof(self) -> bool:

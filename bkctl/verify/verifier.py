@@ -133,6 +133,7 @@ class Verifier:
         limits the choice to one store. Raise UsageError if there is no backup.
         """
         chains = self.catalog.chains
+        chains.require_readable(store_id)
         series = sorted(chains.series(store_id), key=lambda own: -max(e.created for e in own))
         if not series:
             return [max(self._complete(store_id))[1]]
@@ -174,10 +175,14 @@ class Verifier:
     def all_names(self, store_id: int | None = None) -> list[str]:
         """Return the sorted names of all complete backups, or of those of `store_id`.
 
-        Unreadable backups are left out, unless there are no others.
+        Backups that the storage refuses are left out, unless there are no others.
         """
         names = sorted(name for _, name in self._complete(store_id))
-        skipped = {e.name for e in self.catalog.backups if e.state is BackupState.UNREADABLE}
+        skipped = {
+            e.name
+            for e in self.catalog.backups
+            if e.state is BackupState.UNREADABLE and not e.is_failing
+        }
         return [name for name in names if name not in skipped] or names
 
     def _complete(self, store_id: int | None) -> list[tuple[float, str]]:

@@ -405,17 +405,17 @@ class BackupOptions(OptionGroup, frozen=True):
         --raw turns this default off, as does --skip-damaged if a store is running. For stores
         on other machines, it is known only after opening them whether they are stopped.
         """
-        from bkctl.store.datadir.layout import is_in_use
+        from bkctl.store.datadir.layout import any_in_use
 
         if self.locks.resolve_locks is not None:
             return self.locks.resolve_locks
         if self.raw.raw:
             return False
-        if self.skip_damaged and not dask and any(is_in_use(store.path) for store in stores):
+        if self.skip_damaged and not dask and any_in_use([store.path for store in stores]):
             return False
         if self.pd or dask or self.parts.part:
             return bool(self.pd)
-        return not any(is_in_use(store.path) for store in stores)
+        return not any_in_use([store.path for store in stores])
 
 
 def _seconds(name: str, text: str | None) -> int | None:

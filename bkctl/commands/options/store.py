@@ -220,9 +220,9 @@ class SourceAccess(OptionGroup, frozen=True):
         return replace(request, source=first, others=tuple(others))
 
     def _warn_of_flush(self, stores: Sequence[SourceOptions]) -> None:
-        from bkctl.store.datadir.layout import is_in_use
+        from bkctl.store.datadir.layout import any_in_use
 
-        if self.flush and not is_dry_run() and any(is_in_use(each.path) for each in stores):
+        if self.flush and not is_dry_run() and any_in_use([each.path for each in stores]):
             notify("--flush has no effect without the cluster's PD; specify it with --pd")
 
     def openings(
@@ -257,7 +257,7 @@ class SourceAccess(OptionGroup, frozen=True):
             )
             for each, given in (("--wal-dir", self.wal_dir), ("--raft-dir", self.raft_dir))
         )
-        return [
+        found = [
             SourceOptions(
                 path,
                 self.work_dir,
@@ -276,6 +276,11 @@ class SourceAccess(OptionGroup, frozen=True):
             )
             for path, wal_dir, raft_dir in zip(paths, wal_dirs, raft_dirs, strict=True)
         ]
+        if len(found) < 2:
+            return found
+        from bkctl.raft.shared_logs import with_own_raft_logs
+
+        return with_own_raft_logs(found)
 
     def _key_file(self, store: Path) -> Path | None:
         """Return the file that decrypts the store's key dictionary: its data key or master key."""

@@ -12,6 +12,7 @@ from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_in_future, parse_tim
 from bkctl.commands.framework.declare import FromClock, explain_point, option, parse_point, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError
+from bkctl.process.host_errors import from_readable_stores
 from bkctl.store.datadir.last_write import last_write
 from bkctl.ui.terminal import log
 
@@ -103,8 +104,8 @@ def check_clock(stores: Iterable[Path]) -> None:
     With such a clock, a backup at the current time would omit the newest data.
     """
     now = time.time()
-    for path in stores:
-        written = compose(max(0, int(last_write(path) * 1000)))
+    for path, seconds in from_readable_stores(lambda e: (e, last_write(e)), list(stores)):
+        written = compose(int(seconds * 1000))
         if is_in_future(written, now):
             raise UsageError(
                 f"{path}: the store was last written at {format_ts(written)}, but this machine's "

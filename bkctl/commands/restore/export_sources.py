@@ -148,7 +148,7 @@ def stores_to_read(
     """
     from bkctl.export.model.request import PIECE_SIZE
     from bkctl.source.model.scope import Scope
-    from bkctl.store.datadir.layout import is_in_use
+    from bkctl.store.datadir.layout import any_in_use
 
     stores = access.openings(
         paths, api_version=raw.api_number, salvages=request.skips_damaged, store_id=store_id
@@ -161,7 +161,7 @@ def stores_to_read(
         access.request(stores, Scope(int(at), is_raw=raw.raw, family=raw.family()), store_id),
         jobs=request.jobs,
         piece_size=PIECE_SIZE,
-        resolve_locks=not any(is_in_use(each.path) for each in stores) and not raw.raw,
+        resolve_locks=not any_in_use([each.path for each in stores]) and not raw.raw,
         allow_gaps=request.allow_gaps,
     )
 

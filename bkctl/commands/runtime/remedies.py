@@ -17,6 +17,7 @@ from bkctl.errors import (
     CorruptionError,
     DamagedBackupError,
     DamagedStoreError,
+    StoreReadError,
     WorkerDiedError,
 )
 from bkctl.ui.terminal.shell import shell_command
@@ -62,7 +63,7 @@ def _is_about_a_store(error: BkctlError, command: str, params: Mapping[str, obje
     if command == "doctor" or params.get("log_url") or isinstance(error, DamagedBackupError):
         return False
     reads_stores = command in _READS_STORES or any(params.get(name) for name in _STORE_OPTIONS)
-    return reads_stores and isinstance(error, CorruptionError | DamagedStoreError)
+    return reads_stores and isinstance(error, CorruptionError | DamagedStoreError | StoreReadError)
 
 
 def _general_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -> str:

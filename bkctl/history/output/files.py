@@ -7,7 +7,6 @@ metadata                                           JSON; written last
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
@@ -25,6 +24,7 @@ from bkctl.history.changes import ChangeBatch
 from bkctl.history.ddl import Ddl
 from bkctl.history.model import History
 from bkctl.history.output.rows import flat_columns, flat_rows, json_lines
+from bkctl.process.files.reads import status_of
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.schema.table_info import Column
@@ -34,7 +34,7 @@ _FILE_BYTES = 256 << 20
 
 def check_empty(spec: StorageSpec, storage: Storage) -> None:
     """Raise UsageError if the destination `spec`, which is open as `storage`, has files."""
-    is_new = spec.scheme == "local" and not os.path.lexists(spec.path)
+    is_new = spec.scheme == "local" and not status_of(spec.path, follows_link=False)
     if not is_new and next(storage.list(), None) is not None:
         raise UsageError(f"--to {spec}: the destination is not empty; specify a new directory")
 

@@ -30,6 +30,7 @@ from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unre
 from bkctl.history.sources.time_range import limit_end
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import Listener
+from bkctl.process.files.reads import exists
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
@@ -299,7 +300,7 @@ class StoreHistory:
             require_gc_held(snapshots.reading, source.stores)
         self._note(*snapshots.plan.repairs, *snapshots.plan.notes)
         for each in source.stores.sources:
-            if not each.place and (each.path / RECORD_NAME).exists():
+            if not each.place and exists(each.path / RECORD_NAME):
                 self._note(
                     f"{each.path} was restored from a backup, so it has no history from before "
                     "that backup"

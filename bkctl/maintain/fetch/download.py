@@ -31,6 +31,7 @@ from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE, lets_group_read
+from bkctl.process.files.reads import exists
 from bkctl.process.folders import write_failure
 from bkctl.process.threads import Threads
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -272,7 +273,7 @@ class FileFetcher:
                 _check_hash(file, digest)
             return
         partial_path = self._local_files.begin(file.sha256, planned.number)
-        is_continued = partial_path.exists() and partial_path.stat().st_size > 0
+        is_continued = exists(partial_path) and partial_path.stat().st_size > 0
         digest = self._copy(reader, partial_path, file)
         if is_continued and digest != file.sha256:
             partial_path.unlink()

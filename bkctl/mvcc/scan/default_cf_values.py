@@ -14,7 +14,7 @@ import numpy as np
 
 from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, ByteStrings
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, MissingValueError
 from bkctl.mvcc.entries.entry_batch import EntrySegment
 from bkctl.mvcc.format.keys import TS_SIZE, attach_raw_key
 from bkctl.store.db.database import Database
@@ -203,7 +203,7 @@ def _find(wanted: ByteStrings, keys: ByteStrings) -> I64:
 
 def _missing(key: bytes) -> CorruptionError:
     return attach_raw_key(
-        CorruptionError(
+        MissingValueError(
             f"the value of {key.hex().upper()} is missing from the default column family, "
             "although a write record refers to it; the store is corrupt"
         ),

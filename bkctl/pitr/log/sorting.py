@@ -7,7 +7,6 @@ with a key that exists only in memory.
 from __future__ import annotations
 
 import contextlib
-import os
 import tempfile
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
@@ -18,6 +17,7 @@ from typing import IO
 from msgspec import msgpack
 
 from bkctl.codec.cipher import new_iv, random_cipher
+from bkctl.process.files.reads import retried_pread
 from bkctl.process.folders import temp_file_errors
 
 RUN_BYTES = 40 << 20
@@ -132,8 +132,12 @@ class _RunFile:
         context = self._cipher.at(self._iv, at)
         while self._file is not None and at < end:
             with temp_file_errors(self._folder):
-                size = int.from_bytes(context.update(os.pread(self._file.fileno(), 8, at)), "big")
-                block = msgpack.decode(context.update(os.pread(self._file.fileno(), size, at + 8)))
+                size = int.from_bytes(
+                    context.update(retried_pread(self._file.fileno(), 8, at)), "big"
+                )
+                block = msgpack.decode(
+                    context.update(retried_pread(self._file.fileno(), size, at + 8))
+                )
             at += 8 + size
             yield block
 

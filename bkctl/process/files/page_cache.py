@@ -25,6 +25,7 @@ import re
 from pathlib import Path
 
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import retried, retried_pread
 
 _PAGE = mmap.PAGESIZE
 _READAHEAD_REACH = 16 << 20
@@ -37,20 +38,20 @@ _drops_written = False
 
 def read_sparing(descriptor: int, length: int, offset: int) -> bytes:
     """Read like `os.pread`, but leave the page cache as it is, if the file system allows that."""
-    size = os.fstat(descriptor).st_size
+    size = retried(os.fstat, descriptor).st_size
     length = min(length, size - offset)
     if length <= 0:
         return b""
     start = offset - offset % _PAGE
     cached = cached_pages(descriptor, start, min(size, offset + length + _READAHEAD_REACH))
     if cached is not None and 0 not in cached:
-        return os.pread(descriptor, length, offset)
+        return retried_pread(descriptor, length, offset)
     if (data := _read_direct(descriptor, length, offset)) is not None:
         return data
     if cached is None:  # Any page might be TiKV's, so none may be dropped.
-        return os.pread(descriptor, length, offset)
+        return retried_pread(descriptor, length, offset)
     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
-    data = os.pread(descriptor, length, offset)
+    data = retried_pread(descriptor, length, offset)
     for run in re.finditer(b"\0+", cached):
         first = start + run.start() * _PAGE
         os.posix_fadvise(descriptor, first, len(run[0]) * _PAGE, os.POSIX_FADV_DONTNEED)
@@ -63,7 +64,12 @@ def cached_pages(descriptor: int, start: int, end: int) -> bytes | None:
     `start` must be a multiple of the page size. Return None if the kernel does not tell.
     """
     # To a user who neither owns the file nor may write it, Linux reports every page as cached.
-    nowhere = end - end % _PAGE + os.fstat(descriptor).st_size // _PAGE * _PAGE + _FAR_PAST_THE_END
+    nowhere = (
+        end
+        - end % _PAGE
+        + retried(os.fstat, descriptor).st_size // _PAGE * _PAGE
+        + _FAR_PAST_THE_END
+    )
     if _mincore(descriptor, nowhere, _PAGE) != b"\0":
         return None
     return _mincore(descriptor, start, end - start)

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import retried
 
 _OPEN = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _KINDS = {
@@ -38,9 +39,9 @@ def open_regular(path: Path | str, limit: int | None = None) -> int:
     Raise UnfitFileError if it is not a regular file or is larger than `limit` bytes, and OSError
     for other failures.
     """
-    descriptor = os.open(path, _OPEN)
+    descriptor = retried(os.open, path, _OPEN)
     try:
-        status = os.fstat(descriptor)
+        status = retried(os.fstat, descriptor)
         if not stat.S_ISREG(status.st_mode) and not _is_null(status):
             kind = _KINDS.get(stat.S_IFMT(status.st_mode), "a special file")
             raise UnfitFileError(path, f"is {kind}, not a regular file")
@@ -71,7 +72,7 @@ def read_pieces(path: Path | str, limit: int, *, waits: bool = False) -> Iterato
     descriptor = _open_pipe(path) if waits and _is_unnamed(path) else open_regular(path, limit)
     try:
         left = limit + 1
-        while left and (chunk := os.read(descriptor, min(left, _CHUNK))):
+        while left and (chunk := retried(os.read, descriptor, min(left, _CHUNK))):
             left -= len(chunk)
             yield chunk
     finally:

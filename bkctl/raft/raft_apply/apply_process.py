@@ -36,9 +36,10 @@ from msgspec import Struct
 
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import CorruptionError, SourceError, StoreReadError
 from bkctl.keys import KeySet
 from bkctl.process import heartbeat, priority
+from bkctl.process.files.reads import is_file
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.threads import Threads
 from bkctl.raft.raft_apply.apply import Applier, ApplyLimit, ApplyProgress
@@ -208,7 +209,7 @@ class ApplyHandler:
             return
         try:
             pinned.files.renew()
-        except (CorruptionError, SourceError) as e:
+        except (CorruptionError, SourceError, StoreReadError) as e:
             if not request.salvages:
                 raise
             self._pinned = _PinnedLog(pinned.path, None, str(e))
@@ -238,7 +239,7 @@ class ApplyHandler:
                 reads=LogReads(request.reads),
                 is_early=request.is_early,
             )
-        except (CorruptionError, SourceError) as e:
+        except (CorruptionError, SourceError, StoreReadError) as e:
             if not request.salvages:
                 raise
             return _PinnedLog(request.path, None, str(e))
@@ -443,7 +444,7 @@ def _check_same_store(log: RaftLog, own: StoreIdent, source: Path) -> None:
 
 def _find_sst(imports: Path, name: str) -> Path | None:
     path = imports / name
-    return path if path.is_file() else None
+    return path if is_file(path) else None
 
 
 def _committed(replica: Replica, log_position: LogPosition) -> int:

@@ -82,6 +82,7 @@ class RaftReplayer(Replayer):
         self._proved_ident: StoreIdent | None = None
         self.is_led = is_led
         self.folder = Path()
+        self.warnings: list[str] = []
         self.place: EnginePlace | RocksPlace | None = None
         self.replica_statuses: tuple[ReplicaStatus, ...] = ()
 
@@ -97,11 +98,11 @@ class RaftReplayer(Replayer):
             self._helper.start()
         elif self._options.raft_log is not RaftLogMode.IGNORE:
             raft_dir, salvages = self._options.raft_dir, self._options.salvages
-            self.place = (
-                raft_log_at(raft_dir)
-                if raft_dir
-                else find_raft_log(self._data_dir, salvages=salvages)
-            )
+            warn = self.warnings.append
+            if raft_dir:
+                self.place = raft_log_at(raft_dir, self._data_dir, salvages=salvages, warn=warn)
+            elif not self._options.lacks_raft_log:
+                self.place = find_raft_log(self._data_dir, salvages=salvages, warn=warn)
             self._may_be_lost = salvages and self.place is None
         if self.place is not None or self._may_be_lost:
             self._helper.start()

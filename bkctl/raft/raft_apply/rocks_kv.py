@@ -25,6 +25,7 @@ from rocksdict import (
 )
 
 from bkctl.errors import BkctlError, CorruptionError
+from bkctl.process.files.reads import is_dir
 from bkctl.process.host_errors import rocksdb_host_failure
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
@@ -83,7 +84,7 @@ class RocksKv:
 
     def _keys(self, family: str, start_key: bytes, end_key: bytes) -> Iterator[bytes]:
         """Yield the keys in `[start_key, end_key)`, in order."""
-        if family != BLOB_FAMILY or not (self._db_dir / FOLDER).is_dir():
+        if family != BLOB_FAMILY or not is_dir(self._db_dir / FOLDER):
             yield from (key for key, _ in self.records(family, start_key, end_key))
             return
         # RocksDB's iterators stop at Titan blob indexes, so flush and read the SST files directly.
@@ -178,9 +179,10 @@ class RocksKv:
         self._batch = WriteBatch(raw_mode=True)
 
     def _error(self, error: Exception) -> BkctlError:
-        text = " ".join(str(error).split()).replace(str(self._db_dir), str(self._source))
+        text = " ".join(str(error).split())
         if failure := rocksdb_host_failure(text, self._source, self._db_dir):
             return failure
+        text = text.replace(str(self._db_dir), str(self._source))
         return CorruptionError(f"{self._source}: the WAL or the Raft log cannot be applied: {text}")
 
 

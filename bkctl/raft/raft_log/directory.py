@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.process.files.reads import list_names, retried
 from bkctl.process.host_errors import read_failure
 from bkctl.raft.raft_log.log_file import FileId, LogFile, LogFileReader, OpenFile, Queue, parse_name
 from bkctl.store.datadir.open_and_link import allow_descriptors
@@ -107,14 +108,14 @@ class LogFiles:
             raise
         except OSError as e:
             raise read_failure(f"{path}: the Raft log file", e) from None
-        return LogFile(file_id, path, reader, os.fstat(reader.fileno()).st_size)
+        return LogFile(file_id, path, reader, retried(os.fstat, reader.fileno()).st_size)
 
 
 def _list(folders: Sequence[Path]) -> dict[FileId, Path]:
     found: dict[FileId, Path] = {}
     for folder in folders:
         try:
-            names = os.listdir(folder)
+            names = list_names(folder)
         except OSError as e:
             raise read_failure(f"{folder}: the Raft log directory", e) from None
         for name in names:
@@ -149,7 +150,7 @@ def _without_leftovers(listed: dict[FileId, Path]) -> tuple[dict[FileId, Path], 
 def _is_same_file(path: Path, reader: LogFileReader) -> bool:
     """Return whether `path` still refers to the open file."""
     try:
-        return os.path.samestat(os.stat(path), os.fstat(reader.fileno()))
+        return os.path.samestat(os.stat(path), retried(os.fstat, reader.fileno()))
     except FileNotFoundError:
         return False
 

@@ -11,7 +11,6 @@
 from __future__ import annotations
 
 import copy
-import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO
@@ -21,6 +20,7 @@ from msgspec import Struct, msgpack
 from bkctl.codec.cipher import Cipher, new_iv
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
+from bkctl.process.files.reads import retried_pread
 from bkctl.raft.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
 
 _INITIAL_INDEX = 5
@@ -184,7 +184,7 @@ class ExcerptLog(RaftLog):
         for chunk in self._chunks[region_id]:
             first = chunk.indexes.start
             if indexes := range(max(low, first), min(high, chunk.indexes.stop)):
-                data = os.pread(self._file.fileno(), chunk.size, chunk.offset)
+                data = retried_pread(self._file.fileno(), chunk.size, chunk.offset)
                 entries = msgpack.decode(self._crypted(data, chunk.offset), type=list[bytes])
                 for index in indexes:
                     yield parse_entry(entries[index - first], region_id, index, str(self.path))

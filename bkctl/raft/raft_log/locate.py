@@ -7,25 +7,28 @@
       MIGRATING-RAFT    a path and "//": the log is being migrated from there to the other engine
 
 Paths that last_tikv.toml places inside its data directory are resolved against the actual data
-directory. Other paths are used only if the data directory has no Raft log. Source: TiKV's
-src/config/mod.rs, components/tikv_util/src/config.rs (RaftDataStateMachine).
+directory. If that has moved, other paths may be those of another store, and are used only if the
+data directory has no Raft log. Source: TiKV's src/config/mod.rs,
+components/tikv_util/src/config.rs (RaftDataStateMachine).
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Mapping
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.errors import DamagedStoreError, SourceError
+from bkctl.errors import SourceError, UnsupportedStoreError
+from bkctl.process.files.reads import is_dir, names_if_any, retried
 from bkctl.process.host_errors import read_failure
 from bkctl.raft.raft_log.log_file import Queue, parse_name
-from bkctl.store.datadir.tikv_config import NAME, parse_settings
+from bkctl.store.datadir.last_write import last_write
+from bkctl.store.datadir.tikv_config import NAME, TikvConfig, read_config_in
 
 _MARKER = "MIGRATING-RAFT"
 _MARKER_END = "//"
+_SPILL = "spill"
 
 
 class EnginePlace(Struct, frozen=True):
@@ -41,15 +44,19 @@ class RocksPlace(Struct, frozen=True):
     wal_dir: Path | None
 
 
-def find_raft_log(data_dir: Path, *, salvages: bool = False) -> EnginePlace | RocksPlace | None:
+def find_raft_log(
+    data_dir: Path, *, salvages: bool = False, warn: Callable[[str], None] = lambda message: None
+) -> EnginePlace | RocksPlace | None:
     """Return the location of the Raft log of the store in `data_dir`, or None if there is none.
 
     Raise SourceError if there are two Raft logs, or if last_tikv.toml cannot be read. With
-    `salvages`, a corrupt last_tikv.toml is ignored.
+    `salvages`, a corrupt last_tikv.toml is ignored. `warn` gets the assumptions that were needed.
     """
     settings = _Settings(data_dir, salvages=salvages)
-    engine = next(filter(_has_engine, settings.engines()), None)
-    rocks = next(filter(_has_rocksdb, settings.rocksdbs()), None)
+    config, raft = settings.config, data_dir / "raft"
+    usual = data_dir / "raft-engine", raft / "raft-engine"
+    engine = settings.choose(config.raft_engine_dir, usual, _has_engine, warn)
+    rocks = settings.choose(config.raftdb_dir, (raft,), _has_rocksdb, warn)
     if engine is not None and rocks is not None:
         source = settings.migration_source()
         if source not in (engine, rocks):
@@ -60,17 +67,25 @@ def find_raft_log(data_dir: Path, *, salvages: bool = False) -> EnginePlace | Ro
             )
         engine, rocks = (engine, None) if source == engine else (None, rocks)
     if engine is not None:
-        spill = settings.path("raft-engine", "spill-dir")
-        return EnginePlace((engine,) if spill is None else (engine, spill))
+        return settings.with_spill(engine, warn)
     if rocks is not None:
-        return RocksPlace(rocks, settings.path("raftdb", "wal-dir"))
+        return RocksPlace(rocks, settings.path(config.raftdb_wal_dir))
     return None
 
 
-def raft_log_at(folder: Path) -> EnginePlace | RocksPlace:
-    """Return the location of the Raft log in `folder`; raise SourceError if there is none."""
+def raft_log_at(
+    folder: Path,
+    data_dir: Path,
+    *,
+    salvages: bool = False,
+    warn: Callable[[str], None] = lambda message: None,
+) -> EnginePlace | RocksPlace:
+    """Return the location of the Raft log in `folder`; raise SourceError if there is none.
+
+    The settings of the store in `data_dir` still name the spill directory.
+    """
     if _has_engine(folder):
-        return EnginePlace((folder,))
+        return _Settings(data_dir, salvages=salvages).with_spill(folder, warn)
     if _has_rocksdb(folder):
         return RocksPlace(folder, None)
     raise SourceError(
@@ -83,40 +98,61 @@ class _Settings:
     """The path settings in a store's last_tikv.toml, if the file exists."""
 
     def __init__(self, data_dir: Path, *, salvages: bool) -> None:
-        self._data_dir = data_dir
-        path = data_dir / NAME
-        self._settings: Mapping[str, object] = {}
-        try:
-            self._settings = parse_settings(path.read_text("utf-8"))
-        except FileNotFoundError:
-            pass
-        except OSError as e:
-            raise read_failure(f"{path}: TiKV's saved configuration", e) from None
-        except ValueError as e:
-            if salvages:
-                return  # opening the store reports this as a repair
-            raise DamagedStoreError(
-                f"{path}: TiKV's saved configuration is not valid TOML: "
-                f"{' '.join(str(e).split())}; move the file away, and specify the Raft log with "
-                "--raft-dir"
-            ) from None
+        self._data_dir, self._salvages = data_dir, salvages
+        # Opening the store reports an ignored file as a repair.
+        found = read_config_in(data_dir, [] if salvages else None)
+        self.config = found or TikvConfig(data_dir / NAME)
 
-    def path(self, section: str, name: str) -> Path | None:
-        """Return a path from TiKV's saved configuration, or None if it is not set.
+    def path(self, configured: str) -> Path | None:
+        """Return the present location of a configured path, or None if it is not set."""
+        return self.config.relocate(configured) if configured else None
 
-        The path is adjusted if the data directory has been moved.
-        """
-        configured = self._text(section, name)
-        return None if configured is None else self._relocate(Path(configured))
+    def choose(
+        self,
+        setting: str,
+        usual: Sequence[Path],
+        has_log: Callable[[Path], bool],
+        warn: Callable[[str], None],
+    ) -> Path | None:
+        """Return the directory with the Raft log: the configured one, or a `usual` one."""
+        configured = self.path(setting)
+        if configured is None or not has_log(configured):
+            return next(filter(has_log, usual), None)
+        if not self.config.is_foreign(configured):
+            return configured
+        own = next(filter(has_log, usual), None)
+        if own is not None and own.samefile(configured):
+            return own
+        # TiKV rewrites its configuration when the directory changes, and never uses the old one.
+        if own is not None and last_write(own) < self.config.path.stat().st_mtime:
+            raise UnsupportedStoreError(
+                f"{self._data_dir}: the store has been moved, and has two Raft logs: {own}, which "
+                f"looks stale, and the configured {configured}; specify one with --raft-dir"
+            )
+        warn(
+            f"{self._data_dir}: the store has been moved, and bkctl assumes that its Raft log is "
+            f"{own or configured}; confirm or correct that with --raft-dir"
+        )
+        return own or configured
 
-    def engines(self) -> list[Path]:
-        """Return the possible Raft Engine directories, most likely first."""
-        usual = [self._data_dir / "raft-engine", self._data_dir / "raft" / "raft-engine"]
-        return self._candidates(self.path("raft-engine", "dir"), usual)
-
-    def rocksdbs(self) -> list[Path]:
-        """Return the possible Raft RocksDB directories, most likely first."""
-        return self._candidates(self.path("raftstore", "raftdb-path"), [self._data_dir / "raft"])
+    def with_spill(self, engine: Path, warn: Callable[[str], None]) -> EnginePlace:
+        """Return the Raft Engine directory `engine` together with its spill directory."""
+        spill, gathered = self.path(self.config.spill_dir), engine / _SPILL
+        if spill is None:
+            return EnginePlace((engine,))
+        if is_dir(gathered):
+            return EnginePlace((engine, gathered))
+        if not (is_dir(spill) or self._salvages):
+            raise SourceError(
+                f"{spill}: the Raft log's spill directory (raft-engine.spill-dir) does not exist, "
+                f"and can have the newest writes; copy or link it to {gathered}"
+            )
+        if self.config.is_foreign(spill):
+            warn(
+                f"{self._data_dir}: the store has been moved, and bkctl assumes that {spill} is "
+                f"the spill directory of its Raft log; copy or link the right one to {gathered}"
+            )
+        return EnginePlace((engine, spill))
 
     def migration_source(self) -> Path | None:
         """Return the path of the Raft log to use if TiKV was migrating it to another engine.
@@ -124,36 +160,16 @@ class _Settings:
         Return None if no migration was in progress.
         """
         try:
-            configured = (self._data_dir / _MARKER).read_text("utf-8")
+            configured = retried((self._data_dir / _MARKER).read_text, "utf-8")
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError, ValueError):
             return None
         except OSError as e:
             raise read_failure(f"{self._data_dir / _MARKER}:", e) from None
         return (
-            self._relocate(Path(configured.removesuffix(_MARKER_END)))
+            self.path(configured.removesuffix(_MARKER_END))
             if configured.endswith(_MARKER_END)
             else None
         )
-
-    def _candidates(self, configured: Path | None, usual: list[Path]) -> list[Path]:
-        if configured is None:
-            return usual
-        return (
-            [configured, *usual]
-            if configured.is_relative_to(self._data_dir)
-            else [*usual, configured]
-        )
-
-    def _relocate(self, path: Path) -> Path:
-        old = self._text("storage", "data-dir")
-        if old is not None and path.is_relative_to(old):
-            return self._data_dir / path.relative_to(old)
-        return path
-
-    def _text(self, section: str, name: str) -> str | None:
-        values = self._settings.get(section)
-        value = values.get(name) if isinstance(values, dict) else None
-        return value if isinstance(value, str) and value else None
 
 
 def _has_engine(folder: Path) -> bool:
@@ -169,8 +185,6 @@ def _has_rocksdb(folder: Path) -> bool:
 
 def _names(folder: Path) -> list[str]:
     try:
-        return os.listdir(folder)
-    except (FileNotFoundError, NotADirectoryError):
-        return []
+        return names_if_any(folder)
     except OSError as e:
         raise read_failure(f"{folder}: the directory that may have the Raft log", e) from None

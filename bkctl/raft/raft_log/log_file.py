@@ -26,6 +26,7 @@ from msgspec import Struct
 
 from bkctl.errors import CorruptionError
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import retried_pread
 from bkctl.process.host_errors import read_failure
 from bkctl.raft.raft_log.unsupported import MAX_PLAUSIBLE, UnsupportedLogError
 from bkctl.sst.format.file_reader import Pread
@@ -95,7 +96,7 @@ OpenFile = Callable[[Path], LogFileReader]
 class PlainFile:
     """A reader of one unencrypted Raft Engine file."""
 
-    def __init__(self, path: Path, pread: Pread = os.pread) -> None:
+    def __init__(self, path: Path, pread: Pread = retried_pread) -> None:
         """Open the file to read it with `pread`; may raise OSError."""
         self._pread = pread
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

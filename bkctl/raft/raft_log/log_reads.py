@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterator
 
 from bkctl.errors import CancelledError
 from bkctl.process import heartbeat
 from bkctl.process.files.page_cache import read_sparing
+from bkctl.process.files.reads import retried_pread
 from bkctl.store.datadir.read_policy import UNRESTRICTED, PolicyReader
 
 # Smaller reads are counted together, because each wait for the limit costs several system calls.
@@ -27,7 +27,7 @@ class LogReads:
         """Read like `os.pread`; raise CancelledError if the work was cancelled."""
         if heartbeat.is_cancelled():
             raise CancelledError(0)
-        read = read_sparing if self.store.policy.spares_cache else os.pread
+        read = read_sparing if self.store.policy.spares_cache else retried_pread
         data = read(descriptor, length, offset)
         if self._is_hurrying:
             self._deferred += len(data)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import CorruptionError, SourceError, StoreReadError
 from bkctl.raft.raft_log.batch import HEADER, read_header
 from bkctl.raft.raft_log.batch_blocks import BatchBlocks
 from bkctl.raft.raft_log.batch_replay import BatchReplay
@@ -59,7 +59,7 @@ def salvage_log(pinned: PinnedRaftLog, keep_from: Mapping[int, int], path: Path)
         if isinstance(pinned, PinnedRaftEngine):
             return _salvage_engine(pinned, keep_from, path)
         return SalvagedLog(pinned.read(keep_from))
-    except (CorruptionError, SourceError) as e:
+    except (CorruptionError, SourceError, StoreReadError) as e:
         return lost_log(path, str(e))
 
 

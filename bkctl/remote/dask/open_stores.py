@@ -21,6 +21,7 @@ from bkctl.errors import (
     CorruptionError,
     SourceError,
     StorageError,
+    StoreReadError,
     UsageError,
     WorkerDiedError,
 )
@@ -61,7 +62,7 @@ class StoreFailedError(Exception):
     @property
     def is_damage(self) -> bool:
         """Whether the store's own files are the cause, so that salvage mode may help."""
-        is_unreadable = isinstance(self.cause, (CorruptionError, SourceError))
+        is_unreadable = isinstance(self.cause, (CorruptionError, SourceError, StoreReadError))
         return is_unreadable and not isinstance(self.cause, NotTheStoreError)
 
 
@@ -356,7 +357,7 @@ def open_source(
     try:
         try:
             source = RemoteSource(agent, own, alone_because)
-        except (CorruptionError, SourceError) as e:
+        except (CorruptionError, SourceError, StoreReadError) as e:
             if agent.ask(WorkerStore.has_store_files, own.path):
                 raise
             raise NotTheStoreError(str(e)) from None

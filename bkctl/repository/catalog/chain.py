@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.codec.tso import format_ts
-from bkctl.errors import DamagedBackupError, StorageError, UsageError
+from bkctl.errors import DamagedBackupError, ReadError, StorageError, UsageError
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.latest import (
     check_unambiguous,
@@ -233,10 +233,10 @@ class Chains:
         """Return the backup chain that ends with `backup`, in restore order.
 
         The chain may include corrupt backups. Raise UsageError if a base backup is missing, and
-        DeniedError if one cannot be read.
+        DeniedError or ReadError if one cannot be read.
         """
         if unreadable := self._unreadable.get(backup.name):
-            raise DeniedError(unreadable.remark)
+            raise (ReadError if unreadable.is_failing else DeniedError)(unreadable.remark)
         chain = list(self.ancestry(backup))[::-1]
         if backup.name in self._orphans:
             first = chain[0].facts
@@ -309,9 +309,47 @@ class Chains:
         the `tables`. Corruption recorded by a verification does not make it choose older data.
         `store_id` limits the choice to one store.
 
-        Raise UsageError if there is no such backup or the choice is ambiguous, and
-        DamagedBackupError if all backups have corrupt metadata.
+        Raise UsageError if there is no such backup or the choice is ambiguous, ReadError if the
+        answer may be a backup that gives I/O errors, and DamagedBackupError if all backups have
+        corrupt metadata.
         """
+        chosen = self._select(ts, store_id, tables)
+        for backup in self._failing(store_id):
+            is_in_time = ts is None or (backup.facts.end_ts or 0) <= ts
+            if is_in_time and not _is_older(backup, chosen):
+                raise ReadError(
+                    f"backup {backup.name} may be the newest, but cannot be read: {backup.remark}. "
+                    f"To use the backup {chosen.name} instead, specify its name"
+                )
+        return chosen
+
+    def require_readable(self, store_id: int | None = None) -> None:
+        """Raise ReadError if the newest backup of any data may need one that gives I/O errors."""
+        if not (failing := self._failing(store_id)):
+            return
+        newest = list(filter(None, map(self.latest_of, self.series(store_id))))
+        for backup in failing:
+            own = backup.facts
+            is_needed = any(self._unreadable.get(each.name) is backup for each in newest)
+            is_replaced = any(
+                _is_older(backup, each)
+                and (not own.mode or own.tables == each.facts.tables)
+                and own.store_id in (None, each.facts.store_id)
+                for each in newest
+            )
+            if is_needed or not is_replaced:
+                raise ReadError(f"backup {self.access_problem(backup)}")
+
+    def _failing(self, store_id: int | None) -> list[BackupSummary]:
+        return [
+            each
+            for each in self._by_name.values()
+            if each.is_failing and (store_id is None or each.facts.store_id in (None, store_id))
+        ]
+
+    def _select(
+        self, ts: int | None, store_id: int | None, tables: TableFilter | None
+    ) -> BackupSummary:
         complete = self._complete(store_id)
         if ts is None:
             return self._newest(complete, tables)
@@ -513,3 +551,10 @@ def _is_older(base: BackupFacts, facts: BackupFacts) -> bool:
 
 def _agree(one: object, other: object) -> bool:
     return one is None or other is None or one == other
+
+
+def _is_older(unreadable: BackupSummary, other: BackupSummary) -> bool:
+    """Return whether what is known of an unreadable backup shows that `other` is newer."""
+    if unreadable.facts.end_ts:
+        return unreadable.facts.end_ts < (other.facts.end_ts or 0)
+    return other.facts.base == unreadable.name or 0 < unreadable.created < other.created

@@ -26,7 +26,14 @@ from bkctl.codec.json_struct import decode, encode
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER, META_NAME
-from bkctl.storage.base import DeniedError, NoSpaceError, NotFoundError, Storage, read_many
+from bkctl.storage.base import (
+    DeniedError,
+    NoSpaceError,
+    NotFoundError,
+    Storage,
+    UnreadableFileError,
+    read_many,
+)
 from bkctl.storage.stored import open_stored
 
 NOT_RECORDED = "the result cannot be recorded, so backup, prune and status will not know of it"
@@ -103,12 +110,12 @@ class CheckRecords:
 
         The records of the backups that are named in `skipped` are not read.
         """
-        subjects = [
-            n.removesuffix(_FINDINGS)
-            for n in self._names()
-            if n.endswith(_FINDINGS) and _backup_name(n) not in skipped
-        ]
+        subjects = [e for e in self.subjects_with_findings() if _backup_name(e) not in skipped]
         return dict(zip(subjects, read_many(self.findings, subjects), strict=True))
+
+    def subjects_with_findings(self) -> list[str]:
+        """Return the IDs of the backups, logs and clusters that have unresolved problems."""
+        return [name.removesuffix(_FINDINGS) for name in self._names() if name.endswith(_FINDINGS)]
 
     def findings(self, subject: str) -> tuple[OpenFinding, ...]:
         """Return the unresolved problems of the backup, log or cluster with the ID `subject`.
@@ -134,7 +141,7 @@ class CheckRecords:
         """
         try:
             return decode(self._read(subject + _VERIFIED), dict[str, _UnixTime])
-        except (NotFoundError, DeniedError, ValueError, CorruptionError):
+        except (NotFoundError, DeniedError, UnreadableFileError, ValueError, CorruptionError):
             return {}
 
     def update(

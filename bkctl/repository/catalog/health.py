@@ -148,6 +148,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
 
     Raise StorageError if the storage fails.
     """
+    catalog.without_suspects().chains.require_readable(request.store_id)
     checks = RestoreChecks(storage, catalog)
     chains = checks.with_gaps(catalog.backups).chains
     records = None if catalog.checks_error else CheckRecords(storage)

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import StorageError, UsageError
+from bkctl.errors import OutageError, ReadError, StorageError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import (
@@ -74,13 +74,15 @@ class Catalog(Struct, frozen=True):
     """The list of a repository's backups, sorted by name, with the dependencies between them.
 
     `url` is the repository URL, in a form that is safe to display. `checks_error`, unless empty,
-    says why the stored verification results cannot be read.
+    says why the stored verification results cannot be read, and `suspects` then names the backups
+    that may have findings.
     """
 
     url: str
     backups: tuple[BackupSummary, ...]
     chains: Chains
     checks_error: str = ""
+    suspects: frozenset[str] = frozenset()
 
     @classmethod
     def of(cls, url: str, backups: Iterable[BackupSummary]) -> Catalog:
@@ -122,7 +124,22 @@ class Catalog(Struct, frozen=True):
     def updated(self, backups: Iterable[BackupSummary]) -> Catalog:
         """Return a copy of the catalog in which `backups` replace the entries of the same name."""
         by_name = {each.name: each for each in (*self.backups, *backups)}
-        return replace(Catalog.of(self.url, by_name.values()), checks_error=self.checks_error)
+        return replace(
+            Catalog.of(self.url, by_name.values()),
+            checks_error=self.checks_error,
+            suspects=self.suspects,
+        )
+
+    def without_suspects(self) -> Catalog:
+        """Return a catalog in which a backup is unreadable if its findings are."""
+        if not self.suspects:
+            return self
+        remark = f"its findings are unknown: {self.checks_error}"
+        return self.updated(
+            replace(each, state=BackupState.UNREADABLE, remark=remark, is_failing=True)
+            for each in self.backups
+            if each.name in self.suspects
+        )
 
     def of_store(self, store_id: int) -> Catalog:
         """Return a catalog of only the single-store backups of `store_id` and their bases."""
@@ -237,7 +254,7 @@ def read_catalog(storage: Storage, *, to_show: bool = False, fills_cache: bool =
     skipped. Raise StorageError if the storage fails or does not exist, and UsageError if the
     repository has more than `MAX_FOLDERS` directories.
 
-    A backup that the storage refuses to read is listed with the reason. With `to_show`, other
+    A backup that is refused or gives I/O errors is listed with the reason. With `to_show`, other
     storage errors are listed in the same way instead of raised, unless no directory can be read.
     Such a catalog is only suitable for display. Only writers pass `fills_cache`.
     """
@@ -263,9 +280,25 @@ def read_catalog(storage: Storage, *, to_show: bool = False, fills_cache: bool =
     skipped = summaries.failures.keys()
     try:
         findings = CheckRecords(storage).all_findings(skipped) if CHECKS_FOLDER in names else {}
-    except UnavailableError as e:
-        return replace(Catalog.of(storage.url, backups), checks_error=str(e))
+    except (UnavailableError, ReadError) as e:
+        if isinstance(e, OutageError) and not to_show:
+            raise
+        suspects = _suspects(storage, [each for each in backups if each.is_complete])
+        return replace(Catalog.of(storage.url, backups), checks_error=str(e), suspects=suspects)
     return Catalog.of(storage.url, _with_findings(backups, findings))
+
+
+def _suspects(storage: Storage, backups: Sequence[BackupSummary]) -> frozenset[str]:
+    """Return the names of the backups that may have findings, without reading the findings."""
+    try:
+        subjects = CheckRecords(storage).subjects_with_findings()
+    except DeniedError:
+        return frozenset()  # This user never gets findings, and every command warns of that.
+    except (UnavailableError, ReadError):
+        return frozenset(each.name for each in backups)
+    return frozenset(
+        e.name for e in backups if any(same_backupmeta(e.subject, s) for s in subjects)
+    )
 
 
 def _with_findings(
@@ -306,7 +339,9 @@ class _Summaries:
         """Summarize a backup directory. Raise StorageError if the storage fails."""
         try:
             summary = summarize(self._storage, folder, fills_cache=self._fills_cache)
-        except DeniedError as e:
+        except OutageError:
+            raise
+        except (DeniedError, ReadError) as e:
             self.failures[folder.name] = e
             summary = summarize_unreadable(folder, e)
         with self._lock:
@@ -331,7 +366,7 @@ class _Summaries:
         except StorageError as e:
             self.failures[folder.name] = e
             found = damaged(folder.name, str(e))
-            is_unavailable = isinstance(e, UnavailableError)
+            is_unavailable = isinstance(e, UnavailableError | OutageError)
             return replace(found, state=BackupState.UNREADABLE) if is_unavailable else found
 
 

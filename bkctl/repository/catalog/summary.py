@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from bkctl.codec.json_struct import decode
 from bkctl.codec.json_text import loads
 from bkctl.codec.tso import compose, physical_ms
-from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.errors import CorruptionError, ReadError, StorageError, UsageError
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
@@ -232,6 +232,7 @@ class BackupSummary(Struct, frozen=True):
     - `former_subjects`: the IDs under which some of them were recorded before a rename.
     - `fingerprint`: the key of the backup's cache entries, or empty if it is not cached.
     - `gap`: the keys that its chain has left out, if `RestoreChecks` has found any.
+    - `is_failing`: whether it is unreadable because of an I/O error, and not by a refusal.
     """
 
     name: str
@@ -246,6 +247,7 @@ class BackupSummary(Struct, frozen=True):
     former_subjects: tuple[str, ...] = ()
     fingerprint: bytes = b""
     gap: str = ""
+    is_failing: bool = False
 
     @property
     def subject(self) -> str:
@@ -704,13 +706,13 @@ def _other_names(report: Report | None, claim: Claim) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name for name in names if name))
 
 
-def summarize_unreadable(backup_dir: BackupDir, error: DeniedError) -> BackupSummary:
-    """Summarize a backup from those of its objects that the storage does not refuse.
+def summarize_unreadable(backup_dir: BackupDir, error: DeniedError | ReadError) -> BackupSummary:
+    """Summarize a backup from those of its objects that can be read.
 
     Its creation time is the storage's time of a write to it, or 0 if that is unknown.
     """
-    unusable = contextlib.suppress(DeniedError, CorruptionError, UsageError)
-    claim, report, created = None, None, error.modified
+    unusable = contextlib.suppress(DeniedError, ReadError, CorruptionError, UsageError)
+    claim, report, created = None, None, error.modified if isinstance(error, DeniedError) else 0.0
     with unusable:
         claim = parse_claim(backup_dir.read_claim())
     with unusable:
@@ -725,4 +727,12 @@ def summarize_unreadable(backup_dir: BackupDir, error: DeniedError) -> BackupSum
             start = backup_dir.object_name("backup")
             listed = backup_dir.storage.list(backup_dir.object_name(""), after=start)
             created = max((info.modified for info in islice(listed, 100)), default=0.0)
-    return BackupSummary(backup_dir.name, BackupState.UNREADABLE, str(error), claim, facts, created)
+    return BackupSummary(
+        backup_dir.name,
+        BackupState.UNREADABLE,
+        str(error),
+        claim,
+        facts,
+        created,
+        is_failing=isinstance(error, ReadError),
+    )

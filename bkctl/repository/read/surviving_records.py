@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.errors import BkctlError, CorruptionError, ReadError, StorageError
 from bkctl.keys import KeyRange
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
@@ -58,7 +58,7 @@ class _StoredFile(RandomReader):
             return self._reader.read_at(offset, length)
         except UnreadableFileError:
             raise
-        except UnavailableError as e:
+        except (UnavailableError, ReadError) as e:
             raise _ReadRefusedError(str(e)) from None
 
 

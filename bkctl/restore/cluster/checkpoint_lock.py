@@ -18,6 +18,7 @@ from pathlib import Path
 from bkctl.errors import RepositoryLockedError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import retried
 from bkctl.repository.locking.lease import ADVICE
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
 from bkctl.repository.locking.owner import parse_holder, this_process
@@ -66,7 +67,7 @@ def _flocked(path: Path) -> Iterator[bool]:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
             stack.callback(close_descriptor, fd)
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            is_held = os.path.samestat(os.fstat(fd), path.stat())
+            is_held = os.path.samestat(retried(os.fstat, fd), path.stat())
         try:
             yield is_held
         finally:

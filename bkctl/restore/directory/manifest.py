@@ -27,6 +27,7 @@ from bkctl.codec.json_struct import Count, Hex, decode, encode
 from bkctl.errors import StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import is_file
 from bkctl.process.files.small import open_regular
 from bkctl.process.files.sync import sync_directory_at
 from bkctl.process.shortage import os_error_reason
@@ -169,7 +170,7 @@ class RestoredDirectory:
 
 def is_restored(path: Path) -> bool:
     """Return whether a directory has the file `bkctl-restore.txt`, which a restore leaves in it."""
-    return (path / RECORD_NAME).is_file()
+    return is_file(path / RECORD_NAME)
 
 
 def write_record(db_dir: Path, held: RestoredContents, hashes: Mapping[int, bytes]) -> None:

@@ -18,6 +18,7 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.fetch.local_files import FETCHED
 from bkctl.process import interrupts
 from bkctl.process.files.exchange import can_exchange, exchange
+from bkctl.process.files.reads import exists, is_dir
 from bkctl.process.files.sync import sync_directory_at
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.shortage import os_error_reason
@@ -78,8 +79,8 @@ def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDire
     path = Path(os.path.realpath(request.target))
     older: RestoredDirectory | None = None
     try:
-        if path.exists() and (not path.is_dir() or any(path.iterdir())):
-            if request.update and path.is_dir():
+        if exists(path) and (not is_dir(path) or any(path.iterdir())):
+            if request.update and is_dir(path):
                 older = RestoredDirectory(path)
             else:
                 advice = (
@@ -137,13 +138,13 @@ def building(target: TargetDirectory, notify: Callable[[str], None]) -> Iterator
             yield folder
         finally:
             folder.leave()
-            if folder.path.exists():
+            if exists(folder.path):
                 notify(
                     f"the files fetched so far are kept in {folder.path}; the next restore to "
                     f"{target.path} will reuse them"
                 )
     finally:
-        if not target.path.exists():
+        if not exists(target.path):
             for path in reversed(created_parents):
                 with suppress(OSError):
                     path.rmdir()
@@ -189,7 +190,7 @@ def _making(place: Path) -> Iterator[None]:
 
 
 def _make_parents(path: Path, made: list[Path]) -> None:
-    if not path.is_dir():
+    if not is_dir(path):
         _make_parents(path.parent, made)
         path.mkdir()
         made.append(path)

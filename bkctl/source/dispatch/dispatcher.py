@@ -18,7 +18,7 @@ from bkctl.errors import (
     CorruptBaseError,
     LowSpaceError,
     NoBaseError,
-    ShortageError,
+    OutageError,
     UnavailableBaseError,
     WorkerDiedError,
 )
@@ -160,6 +160,7 @@ class BackupRun:
         poll = None if needed is None else needed.poll
         self._loop = JobLoop(pool, is_cancelled=is_cancelled, each_round=poll)
         self._open: dict[int, _PendingRange] = {}
+        self._outages: dict[int, str] = {}
         self._numbers = numbers or itertools.count()
         self._result = RunResult()
 
@@ -178,17 +179,22 @@ class BackupRun:
         while (ranges := self._queue.take(self._batch_size)) or self._pool.busy:
             if not ranges:
                 yield None
-            elif (
-                self._needed
-                and (release := self._needed.release_of(ranges[0].store_index)) is not None
-            ):
+            elif obstacle := self._obstacle(ranges[0].store_index):
                 self._result.failures += (
-                    RangeFailure(member, LowSpaceError.kind, release.reason)
-                    for brange in ranges
-                    for member in members_of(brange)
+                    RangeFailure(member, *obstacle)
+                    for each in ranges
+                    for member in members_of(each)
                 )
             else:
                 yield self._new_job(ranges)
+
+    def _obstacle(self, store_index: int) -> tuple[str, str] | None:
+        """Return the kind and message of the error with which a store's next ranges would fail."""
+        if store_index in self._outages:
+            return OutageError.kind, self._outages[store_index]
+        if self._needed and (release := self._needed.release_of(store_index)) is not None:
+            return LowSpaceError.kind, release.reason
+        return None
 
     def _new_job(self, ranges: Sequence[BackupRange]) -> RangeJob:
         numbers = [next(self._numbers) for _ in ranges]
@@ -249,7 +255,7 @@ class BackupRun:
                 range_event.message,
                 range_event.raw_key,
                 range_event.lock,
-                host_error=ShortageError if range_event.is_shortage else None,
+                error=range_event.error,
             )
         elif isinstance(range_event, StorageUsed):
             self._listener.storage_used(range_event.counts)
@@ -307,10 +313,12 @@ class BackupRun:
         lock: BlockingLock | None = None,
         *,
         is_host_lost: bool = False,
-        host_error: type[BkctlError] | None = None,
+        error: type[BkctlError] = BkctlError,
     ) -> None:
         failed = self._open.pop(number).backup_range
         members = members_of(failed)
+        if issubclass(error, OutageError):
+            self._outages.setdefault(failed.store_index, message)
         # Ranges that share a digest are retried together, or they would be read from the chain.
         stays_joined = kind == LOCKED and self._resolves_locks and failed.content
         if kind == UnavailableBaseError.kind:
@@ -341,7 +349,7 @@ class BackupRun:
                     raw_key,
                     lock,
                     is_host_lost=is_host_lost,
-                    host_error=host_error,
+                    error=error,
                 )
             )
             self._listener.range_failed(worker, backup_range, kind, message)
@@ -349,8 +357,9 @@ class BackupRun:
     def _handle_lost_job(self, lost: JobLost) -> None:
         """Retry or fail the unfinished key ranges of a job whose worker process died.
 
-        By default, the range that the worker was scanning fails, and the others are retried a
-        limited number of times. `lost.again` can override this, to retry all ranges or none.
+        By default, the range that the worker was scanning is retried once, unless the worker has
+        crashed in it. The others are retried a limited number of times. `lost.again` can override
+        this, to retry all ranges or none.
 
         The dead worker may have left files of the retried ranges in the storage.
         """
@@ -362,15 +371,16 @@ class BackupRun:
         unfinished = self._unfinished(lost.job)
         in_progress = [number for number in unfinished if self._open[number].started][-1:]
         for number in unfinished:
-            may_retry = lost.again is Again.ALL or number not in in_progress
+            is_first_kill = not lost.is_crash and self._open[number].dispatches == 1
+            may_retry = lost.again is Again.ALL or number not in in_progress or is_first_kill
             if lost.again is Again.NOTHING:
                 self._fail(
                     lost.worker, number, "other", lost.reason, is_host_lost=lost.is_host_lost
                 )
             elif not may_retry or self._open[number].dispatches >= _MAX_DISPATCHES:
                 message = f"the worker process died: {lost.reason}"
-                host_error = None if lost.is_crash else WorkerDiedError
-                self._fail(lost.worker, number, "other", message, host_error=host_error)
+                error = BkctlError if lost.is_crash else WorkerDiedError
+                self._fail(lost.worker, number, "other", message, error=error)
             else:
                 self._open[number].started = False
                 again.append(number)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from bkctl.keys import KeyRange
 from bkctl.mvcc.scan.lock_watch import LockWatch
+from bkctl.process.files.reads import IO_ERRNOS, names_if_any
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest
 from bkctl.raft.open_store import OpenStore
@@ -49,11 +50,11 @@ def check_store(source: RaftSource) -> None:
 
 def has_store_files(path: Path) -> bool:
     """Return whether a path is a store, however damaged, and not a mistake in the command."""
-    return any(
-        any(folder.glob(pattern))
-        for folder in (path / "db", path)
-        for pattern in ("*.sst", "MANIFEST-*", "OPTIONS-*")
-    )
+    try:
+        names = [*names_if_any(path / "db"), *names_if_any(path)]
+    except OSError as e:
+        return e.errno in IO_ERRNOS  # The disk of a store has failed.
+    return any(e.endswith(".sst") or e.startswith(("MANIFEST-", "OPTIONS-")) for e in names)
 
 
 def list_undecided_keys(job: RangeJob, is_cancelled: Callable[[], bool]) -> list[KeyRange]:

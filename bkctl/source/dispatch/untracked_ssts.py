@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.errors import AccessError, CorruptionError, StorageError
+from bkctl.errors import AccessError, CorruptionError, StorageError, StoreReadError
 from bkctl.keys import KeySet
 from bkctl.store.datadir.damage import DATA_START, REBUILD_OPTIONS, UncertainKeys
 from bkctl.store.format.manifest import LiveFile
@@ -83,7 +83,7 @@ def _doubt_unreadable(error: AccessError | StorageError, source: RaftSource) -> 
         raise error
     why = f"{error}; {source.manifest.name} does not list this file, which may have rows"
     if not source.options.salvages:
-        raise CorruptionError(f"{why}; run bkctl doctor")
+        raise StoreReadError(f"{why}; run bkctl doctor")
     source.damage.uncertain += (
         UncertainKeys(why, each.start_key, each.end_key) for each in source.held_keys().ranges
     )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import AccessError, CorruptionError, SourceError
+from bkctl.errors import AccessError, CorruptionError, SourceError, StoreReadError
 from bkctl.process.phases import phase
 from bkctl.source.plan.pd_safe_point import record_safe_point
 from bkctl.source.plan.proof_scope import begin_proof, prover_of
@@ -130,7 +130,7 @@ def _open_or_repair(
                 return stores
     except NotTheStoreError:
         raise
-    except (CorruptionError, SourceError, AccessError) as e:
+    except (CorruptionError, SourceError, StoreReadError, AccessError) as e:
         is_local = isinstance(executor, LocalExecutor)
         if is_local and not all(has_store_files(each.path) for each in options):
             raise

@@ -13,16 +13,16 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
-from bkctl.errors import CorruptionError, SourceError
+from bkctl.errors import CorruptionError, SourceError, StoreReadError
 from bkctl.mvcc.format.keys import (
     DATA_PREFIX,
     MAX_TS,
@@ -46,7 +46,8 @@ if TYPE_CHECKING:
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
 
-_ATTEMPTS = 3
+_T = TypeVar("_T")
+_REPLICAS = 3
 _NAME = b"tikv_gc_safe_point"
 _TIME = re.compile(r"(\d{8}-\d\d:\d\d:\d\d)(?:\.(\d{1,3})\d*)? ([+-]\d{4})")
 _TIME_BYTES = re.compile(_TIME.pattern.encode())
@@ -68,14 +69,28 @@ def stored_safe_point(stores: Stores) -> int | None:
     table = None
     with contextlib.suppress(CorruptionError):
         table = _find_table(SchemaReader(partial(latest_pairs, stores.sources)))
-    safe_points: list[int | None] = []
-    for source in stores.sources:
-        # The scan reports an error that persists, but would not notice a transient one.
-        for _ in range(_ATTEMPTS):
-            with contextlib.suppress(CorruptionError, SourceError):
-                safe_points += _search(source) if table is None else [_read(source, table)]
-                break
-    return max((point for point in safe_points if point is not None), default=None)
+
+    def read(source: OpenStore) -> int | None:
+        return max(_search(source), default=None) if table is None else _read(source, table)
+
+    return max((e for e in _from_each(read, stores.sources) if e is not None), default=None)
+
+
+def _from_each(read: Callable[[OpenStore], _T], sources: Sequence[OpenStore]) -> Iterator[_T]:
+    """Yield the result of `read` for each store in which the keys are not corrupt.
+
+    One of three or more stores may be unreadable, because another replica then has its keys.
+    """
+    has_spare = len(sources) >= _REPLICAS
+    for source in sources:
+        try:
+            yield read(source)
+        except (CorruptionError, SourceError):
+            continue  # This lasts, so a scan of these keys reports it.
+        except StoreReadError:
+            if not has_spare:
+                raise
+            has_spare = False
 
 
 def _may_have_safe_point(stores: Stores) -> bool:
@@ -192,11 +207,10 @@ def latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes, ts: int
     ignored.
     """
     newest: dict[bytes, _Version] = {}
-    for source in sources:
-        with contextlib.suppress(CorruptionError, SourceError):
-            for raw_key, version in _latest(source, start, end, ts).items():
-                if raw_key not in newest or version[0] > newest[raw_key][0]:
-                    newest[raw_key] = version
+    for found in _from_each(lambda source: _latest(source, start, end, ts), sources):
+        for raw_key, version in found.items():
+            if raw_key not in newest or version[0] > newest[raw_key][0]:
+                newest[raw_key] = version
     for raw_key in sorted(newest):
         if (value := newest[raw_key][1]) is not None:
             yield raw_key, value

@@ -258,7 +258,7 @@ class SnapshotComparison:
                 answers.interruption = LowSpaceError(message)
             elif failure.is_host_lost:
                 answers.interruption = ReaderLostError(message)
-            elif failure.kind == CorruptionError.kind:
+            elif failure.is_damage:
                 answers.corrupt[brange.raw_keys][brange.store_index] = message
             else:
                 error = failure.host_error or BkctlError

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
-from bkctl.errors import CorruptionError, LowSpaceError, ShortageError
+from bkctl.errors import LowSpaceError, ShortageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.spans import keys_span
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
@@ -52,8 +52,12 @@ def has_unreadable_keys(reading: Reading, result: RunResult) -> bool:
     """Return whether `--skip-damaged` could omit the failed keys from a partial backup."""
     if not reading.request.skips_damaged or reading.may_omit or result.cancelled:
         return False
-    kinds = {CorruptionError.kind, *([LOCKED] if _omits_locked_keys(reading) else [])}
-    return bool(result.failures) and all(each.kind in kinds for each in result.failures)
+    with_locked = _omits_locked_keys(reading)
+    return bool(result.failures) and all(_is_omitted(e, with_locked) for e in result.failures)
+
+
+def _is_omitted(failure: RangeFailure, with_locked: bool) -> bool:
+    return failure.is_damage or (with_locked and failure.kind == LOCKED)
 
 
 def _omits_locked_keys(reading: Reading) -> bool:
@@ -113,8 +117,7 @@ class _OmitMissingValues:
         self._scans, self._is_used = scans, False
 
     def treats(self, failure: RangeFailure) -> bool:
-        is_corrupt = failure.kind == CorruptionError.kind
-        return is_corrupt and not (self._is_used or failure.backup_range.is_raw)
+        return failure.is_damage and not (self._is_used or failure.backup_range.is_raw)
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         self._is_used = True
@@ -133,10 +136,10 @@ class _OmitFailedKeys:
         self, again: Callable[[list[BackupRange]], RunResult], *, with_locked: bool
     ) -> None:
         self._again, self._rounds = again, 0
-        self._kinds = {CorruptionError.kind, *([LOCKED] if with_locked else [])}
+        self._with_locked = with_locked
 
     def treats(self, failure: RangeFailure) -> bool:
-        return failure.kind in self._kinds
+        return _is_omitted(failure, self._with_locked)
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         self._rounds += 1

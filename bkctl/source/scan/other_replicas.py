@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError
 from bkctl.keys import KeySet
 from bkctl.source.locks import Again
 from bkctl.source.results import RangeFailure, RunResult
@@ -36,7 +35,7 @@ class _OtherReplica(Struct):
         brange = failure.backup_range
         return (
             not self.is_used
-            and failure.kind == CorruptionError.kind
+            and failure.is_damage
             and brange.store_index != self.store_index
             and self.keys.has(brange.raw_keys)
         )

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import MissingValueError
 from bkctl.mvcc.scan.lock_watch import LockQuery, StoreLockWatch
+from bkctl.process.events import Routine
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import Span, span_of
 from bkctl.source.dispatch.retry_gate import RetryGate
-from bkctl.source.locks import Again, AskCluster, Timeout, resolve_locks, wait_for_locks
+from bkctl.source.locks import Again, AskCluster, Timeout, pause_for, resolve_locks, wait_for_locks
 from bkctl.source.plan.open_stores import can_repair
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.scan.renewal import NewSnapshots, Renewals
@@ -23,8 +24,11 @@ from bkctl.source.scan.retry import Remedy, ranges_of
 from bkctl.source.scan.some_stores import stores_of
 
 if TYPE_CHECKING:
+    from bkctl.raft.open_store import OpenStore
     from bkctl.source.model.request import SourceRequest
     from bkctl.store.datadir.store_ident import StoreIdent
+
+_CLEANUP_PAUSES = (1, 4, 15, 60, 220)
 
 
 def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Remedy]:
@@ -41,7 +45,7 @@ def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Rem
     if renews:
         renewals = Renewals(context.notify, has_plain_keys=reading.scope.has_plain_keys)
         remedies.append(NewSnapshots(partial(_rescan_finer, rescan), renewals))
-    remedies += (_OtherHosts(rescan), _LockWait(rescan))
+    remedies += (_OtherHosts(rescan), _LockWait(rescan), _CleanupWait(rescan))
     if not is_salvaged and can_repair(reading.request):
         remedies.append(_Repair(rescan))
     return remedies
@@ -67,6 +71,42 @@ class _OtherHosts:
         return self._rescan(ranges_of(failed))
 
 
+class _CleanupWait:
+    """Retries the ranges in which a running store lacks values, for up to five minutes.
+
+    After DROP or TRUNCATE, TiKV destroys a range's long values before its write records. A store
+    that has not changed since its snapshot is not doing that.
+    """
+
+    def __init__(self, rescan: Rescan) -> None:
+        self._rescan, self._pauses = rescan, list(_CLEANUP_PAUSES)
+
+    def treats(self, failure: RangeFailure) -> bool:
+        is_missing = issubclass(failure.error, MissingValueError)
+        return is_missing and bool(self._pauses) and self._source_of(failure).is_live
+
+    def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
+        reading, context = self._rescan.reading, self._rescan.context
+        timeout = reading.request.wait_locks or Timeout(0)
+        pause_for(self._pauses.pop(0), timeout, context.is_cancelled)
+        if context.is_cancelled():
+            return RunResult(failures=failed, cancelled=True)
+        if any(map(self._has_changed, set(map(self._source_of, failed)))):
+            context.notify(Routine("TiKV may be removing a dropped table; taking a new snapshot"))
+            return self._rescan(ranges_of(failed))
+        if len(self._pauses) < len(_CLEANUP_PAUSES) - 1:
+            self._pauses.clear()
+        return RunResult(failures=failed)
+
+    def _source_of(self, failure: RangeFailure) -> OpenStore:
+        return self._rescan.reading.stores.sources[failure.backup_range.store_index]
+
+    def _has_changed(self, source: OpenStore) -> bool:
+        query = LockQuery(frozenset(), self._rescan.reading.scope.end_ts, False)
+        with contextlib.closing(self._rescan.context.executor.watch_locks(source)) as watch:
+            return watch.look(query).has_changed
+
+
 class _Repair:
     """Retries corrupt key ranges after reopening the stores in salvage mode.
 
@@ -77,7 +117,7 @@ class _Repair:
         self._rescan = rescan
 
     def treats(self, failure: RangeFailure) -> bool:
-        return failure.kind == CorruptionError.kind and not self._rescan.reading.request.repairs
+        return failure.is_damage and not self._rescan.reading.request.repairs
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         reading = self._rescan.reading

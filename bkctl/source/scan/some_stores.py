@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, SourceError, WorkerDiedError
+from bkctl.errors import CorruptionError, SourceError, StoreReadError, WorkerDiedError
 from bkctl.keys import KeySet
 from bkctl.raft.caught_up import accept_caught_up
 from bkctl.raft.salvaged_stores import SalvagedStores
@@ -77,7 +77,7 @@ def open_for_retry(
         begin_proof(request, keys)
         try:
             some = _open_some(request, first, numbers, ranges, executor, is_cancelled)
-        except (CorruptionError, SourceError, WorkerDiedError):
+        except (CorruptionError, SourceError, StoreReadError, WorkerDiedError):
             some = None  # Opening all stores gets around the problem, or reports it.
         if some is not None:
             return some

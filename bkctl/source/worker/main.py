@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import BkctlError, CancelledError, ShortageError
+from bkctl.errors import BkctlError, CancelledError, ReadError, ShortageError
 from bkctl.mvcc.format.lock import BlockedError, DecidedLock
 from bkctl.mvcc.format.lock_summary import LockCounts, summarize_locks
 from bkctl.mvcc.scan.lock_bypass import Bypass
@@ -312,7 +312,7 @@ class JobRun:
             raise
         except (BkctlError, OSError, MemoryError) as e:
             self._emit(_failure(number, e))
-            is_unexpected = isinstance(e, OSError | MemoryError | ShortageError)
+            is_unexpected = isinstance(e, OSError | MemoryError | ShortageError | ReadError)
         else:
             self._since = self._since if self._scanned else started_at
             self._scanned.append(scanned)
@@ -413,11 +413,10 @@ def _failure(
     `system_kind` is the error category to report if `error` is an OSError or a MemoryError.
     """
     if isinstance(error, BkctlError):
-        is_shortage = isinstance(error, ShortageError)
         lock = error.lock if isinstance(error, BlockedError) else None
-        return RangeFailed(number, error.kind, str(error), error.raw_key, is_shortage, lock)
-    is_shortage = shortage_from_error(error) is not None
-    return RangeFailed(number, system_kind, describe_failure(error), None, is_shortage)
+        return RangeFailed(number, error.kind, str(error), error.raw_key, type(error), lock)
+    cause = BkctlError if shortage_from_error(error) is None else ShortageError
+    return RangeFailed(number, system_kind, describe_failure(error), None, cause)
 
 
 def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRun:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from msgspec import Struct
 
+from bkctl.errors import BkctlError
 from bkctl.keys import KeyRange
 from bkctl.process import heartbeat
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
@@ -317,15 +318,15 @@ class RangeDone(Struct, frozen=True):
 class RangeFailed(Struct, frozen=True):
     """A worker's report that a key range could not be backed up, with the error's kind and message.
 
-    `raw_key` is the user key that caused the failure, if it is known. `is_shortage` says that the
-    worker ran out of a resource. `lock` is the transaction lock that blocked the range.
+    `raw_key` is the user key that caused the failure, if it is known. `error` is the class of
+    the error. `lock` is the transaction lock that blocked the range.
     """
 
     number: int
     kind: str
     message: str
     raw_key: bytes | None = None
-    is_shortage: bool = False
+    error: type[BkctlError] = BkctlError
     lock: BlockingLock | None = None
 
 

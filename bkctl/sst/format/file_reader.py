@@ -9,6 +9,7 @@ from typing import Protocol
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import IO_ERRNOS, retried, retried_pread
 from bkctl.process.host_errors import read_failure
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS, os_error_reason
 
@@ -35,15 +36,15 @@ class FileReader:
     A shortage or a missing permission raises ShortageError or AccessError, and not StorageError.
     """
 
-    def __init__(self, path: Path | str, pread: Pread = os.pread) -> None:
+    def __init__(self, path: Path | str, pread: Pread = retried_pread) -> None:
         """Open `path` to read it with `pread`; raise StorageError on failure."""
         self._path, self._pread = path, pread
         try:
-            self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self._fd = retried(os.open, path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as e:
             raise _failure(path, "opened", e) from None
         self._open = True
-        self._size = os.fstat(self._fd).st_size
+        self._size = retried(os.fstat, self._fd).st_size
 
     @property
     def size(self) -> int:
@@ -85,7 +86,7 @@ class FileReader:
 
 
 def _failure(path: Path | str, action: str, error: OSError) -> BkctlError:
-    if error.errno in SHORTAGE_ERRNOS | DENIED_ERRNOS:
+    if error.errno in SHORTAGE_ERRNOS | DENIED_ERRNOS | IO_ERRNOS:
         return read_failure(f"{path}:", error)
     return StorageError(
         f"{path}: cannot be {action}: {os_error_reason(error)}; check the file's permissions and "

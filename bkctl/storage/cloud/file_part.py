@@ -8,6 +8,7 @@ from typing import BinaryIO
 
 from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
+from bkctl.process.files.reads import retried_pread
 
 BLOCK = 256 << 10
 _PAID_STEP = 64 << 10
@@ -39,7 +40,7 @@ class FilePart:
         if length <= 0:
             return b""
         try:
-            data = os.pread(self._file.fileno(), length, self._offset + offset)
+            data = retried_pread(self._file.fileno(), length, self._offset + offset)
         except OSError as e:
             raise self._problem(e) from e
         if len(data) < length:

@@ -7,6 +7,7 @@ from typing import BinaryIO, Protocol
 
 from msgspec import Struct
 
+from bkctl.process.files.reads import retried
 from bkctl.storage.base import TransientError
 from bkctl.storage.cloud.file_part import FilePart
 
@@ -22,7 +23,7 @@ class Identity(Struct, frozen=True):
     @classmethod
     def of(cls, file: BinaryIO) -> Identity:
         """Record an open file's device, inode, size and modification time, to detect changes."""
-        status = os.fstat(file.fileno())
+        status = retried(os.fstat, file.fileno())
         return cls(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
 
 

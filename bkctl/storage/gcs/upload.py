@@ -13,7 +13,6 @@ Source: Google Cloud Storage documentation, "Perform resumable uploads".
 from __future__ import annotations
 
 import http.client
-import os
 import re
 from dataclasses import dataclass
 from typing import Any, BinaryIO, Protocol
@@ -24,6 +23,7 @@ from google.auth.exceptions import GoogleAuthError, TransportError
 
 from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
+from bkctl.process.files.reads import retried_pread
 from bkctl.process.shortage import os_error_reason
 from bkctl.storage.base import TransientError, failure
 from bkctl.storage.cloud.backend import (
@@ -131,7 +131,7 @@ class SessionUpload:
         while self.offset < reached:
             length = min(_READ_SIZE, reached - self.offset)
             try:
-                data = os.pread(file.fileno(), length, self.offset)
+                data = retried_pread(file.fileno(), length, self.offset)
             except OSError as e:
                 what = f"{_WHAT} ({file.name} cannot be read: {os_error_reason(e)})"
                 check = "check the temporary directory"

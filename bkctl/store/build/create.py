@@ -20,8 +20,10 @@ from rocksdict import IngestExternalFileOptions, Options, Rdict
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.files.access import FOLDER_MODE
+from bkctl.process.files.reads import exists
 from bkctl.process.files.sync import sync_directory_at
 from bkctl.process.shortage import os_error_reason, shortage_in_message, write_error_advice
+from bkctl.store.format.wal_files import matching_files
 
 TIKV_FAMILIES = ("default", "lock", "write", "raft")
 _OPEN_FILES = 64
@@ -143,7 +145,7 @@ class NewStore:
             db.close()
 
     def _replace_options(self) -> None:
-        written = sorted(self.path.glob("OPTIONS-*"))
+        written = sorted(matching_files(self.path, "OPTIONS-*"))
         for path in written[:-1]:
             path.unlink()
         for path in written[-1:]:
@@ -186,7 +188,7 @@ def ingest_named(
     except CorruptionError:
         # RocksDB does not name the bad file, so find it by ingesting one file at a time.
         for shown_name, path in named:
-            if path.exists():
+            if exists(path):
                 try:
                     store.ingest(family, [path])
                 except CorruptionError as e:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
+
+from bkctl.process.files.reads import names_if_any, status_of
+from bkctl.process.host_errors import read_failure
 
 _MAX_SECONDS = float(1 << 36)  # fits a TSO
 
@@ -13,9 +14,20 @@ _MAX_SECONDS = float(1 << 36)  # fits a TSO
 def last_write(store: Path) -> float:
     """Return the latest modification time in a data or RocksDB directory, in Unix seconds.
 
-    Return 0 if it cannot be determined.
+    Return 0 if it has no files. Unreadable files can only make the time earlier, which is safe.
+    Raise the error of `read_failure` if no file can be read.
     """
-    return min(max(_modification_times(store), default=0.0), _MAX_SECONDS)
+    newest, error = 0.0, None
+    for folder in (store, store / "db", store / "raft-engine"):
+        try:
+            for name in names_if_any(folder):
+                if (status := status_of(f"{folder}/{name}")) is not None:
+                    newest = max(newest, status.st_mtime)
+        except OSError as e:
+            error = error or read_failure(f"{e.filename or folder}:", e)
+    if error is not None and not newest:
+        raise error
+    return min(newest, _MAX_SECONDS)
 
 
 def state_of_files(store: Path) -> str:
@@ -30,10 +42,3 @@ def state_of_files(store: Path) -> str:
             if entry.name.endswith((".sst", ".log")) or entry.name.startswith("MANIFEST-")
         ]
     return " ".join(sorted(found))
-
-
-def _modification_times(store: Path) -> Iterator[float]:
-    for folder in (store, store / "db", store / "raft-engine"):
-        with suppress(OSError), os.scandir(folder) as entries:  # errors are reported on opening
-            for entry in entries:
-                yield entry.stat().st_mtime

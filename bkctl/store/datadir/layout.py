@@ -14,22 +14,24 @@ Any other directory that contains a CURRENT file or a MANIFEST is treated as a R
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError, DamagedStoreError, SourceError
+from bkctl.errors import CorruptionError, DamagedStoreError, SourceError, UnsupportedStoreError
+from bkctl.process.files.reads import exists, is_dir, list_names, names_if_any
 from bkctl.process.files.small import read_small
-from bkctl.process.host_errors import read_failure
-from bkctl.store.datadir.open_and_link import is_open
+from bkctl.process.host_errors import from_readable_stores, read_failure
+from bkctl.store.datadir.open_and_link import is_open, reading
+from bkctl.store.datadir.tikv_config import read_tikv_config
 
 if TYPE_CHECKING:
     from bkctl.store.encryption.dictionary import AtRest
 
+_TITAN = "titandb"
 _DICTIONARIES = ("file.dict", "key.dict")
 # An OPTIONS file has about 10 kB per column family.
 _MAX_OPTIONS = 16 << 20
@@ -47,6 +49,7 @@ class StoreLayout(Struct, frozen=True):
     - `at_rest`: the source of the files' encryption keys, or None if no file is encrypted.
     - `options`: the text of the newest OPTIONS file, or "".
     - `repairs`: a message for each corrupt file that was worked around.
+    - `configured_titan_dir`: the directory that `rocksdb.titan.dirname` names, if it applies.
     """
 
     db_dir: Path
@@ -57,6 +60,12 @@ class StoreLayout(Struct, frozen=True):
     at_rest: AtRest | None = None
     options: str = ""
     repairs: tuple[str, ...] = ()
+    configured_titan_dir: Path | None = None
+
+    @property
+    def titan_dir(self) -> Path:
+        """The directory of Titan's files, if there are any."""
+        return self.configured_titan_dir or self.db_dir / _TITAN
 
 
 def locate(
@@ -78,15 +87,12 @@ def locate(
     Raise SourceError if `path` is not a RocksDB database that bkctl can read. Raise CorruptionError
     if the encryption dictionaries are corrupt.
     """
-    if not path.exists():
-        raise SourceError(
-            f"{path}: no such directory; specify the TiKV data directory or its db/ subdirectory"
-        )
-    if not path.is_dir():
-        raise SourceError(
-            f"{path}: not a directory; specify the TiKV data directory or its db/ subdirectory"
-        )
     try:
+        if not is_dir(path):
+            problem = "not a directory" if exists(path) else "no such directory"
+            raise SourceError(
+                f"{path}: {problem}; specify the TiKV data directory or its db/ subdirectory"
+            )
         return _locate(path, wal_dir, [] if salvages else None, master_key, warn)
     except OSError as e:
         raise read_failure(f"{e.filename or path}:", e) from None
@@ -94,7 +100,7 @@ def locate(
 
 def newest_options(db_dir: Path) -> tuple[int, str]:
     """Return the number and name of a RocksDB's newest OPTIONS file, or (0, "") if it has none."""
-    names = os.listdir(db_dir)
+    names = list_names(db_dir)
     found = (re.fullmatch(r"OPTIONS-(\d+)", name) for name in names)
     return max(((int(match.group(1)), match.group()) for match in found if match), default=(0, ""))
 
@@ -105,7 +111,8 @@ def is_encrypted(path: Path) -> bool:
     One encrypted file is enough. No master key is needed. Raise CorruptionError or SourceError if
     TiKV's encryption dictionaries cannot be read.
     """
-    at_rest = _open_dictionaries(_db_dir(path), None, lambda message: None)
+    with reading(path):
+        at_rest = _open_dictionaries(db_dir_of(path), None, lambda message: None)
     if at_rest is not None:
         at_rest.close()
     return at_rest is not None
@@ -113,7 +120,13 @@ def is_encrypted(path: Path) -> bool:
 
 def is_in_use(path: Path) -> bool:
     """Return whether a process has the TiKV data directory or RocksDB directory `path` open."""
-    return is_open(_db_dir(path))
+    with reading(path):
+        return is_open(db_dir_of(path))
+
+
+def any_in_use(paths: Sequence[Path]) -> bool:
+    """Return whether a process has any of the stores open."""
+    return any(from_readable_stores(is_in_use, paths))
 
 
 def stores_in(path: Path) -> list[Path]:
@@ -122,27 +135,25 @@ def stores_in(path: Path) -> list[Path]:
     Return an empty list if `path` is itself a store.
     """
     try:
-        if _is_database(path) or (path / "db").exists():
+        if _is_database(path) or exists(path / "db"):
             return []
         return sorted(each for each in path.iterdir() if _is_data_directory(each))
     except OSError:
-        return []
+        return []  # Opening `path` as a store reports the error.
 
 
-def _db_dir(path: Path) -> Path:
-    if os.path.exists(path / "CURRENT"):
+def db_dir_of(path: Path) -> Path:
+    """Return the RocksDB directory of the TiKV data directory or RocksDB directory `path`."""
+    if exists(path / "CURRENT"):
         return path
     return path if _is_database(path) and not _is_data_directory(path) else path / "db"
 
 
 def _is_database(path: Path) -> bool:
     """Return whether `path` is a RocksDB directory, even one without CURRENT and MANIFEST."""
-    if os.path.exists(path / "CURRENT"):
-        return True
-    try:
-        return any(re.fullmatch(r"(MANIFEST|OPTIONS)-\d+|IDENTITY", n) for n in os.listdir(path))
-    except OSError:
-        return False
+    return exists(path / "CURRENT") or any(
+        re.fullmatch(r"(MANIFEST|OPTIONS)-\d+|IDENTITY", name) for name in names_if_any(path)
+    )
 
 
 def _locate(
@@ -152,14 +163,14 @@ def _locate(
     master_key: Path | None,
     warn: Callable[[str], None],
 ) -> StoreLayout:
-    db_dir = _db_dir(path)
-    if not (db_dir / "CURRENT").exists() and (repairs is None or not _is_database(db_dir)):
+    db_dir = db_dir_of(path)
+    if not exists(db_dir / "CURRENT") and (repairs is None or not _is_database(db_dir)):
         if _is_database(db_dir):
             raise DamagedStoreError(
                 f"{db_dir}: the store's CURRENT file is missing; use --skip-damaged to read the "
                 "store with its newest valid MANIFEST"
             )
-        if (path / "tablets").is_dir():
+        if is_dir(path / "tablets"):
             raise SourceError(
                 f"{path}: cannot read a partitioned store (tablets/), in which each Region is a "
                 "separate RocksDB; back it up through the running cluster with br"
@@ -181,12 +192,13 @@ def _locate(
         repairs.append(f"{e}; the OPTIONS file is ignored")
     if repairs is not None and options and "[DBOptions]" not in options:
         repairs.append(f"{db_dir / newest_options(db_dir)[1]}: the file is corrupt, and is ignored")
-    rest = at_rest, options, tuple(repairs or ())
+    titan_dir = _configured_titan_dir(db_dir, salvages=repairs is not None)
+    rest = at_rest, options, tuple(repairs or ()), titan_dir
     recycles = _recycles(options)
     if wal_dir is None:
         configured = _configured_wal_dir(db_dir, options)
         return StoreLayout(db_dir, db_dir, recycles, configured, False, *rest)
-    if not wal_dir.is_dir():
+    if not is_dir(wal_dir):
         raise SourceError(
             f"{wal_dir}: no such directory; set --wal-dir to the directory of the write-ahead logs"
         )
@@ -194,7 +206,10 @@ def _locate(
 
 
 def _is_data_directory(path: Path) -> bool:
-    return _is_database(path / "db")  # also False if access is denied
+    try:
+        return _is_database(path / "db")
+    except PermissionError:  # Other users' directories, such as lost+found, lie beside stores.
+        return False
 
 
 def _open_dictionaries(
@@ -217,7 +232,7 @@ def _open_dictionaries(
 
 
 def _has_dictionaries(folder: Path) -> bool:
-    return any((folder / name).exists() for name in _DICTIONARIES)
+    return any(exists(folder / name) for name in _DICTIONARIES)
 
 
 def _newest_options(db_dir: Path, at_rest: AtRest | None, *, is_checked: bool) -> str:
@@ -247,16 +262,35 @@ def _configured_wal_dir(db_dir: Path, options: str) -> Path | None:
     if match is None:
         return None
     configured = db_dir / match.group(1)
-    if configured.is_dir():
+    if is_dir(configured):
         # RocksDB 6.4 names the database's own directory. If the store was copied, that path may
         # now hold the original or another store, whose WAL does not belong to these SST files.
         return None if configured.samefile(db_dir) or _is_database(configured) else configured
     # RocksDB always keeps a current WAL file, and after a move its OPTIONS still name the old path.
     if configured.name == db_dir.name or any(
-        re.fullmatch(r"\d+\.log", n) for n in os.listdir(db_dir)
+        re.fullmatch(r"\d+\.log", n) for n in list_names(db_dir)
     ):
         return None
     raise SourceError(
         f"{db_dir}: the store's write-ahead logs are kept in {configured}, which does not exist; "
         "specify their directory with --wal-dir (an empty directory if there are none)"
     )
+
+
+def _configured_titan_dir(db_dir: Path, *, salvages: bool) -> Path | None:
+    """Return the directory in `rocksdb.titan.dirname`, unless a moved store has its own titandb."""
+    config = read_tikv_config(db_dir, [])
+    if config is None or not config.titan_dir:
+        return None
+    configured = config.relocate(config.titan_dir)
+    has_own = bool(names_if_any(db_dir / _TITAN))
+    if has_own and config.is_foreign(configured):
+        return None
+    if is_dir(configured):
+        return configured
+    if config.has_titan and not (has_own or salvages):
+        raise UnsupportedStoreError(
+            f"{db_dir}: the store's Titan files are kept in {configured} (rocksdb.titan.dirname), "
+            f"which does not exist; copy or link them to {db_dir / _TITAN}"
+        )
+    return None

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.errors import CorruptionError, OpenFileLimitError, SourceError
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import IO_ERRNOS, exists, retried, retried_pread
 from bkctl.process.files.small import open_regular, read_small
 from bkctl.process.host_errors import read_failure
 from bkctl.process.open_files import count_open_files, raise_soft_limit
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 _MAX_CURRENT = 4096
 _PIECE = 1 << 20
-_UNTESTED_LOCK = {errno.EIO, errno.ESTALE, *DENIED_ERRNOS, *SHORTAGE_ERRNOS}
+_UNTESTED_LOCK = IO_ERRNOS | DENIED_ERRNOS | SHORTAGE_ERRNOS
 _SPARE_DESCRIPTORS = 256
 
 
@@ -44,7 +45,7 @@ def opened_manifest(manifest: Path) -> Iterator[tuple[int, int]]:
     with reading(manifest):
         descriptor = open_regular(manifest, MAX_BYTES)
     try:
-        yield descriptor, os.fstat(descriptor).st_size
+        yield descriptor, retried(os.fstat, descriptor).st_size
     finally:
         close_descriptor(descriptor)
 
@@ -101,7 +102,7 @@ def open_sized(path: Path, size: int | None, listed_by: str) -> int:
         ) from None
     except OSError as e:
         raise read_failure(f"{path}:", e) from None
-    found = os.fstat(descriptor).st_size
+    found = retried(os.fstat, descriptor).st_size
     if size is not None and found != size:
         close_descriptor(descriptor)
         raise CorruptionError(describe_size(path, found, size))
@@ -120,7 +121,7 @@ def link_open(link: Path, descriptor: int, original: Path) -> None:
     `original`.
     """
     target = Path(f"/proc/{os.getpid()}/fd/{descriptor}")
-    if target.exists():
+    if exists(target):
         link.symlink_to(target)
         return
     try:  # without /proc, use a hard link, which must be on the store's file system
@@ -142,16 +143,20 @@ def is_open(db_dir: Path) -> bool:
 def lock_holder(db_dir: Path) -> int | None:
     """Return the PID that holds RocksDB's LOCK file, 0 if it is not visible here, or None.
 
-    A file that cannot be tested counts as locked, unless its file system has no locks.
+    An absent file, or one on a file system without locks, is not locked. Raise the error of
+    `read_failure` if the file cannot be tested.
     """
     try:
         with os.fdopen(open_regular(db_dir / "LOCK"), "rb") as lock:
             if sys.platform != "linux":  # Other systems have another layout of the query.
                 return 0 if _may_be_locked(lock.fileno()) else None
             query = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
-            answer = fcntl.fcntl(lock, fcntl.F_GETLK, query)
+            answer = retried(lambda: fcntl.fcntl(lock, fcntl.F_GETLK, query))
     except OSError as e:
-        return 0 if e.errno in _UNTESTED_LOCK else None
+        if e.errno not in _UNTESTED_LOCK:
+            return None
+        subject = f"{db_dir / 'LOCK'}: this file, which shows whether TiKV is running,"
+        raise read_failure(subject, e) from None
     kind, *_, pid = struct.unpack("hhqqi4x", answer)
     return None if kind == fcntl.F_UNLCK else max(0, int(pid))
 
@@ -159,7 +164,7 @@ def lock_holder(db_dir: Path) -> int | None:
 def _may_be_locked(descriptor: int) -> bool:
     try:
         os.lockf(descriptor, os.F_TEST, 0)
-    except OSError:  # A file that cannot be tested counts as locked.
+    except (BlockingIOError, PermissionError):
         return True
     return False
 
@@ -171,7 +176,9 @@ def read_file_chunks(descriptor: int, size: int, key: FileKey | None = None) -> 
     """
     context = None if key is None else key.cipher.at(key.iv, 0)
     offset = 0
-    while offset < size and (piece := os.pread(descriptor, min(_PIECE, size - offset), offset)):
+    while offset < size and (
+        piece := retried_pread(descriptor, min(_PIECE, size - offset), offset)
+    ):
         offset += len(piece)
         yield piece if context is None else context.update(piece)
 

@@ -21,6 +21,7 @@ from msgspec import Struct, json
 from bkctl.errors import StorageError
 from bkctl.process import heartbeat, priority
 from bkctl.process.files import page_cache
+from bkctl.process.files.reads import retried_pread
 from bkctl.process.host_errors import read_failure
 from bkctl.process.rate_limit import RateLimit, TokenBucket
 
@@ -55,7 +56,7 @@ class PolicyReader(Struct, frozen=True):
 
     def pread(self, descriptor: int, length: int, offset: int) -> bytes:
         """Read like `os.pread`, then wait for the read limit."""
-        read = page_cache.read_sparing if self.policy.spares_cache else os.pread
+        read = page_cache.read_sparing if self.policy.spares_cache else retried_pread
         data = read(descriptor, length, offset)
         self.charge(len(data))
         return data

@@ -26,6 +26,7 @@ from pathlib import Path
 from types import FrameType
 
 from bkctl.errors import LowSpaceError, ShortageError, TempSpaceError
+from bkctl.process.files.reads import exists
 from bkctl.store.datadir.read_policy import SNAPSHOT_PREFIX
 
 _GUARDED, _RELEASED, _STOPPED = "GUARDED", "RELEASED", "STOPPED"
@@ -89,20 +90,20 @@ def mark_stopped(folder: Path) -> None:
 
 def raise_if_stopped(folder: Path) -> None:
     """Raise TempSpaceError if work on the snapshot in `folder` was stopped by low disk space."""
-    if os.access(folder / _STOPPED, os.F_OK):
+    if exists(folder / _STOPPED):
         raise released_error(folder)
 
 
 def has_released(folder: Path) -> bool:
     """Return whether the store snapshot in `folder` has closed any file to free disk space."""
-    return (folder / _RELEASED).exists()
+    return exists(folder / _RELEASED)
 
 
 def released_error(folder: Path) -> ShortageError:
     """Return the error for reading a file that the snapshot in `folder` closed to free space."""
     with contextlib.suppress(OSError):
         if reason := (folder / _RELEASED).read_bytes():
-            kind = TempSpaceError if (folder / _STOPPED).exists() else LowSpaceError
+            kind = TempSpaceError if exists(folder / _STOPPED) else LowSpaceError
             return kind(os.fsdecode(reason))
     return LowSpaceError(
         "bkctl closed a file that TiKV had deleted but that was still needed, because the "
@@ -166,7 +167,7 @@ class _Reaper:
 
         Return False once there is no snapshot left to watch.
         """
-        gone = {folder for folder in self._snapshots if not folder.exists()}
+        gone = {folder for folder in self._snapshots if not exists(folder)}
         if not gone and not any(map(has_released, self._snapshots)):
             return True
         own = [each for each in os.listdir(_DESCRIPTORS) if int(each) not in held_descriptors]

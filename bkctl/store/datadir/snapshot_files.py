@@ -14,13 +14,13 @@ disappears with that process.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.errors import StorageError
+from bkctl.process.files.reads import exists, is_symlink, retried_pread
 from bkctl.sst.format.file_reader import FileReader, Pread
 from bkctl.store.datadir.read_policy import UNRESTRICTED, begin_reading
 from bkctl.store.datadir.released_files import guarded_folder, is_revoked, released_error
@@ -47,9 +47,9 @@ def open_plain(path: Path, key: FileKey | None = None) -> FileReader:
     released raises LowSpaceError.
     """
     if path.suffix not in (".sst", ".blob"):
-        return _open(path, key, os.pread)
+        return _open(path, key, retried_pread)
     reads, folder = begin_reading(path.parent), guarded_folder(path.parent)
-    pread = os.pread if reads is UNRESTRICTED else reads.pread
+    pread = retried_pread if reads is UNRESTRICTED else reads.pread
     if folder is None:
         return _open(path, key, pread)
     try:
@@ -88,7 +88,7 @@ def _open(path: Path, key: FileKey | None, pread: Pread) -> FileReader:
 
 def is_encrypted_snapshot(db_dir: Path) -> bool:
     """Return whether a store snapshot is encrypted, in which case RocksDB cannot open it."""
-    return (db_dir / KEYS).is_symlink()
+    return is_symlink(db_dir / KEYS)
 
 
 def note_added(db_dir: Path, ivs: Mapping[str, bytes]) -> None:
@@ -108,7 +108,7 @@ def take_added(db_dir: Path) -> dict[str, bytes]:
     saved list is deleted, so each file is returned only once.
     """
     path = db_dir / _ADDED
-    if not path.exists():
+    if not exists(path):
         return {}
     lines = path.read_text().splitlines()
     path.unlink()

@@ -23,6 +23,7 @@ from bkctl.codec.log import (
     read_log,
 )
 from bkctl.errors import BkctlError
+from bkctl.process.files.reads import list_names
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.open_and_link import is_open
@@ -116,7 +117,7 @@ def _number(file: _File) -> int:
 def _files(folder: Path, is_wanted: Callable[[str], bool]) -> list[_File]:
     found: list[_File] = []
     try:
-        names = os.listdir(folder)
+        names = list_names(folder)
     except OSError:
         return found  # A new snapshot reports a directory that has become unreadable.
     for name in filter(is_wanted, names):

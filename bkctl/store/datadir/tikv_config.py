@@ -17,7 +17,8 @@ from typing import Any
 from msgspec import Struct
 
 from bkctl.codec import toml_text
-from bkctl.errors import DamagedStoreError, SourceError
+from bkctl.errors import DamagedStoreError, SourceError, StoreReadError
+from bkctl.process.files.reads import exists
 from bkctl.process.files.small import read_small
 from bkctl.process.host_errors import read_failure
 
@@ -41,6 +42,8 @@ class TikvConfig(Struct, frozen=True):
     - `tls_files`: the CA, certificate and key files for connecting to PD, or none without TLS.
     - `level0_limit`: the number of level 0 files at which flow control throttles writes.
     - `address`: the address that TiKV registers in PD (`server.advertise-addr`).
+    - `has_titan`, `titan_dir`: `rocksdb.titan.enabled` and `rocksdb.titan.dirname`.
+    - `raft_engine_dir`, `spill_dir`, `raftdb_dir`, `raftdb_wal_dir`: the places of the Raft log.
     """
 
     path: Path
@@ -57,25 +60,47 @@ class TikvConfig(Struct, frozen=True):
     tls_files: tuple[str, ...] = ()
     level0_limit: int = _DEFAULT_LEVEL0_LIMIT
     address: str = ""
+    has_titan: bool = False
+    titan_dir: str = ""
+    raft_engine_dir: str = ""
+    spill_dir: str = ""
+    raftdb_dir: str = ""
+    raftdb_wal_dir: str = ""
+
+    def relocate(self, configured: str) -> Path:
+        """Return a configured path, adjusted if it is in the data directory and that has moved."""
+        path = Path(configured)
+        if self.data_dir and path.is_relative_to(self.data_dir):
+            return self.path.parent / path.relative_to(self.data_dir)
+        return path
+
+    def is_foreign(self, relocated: Path) -> bool:
+        """Return whether a path may be another store's, because this one has moved without it."""
+        here = Path(os.path.realpath(self.path.parent))
+        is_inside = relocated.absolute().is_relative_to(self.path.parent.absolute())
+        return not (is_inside or (self.data_dir and Path(os.path.realpath(self.data_dir)) == here))
 
 
 def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConfig | None:
     """Read `last_tikv.toml` from `db_dir` or its parent; return None if neither has it.
 
-    Raise SourceError if the file cannot be read. If the list `repairs` is given, add a message to
-    it instead, and return None.
+    Raise an error if the file is invalid or unreadable. If the list `repairs` is given, add a
+    message to it instead, and return None.
     """
-    for folder in (db_dir.parent, db_dir):
-        path = folder / NAME
-        if path.exists():
-            try:
-                return _parse(path)
-            except SourceError:
-                if repairs is None:
-                    raise
-                message = f"{path}: the TiKV configuration cannot be read, and is ignored"
-                if message not in repairs:
-                    repairs.append(message)
+    return read_config_in(db_dir.parent, repairs) or read_config_in(db_dir, repairs)
+
+
+def read_config_in(folder: Path, repairs: list[str] | None = None) -> TikvConfig | None:
+    """Read `last_tikv.toml` like `read_tikv_config`, but only from `folder`."""
+    path = folder / NAME
+    try:
+        return _parse(path) if exists(path) else None
+    except (SourceError, StoreReadError):
+        if repairs is None:
+            raise
+    message = f"{path}: the TiKV configuration cannot be read, and is ignored"
+    if message not in repairs:
+        repairs.append(message)
     return None
 
 
@@ -98,7 +123,8 @@ def _parse(path: Path) -> TikvConfig:
     except (ValueError, RecursionError):
         raise DamagedStoreError(
             f"{path}: the TiKV configuration is not valid TOML; move the file away, and specify "
-            "--api-version for a RawKV store and --master-key for an encrypted store"
+            "--api-version for a RawKV store, --master-key for an encrypted store, and --raft-dir "
+            "for a Raft log outside the data directory"
         ) from None
     storage = _table(document, "storage")
     security = _table(document, "security")
@@ -108,6 +134,7 @@ def _parse(path: Path) -> TikvConfig:
     files = [_text(key, "path") for key in keys if key.get("type") == "file"]
     kms = next((key for key in keys if key.get("type") == "kms"), {})
     level0_limit = _table(storage, "flow-control").get("l0-files-threshold")
+    titan = _table(_table(document, "rocksdb"), "titan")
     return TikvConfig(
         path,
         storage.get("enable-ttl") is True,
@@ -123,6 +150,12 @@ def _parse(path: Path) -> TikvConfig:
         tls_files if all(tls_files) else (),
         level0_limit if isinstance(level0_limit, int) else _DEFAULT_LEVEL0_LIMIT,
         _text(_table(document, "server"), "advertise-addr"),
+        titan.get("enabled") is True,
+        _text(titan, "dirname"),
+        _text(_table(document, "raft-engine"), "dir"),
+        _text(_table(document, "raft-engine"), "spill-dir"),
+        _text(_table(document, "raftstore"), "raftdb-path"),
+        _text(_table(document, "raftdb"), "wal-dir"),
     )
 
 

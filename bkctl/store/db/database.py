@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from msgspec import msgpack
 from rocksdict import AccessType, Rdict, ReadOptions
 
-from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.errors import BkctlError, CorruptionError, StorageError, StoreReadError
 from bkctl.process.host_errors import read_failure, rocksdb_host_failure
 from bkctl.store.datadir.column_families import BLOB_FAMILY, require_families
 from bkctl.store.datadir.read_policy import UNRESTRICTED, begin_reading
@@ -232,6 +232,8 @@ class Database:
 
         Paths in the temporary snapshot are replaced by the paths in the original store.
         """
+        if isinstance(error, StoreReadError):
+            return StoreReadError(f"{self._source}: {error}")
         text = " ".join(str(error).split())
         if failure := rocksdb_host_failure(text, self._source, self._db_dir):
             return failure

@@ -6,13 +6,13 @@ The file is XORed with a counter-mode key stream that starts at the file's IV
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from msgspec import Struct
 
 from bkctl.codec.cipher import IV_SIZE, Cipher
 from bkctl.errors import CorruptionError
+from bkctl.process.files.reads import retried_pread
 from bkctl.sst.format.file_reader import FileReader, Pread
 
 
@@ -37,7 +37,7 @@ class FileKey(Struct, frozen=True):
 class DecryptedFile(FileReader):
     """A FileReader that decrypts an encrypted file as it reads."""
 
-    def __init__(self, path: Path, key: FileKey, pread: Pread = os.pread) -> None:
+    def __init__(self, path: Path, key: FileKey, pread: Pread = retried_pread) -> None:
         """Open `path` to read it with `pread`; raise StorageError on failure."""
         super().__init__(path, pread)
         self._key = key

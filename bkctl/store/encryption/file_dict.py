@@ -33,6 +33,7 @@ from bkctl.codec.proto import encryptionpb_pb2
 from bkctl.codec.proto.strict import has_unknown_fields, parse
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.process.files.reads import retried, retried_pread
 from bkctl.process.files.small import open_regular
 from bkctl.process.host_errors import read_failure
 from bkctl.store.encryption.envelope import HEADER_SIZE, LOG_VERSION, open_envelope, parse_header
@@ -91,7 +92,7 @@ class FileDictionary:
         else:
             # A corrupt length makes a record in the middle look like a truncated last one.
             if self._repairs is not None and self._is_log and self._file is not None:
-                rest = self._read(self._read_to, os.fstat(self._file.fileno()).st_size)
+                rest = self._read(self._read_to, retried(os.fstat, self._file.fileno()).st_size)
                 if remaining_entries(rest):
                     self._salvage(
                         self._file, f"{self.path}: corrupt record at offset {self._read_to}"
@@ -99,14 +100,16 @@ class FileDictionary:
 
     def _salvage(self, file: BinaryIO, problem: str) -> None:
         assert self._repairs is not None
-        self._infos = remaining_entries(self._read(0, os.fstat(file.fileno()).st_size))
+        self._infos = remaining_entries(self._read(0, retried(os.fstat, file.fileno()).st_size))
         self.is_salvaged = True
         self._repairs.append(f"{problem}; the remaining entries of the file dictionary are used")
 
     def _refresh(self) -> None:
         try:
             file = self._file
-            if file is None or not os.path.samestat(os.fstat(file.fileno()), os.stat(self.path)):
+            if file is None or not os.path.samestat(
+                retried(os.fstat, file.fileno()), os.stat(self.path)
+            ):
                 self.close()
                 self._file = os.fdopen(open_regular(self.path, _MAX_BYTES), "rb", buffering=0)
                 self._read_all(self._file)
@@ -150,7 +153,7 @@ class FileDictionary:
     def _read_all(self, file: BinaryIO) -> None:
         """Read the header of `file.dict` and the initial set of file entries that follows it."""
         header = parse_header(self._read(0, HEADER_SIZE), self.path)
-        left = os.fstat(file.fileno()).st_size - HEADER_SIZE
+        left = retried(os.fstat, file.fileno()).st_size - HEADER_SIZE
         self._is_log = header.version == LOG_VERSION
         if header.size > _MAX_CONTENT:
             raise CorruptionError(
@@ -227,7 +230,7 @@ class FileDictionary:
     def _read(self, offset: int, length: int) -> bytes:
         assert self._file is not None
         pieces = []
-        while length > 0 and (piece := os.pread(self._file.fileno(), length, offset)):
+        while length > 0 and (piece := retried_pread(self._file.fileno(), length, offset)):
             pieces.append(piece)
             offset, length = offset + len(piece), length - len(piece)
         return b"".join(pieces)

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from bkctl.errors import SourceError
+from bkctl.process.files.reads import exists
 from bkctl.process.files.small import read_small
 from bkctl.process.host_errors import read_failure
 from bkctl.store.datadir.tikv_config import TikvConfig
@@ -114,7 +115,7 @@ class MasterKeys:
         if self._given is not None:
             return [read_master_key(self._given, self._warn)]
         named = () if self._config is None else self._config.master_keys
-        found = [path for path in named if path.exists()]
+        found = [path for path in named if exists(path)]
         if found:
             return [read_master_key(path, self._warn) for path in found]
         where = ""

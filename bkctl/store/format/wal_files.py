@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import SourceError
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import exists, is_symlink, list_names, retried
 from bkctl.process.files.small import open_regular
 from bkctl.process.host_errors import read_failure
 
@@ -73,7 +74,10 @@ class HeldLogs:
         last, prefix = max(next_file, self._highest) + _MARGIN, f"{self.folder}/"
         # From the newest down, so that finding a file implies finding all older ones.
         numbers = range(last, max(self._first_new, min_number) - 1, -1)
-        self._open([n for n in numbers if os.access(f"{prefix}{n:06}.log", os.F_OK)])
+        try:
+            self._open([n for n in numbers if exists(f"{prefix}{n:06}.log")])
+        except OSError as e:
+            raise read_failure(f"{e.filename}:", e) from None
         self._first_new = next_file - _MARGIN
 
     def measure(self) -> tuple[OpenLog, ...]:
@@ -87,7 +91,7 @@ class HeldLogs:
         numbers = sorted(self._logs)
         for number in self._logs.keys() - self._complete:
             log = self._logs[number]
-            self._logs[number] = replace(log, size=os.fstat(log.descriptor).st_size)
+            self._logs[number] = replace(log, size=retried(os.fstat, log.descriptor).st_size)
         self._complete = set(numbers[:-1])
         return tuple(self._logs[number] for number in numbers)
 
@@ -103,7 +107,7 @@ class HeldLogs:
                 self._logs[number] = OpenLog(number, path, open_regular(path), 0)
             except OSError as e:
                 # A file that was just deleted is obsolete, or leaves a gap that is reported.
-                if not isinstance(e, FileNotFoundError) or path.is_symlink():
+                if not isinstance(e, FileNotFoundError) or is_symlink(path):
                     raise read_failure(f"{path}:", e) from None
 
     def _close(self, number: int) -> None:
@@ -161,10 +165,10 @@ def _live_numbers(folder: Path, min_number: int) -> list[int]:
 
 def file_numbers(folder: Path, extension: str) -> list[int]:
     """Return the numbers of the files in `folder` with an extension; raise OSError on failure."""
-    matches = map(re.compile(rf"([0-9]+)\.{extension}").fullmatch, os.listdir(folder))
+    matches = map(re.compile(rf"([0-9]+)\.{extension}").fullmatch, list_names(folder))
     return [int(match[1]) for match in matches if match]
 
 
 def matching_files(folder: Path, pattern: str) -> list[Path]:
     """Return the paths in `folder` that match a pattern. Unlike `Path.glob`, raise any OSError."""
-    return [folder / name for name in fnmatch.filter(os.listdir(folder), pattern)]
+    return [folder / name for name in fnmatch.filter(list_names(folder), pattern)]

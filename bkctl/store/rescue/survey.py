@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -12,6 +11,7 @@ from msgspec import Struct, field
 
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError, StorageError
+from bkctl.process.files.reads import list_names
 from bkctl.sst.format.index import IndexEntry
 from bkctl.sst.format.properties import EXTERNAL_VERSION
 from bkctl.sst.read.batch_decoder import decode_blocks
@@ -66,7 +66,7 @@ def numbered(folder: Path, pattern: str) -> dict[int, Path]:
 
     The pattern's first group must capture the number.
     """
-    matches = (re.fullmatch(pattern, name) for name in os.listdir(folder))
+    matches = (re.fullmatch(pattern, name) for name in list_names(folder))
     return dict(sorted((int(each.group(1)), folder / each.group()) for each in matches if each))
 
 

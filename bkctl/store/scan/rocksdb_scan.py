@@ -14,7 +14,7 @@ from typing import Any, Protocol, cast
 
 from rocksdict import Rdict, ReadOptions
 
-from bkctl.errors import BkctlError, CorruptionError
+from bkctl.errors import BkctlError, CorruptionError, StoreReadError
 from bkctl.process import heartbeat
 from bkctl.store.datadir.read_policy import PolicyReader
 
@@ -139,7 +139,12 @@ class Scan:
             if at_last:
                 again.next()
             again.status()
-            if again.valid() or (self._last is not None and not at_last):
+            is_ordered = self._last is None or at_last
+            if again.valid() and is_ordered:
+                raise StoreReadError(
+                    "a read of RocksDB failed once, and ended its scan; run the command again"
+                )
+            if not is_ordered:
                 raise CorruptionError(
                     "RocksDB's scan ended before the end of the data; an SST file may be corrupt"
                 )

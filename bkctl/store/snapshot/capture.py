@@ -19,7 +19,6 @@ removes it once none does, so the blob files match the state of the same round.
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -27,6 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from bkctl.errors import CancelledError, CorruptionError, SourceError
+from bkctl.process.files.reads import list_names
 from bkctl.sst.format.file_reader import Pread
 from bkctl.store.datadir.damage import DATA_START
 from bkctl.store.datadir.layout import StoreLayout
@@ -38,7 +38,7 @@ from bkctl.store.format.wal_files import HeldLogs, OpenLog, file_numbers, matchi
 from bkctl.store.snapshot.held_files import HeldFiles
 from bkctl.store.snapshot.named_manifest import FollowedManifest, NamedManifest
 from bkctl.store.snapshot.removed_files import find_removals, refusal
-from bkctl.store.titan.manifest import FOLDER, BlobFileMeta, BlobFileSet
+from bkctl.store.titan.manifest import BlobFileMeta, BlobFileSet
 
 if TYPE_CHECKING:
     from bkctl.store.snapshot.manifest_rescue import ManifestRescue
@@ -139,7 +139,7 @@ class Capture:
             torn_tail_ok=point_in_time,
         )
         self._titan = FollowedManifest(
-            partial(NamedManifest, layout.db_dir / FOLDER, layout.at_rest),
+            partial(NamedManifest, layout.titan_dir, layout.at_rest),
             BlobFileSet,
             pread,
             torn_tail_ok=point_in_time,
@@ -222,7 +222,7 @@ class Capture:
                 raise refusal(self._layout.db_dir, file)
 
     def _note_blobs(self) -> None:
-        self.has_titan = self.has_titan or _has_titan_files(self._layout.db_dir / FOLDER)
+        self.has_titan = self.has_titan or _has_titan_files(self._layout.titan_dir)
         if not self.has_titan:
             return
         if self._rescue is None:
@@ -271,7 +271,7 @@ class Capture:
 
     def _has_titan_moved_on(self) -> bool:
         if not self.has_titan:
-            return _has_titan_files(self._layout.db_dir / FOLDER)
+            return _has_titan_files(self._layout.titan_dir)
         return self._rescue is None and self._titan.named.moved_on()
 
     @property
@@ -295,6 +295,6 @@ class Capture:
 def _has_titan_files(folder: Path) -> bool:
     """Return whether titandb has a CURRENT file or any blob file."""
     with reading(folder), contextlib.suppress(FileNotFoundError, NotADirectoryError):
-        names = os.listdir(folder)
+        names = list_names(folder)
         return "CURRENT" in names or any(name.endswith(".blob") for name in names)
     return False

@@ -24,6 +24,7 @@ from typing import Any
 from bkctl.codec.cipher import IV_SIZE, new_iv, random_cipher
 from bkctl.codec.log import BLOCK_SIZE, Beginning, beginning
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.process.files.reads import exists
 from bkctl.process.folders import temp_file_errors
 from bkctl.sst.format.footer import is_magic
 from bkctl.store.datadir.damage import UncertainKeys
@@ -145,7 +146,7 @@ class EncryptedSnapshot(StoreSnapshot):
             from bkctl.store.titan.blob_file import is_blob_file  # it brings numpy
 
             is_plain = is_blob_file(self.held_blobs.read(blob.name, 0, _MAGIC_SIZE))
-            path, name = self.source / FOLDER / blob.name, f"{FOLDER}/{blob.name}"
+            path, name = self.titan_dir / blob.name, f"{FOLDER}/{blob.name}"
             if why := self._find_key(path, name, "blob file", is_plain=is_plain):
                 self.held_blobs.give_up(blob.name, why)
         for log in logs:
@@ -226,7 +227,7 @@ class EncryptedSnapshot(StoreSnapshot):
         if (before := self._in_memory.pop(link, None)) is not None:
             before.close()
         self._in_memory[link] = file
-        if not file.path.exists():
+        if not exists(file.path):
             raise SourceError(
                 "cannot read an encrypted store without /proc; mount /proc and try again"
             )

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from bkctl.errors import CorruptionError
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import retried, retried_pread
 from bkctl.store.datadir.open_and_link import link_open, open_sized
 from bkctl.store.datadir.released_files import held_descriptors, revoke
 
@@ -65,7 +66,7 @@ class HeldFiles:
 
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Return `length` raw, undecrypted bytes at `offset` of an open file."""
-        return os.pread(self._descriptors[name], length, offset)
+        return retried_pread(self._descriptors[name], length, offset)
 
     def _close(self, name: str) -> None:
         with self._closing:
@@ -91,7 +92,7 @@ class HeldFiles:
         for name in list(self._descriptors):
             # Another thread can give up a file meanwhile.
             with contextlib.suppress(KeyError):
-                if (status := os.fstat(self._descriptors[name])).st_nlink == 0:
+                if (status := retried(os.fstat, self._descriptors[name])).st_nlink == 0:
                     found[name] = status
         return found
 

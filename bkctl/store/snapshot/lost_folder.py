@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, CorruptionError, StorageError
+from bkctl.process.files.reads import is_dir
 from bkctl.process.temp_space import require_temp_space
 from bkctl.store.datadir.damage import DATA_END, DATA_START, LOST, UncertainKeys
 from bkctl.store.datadir.open_and_link import reading
@@ -39,7 +40,7 @@ def check_lost_folder(
     With `salvages`, add the usable files to the snapshot instead, and record the keys as uncertain.
     `opened` opens a file of the store.
     """
-    if not (snapshot.source / LOST).is_dir():
+    if not is_dir(snapshot.source / LOST):
         return ()
     opened = partial(_open_sparing, snapshot, opened)
     with _lost_folder(snapshot, opened, is_cancelled) as folder:

@@ -18,6 +18,7 @@ from typing import TypeVar
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.log import read_records, split_into_blocks, write_records
 from bkctl.errors import CorruptionError
+from bkctl.process.files.reads import exists
 from bkctl.process.folders import temp_file_errors
 from bkctl.sst.format.file_reader import Pread
 from bkctl.store.datadir.damage import REBUILD_OPTIONS, DamageLog, UncertainKeys
@@ -30,7 +31,7 @@ from bkctl.store.rescue.rebuild import rebuild
 from bkctl.store.rescue.survey import UNREADABLE, numbered
 from bkctl.store.snapshot.named_manifest import NamedManifest
 from bkctl.store.titan.blob_file import BlobFile
-from bkctl.store.titan.manifest import FOLDER, BlobFileMeta, read_titan_manifest
+from bkctl.store.titan.manifest import BlobFileMeta, read_titan_manifest
 
 _State = TypeVar("_State")
 _REAPPEAR = (
@@ -110,7 +111,7 @@ class ManifestRescue:
 
     def blob_files(self) -> tuple[BlobFileMeta, ...]:
         """Return Titan's blob files; raise CorruptionError if their list may not be rebuilt."""
-        folder = self._layout.db_dir / FOLDER
+        folder = self._layout.titan_dir
         present = {
             number: BlobFileMeta(number, size_of(path), 0)
             for number, path in numbered(folder, r"(\d{6,})\.blob").items()
@@ -147,7 +148,7 @@ class ManifestRescue:
     def _valid_blobs(self, files: list[BlobFileMeta]) -> tuple[BlobFileMeta, ...]:
         valid = []
         for file in files:
-            path = self._layout.db_dir / FOLDER / file.name
+            path = self._layout.titan_dir / file.name
             # A value in a file that is left out is reported when a scan reaches it.
             with contextlib.suppress(*UNREADABLE), self._directory.open(path) as reader:
                 BlobFile(reader, str(path))
@@ -163,7 +164,7 @@ class ManifestRescue:
             path = NamedManifest(folder, self._layout.at_rest).path
         except CorruptionError:
             return None, f"{folder}: no MANIFEST matches the files in the directory"
-        return path if path.exists() else None, f"{path}: the MANIFEST is missing"
+        return path if exists(path) else None, f"{path}: the MANIFEST is missing"
 
     def _candidates(self, folder: Path, named: Path | None) -> list[Path]:
         """Return the MANIFEST that CURRENT names, and then the newer ones, newest first."""

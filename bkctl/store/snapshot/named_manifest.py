@@ -20,6 +20,7 @@ from bkctl.codec.log import (
     read_log,
 )
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.process.files.reads import retried, retried_pread
 from bkctl.sst.format.file_reader import Pread
 from bkctl.store.datadir.open_and_link import current, manifest_name, opened_manifest, size_of
 from bkctl.store.format.manifest import VersionSet
@@ -73,12 +74,14 @@ class NamedManifest:
             if self._at_rest is not None:
                 self._at_rest.refresh()
                 self.key = self._at_rest.key_of(self.path)
-                head = os.pread(descriptor, min(self.size, BLOCK_SIZE), 0)
+                head = retried_pread(descriptor, min(self.size, BLOCK_SIZE), 0)
                 if self.key is None and beginning(head) is not Beginning.WHOLE:
                     raise missing_entry_error(self._at_rest, self.path, "MANIFEST")
             yield descriptor
 
-    def blocks(self, descriptor: int, offset: int = 0, pread: Pread = os.pread) -> Iterator[bytes]:
+    def blocks(
+        self, descriptor: int, offset: int = 0, pread: Pread = retried_pread
+    ) -> Iterator[bytes]:
         """Yield the MANIFEST's decrypted log blocks, from the one that holds `offset`."""
         file = OpenFile(self.path, descriptor, self.size, self.key, pread)
         return read_blocks(file.read_at, file.size, offset)
@@ -153,7 +156,7 @@ class FollowedManifest(Generic[_Versions]):
         if self._descriptor is not None:
             if not self.named.moved_on():
                 return False
-            size = os.fstat(self._descriptor).st_size
+            size = retried(os.fstat, self._descriptor).st_size
             if size > self.named.size:
                 self.named.size = size
                 self._read(self._descriptor)
@@ -171,7 +174,7 @@ class FollowedManifest(Generic[_Versions]):
     def appended(self) -> Iterator[bytes]:
         """Yield the valid MANIFEST records written since `advance`, without applying them."""
         assert self._descriptor is not None
-        named, size = self.named, os.fstat(self._descriptor).st_size
+        named, size = self.named, retried(os.fstat, self._descriptor).st_size
         file = OpenFile(named.path, self._descriptor, size, named.key, self._pread)
         # A record that is still being written has not taken effect.
         with contextlib.suppress(BrokenLogError):

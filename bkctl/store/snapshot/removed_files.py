@@ -12,6 +12,7 @@ from pathlib import Path
 from bkctl.codec.log import read_records
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.process.files.reads import exists
 from bkctl.sst.format.file_reader import Pread
 from bkctl.store.datadir.damage import LOST, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout
@@ -39,8 +40,8 @@ def find_removals(
         return [
             each
             for each in found
-            if (layout.db_dir / each.file.name).exists()
-            or not (layout.db_dir / LOST / each.file.name).exists()
+            if exists(layout.db_dir / each.file.name)
+            or not exists(layout.db_dir / LOST / each.file.name)
         ]
 
 

@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from bkctl.codec.log import read_blocks
 from bkctl.errors import CancelledError, SourceError
 from bkctl.process.files.page_cache import can_read_direct, read_sparing
+from bkctl.process.files.reads import is_dir
 from bkctl.process.folders import PrivateFolder, remove_temporary, temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.damage import DamageLog
@@ -130,7 +131,8 @@ class StoreSnapshot:
         # The encryption keys of the files in `db_dir`.
         self._keys: dict[str, FileKey] = {}
         self.held = HeldFiles(layout.db_dir, salvages=salvages)
-        self.held_blobs = HeldFiles(layout.db_dir / FOLDER, salvages=salvages)
+        self.titan_dir = layout.titan_dir
+        self.held_blobs = HeldFiles(layout.titan_dir, salvages=salvages)
         self._blobs: tuple[BlobFileMeta, ...] = ()
         self._salvages, self._is_cancelled = salvages, is_cancelled
         self.guard = SpaceGuard(self)
@@ -293,7 +295,7 @@ class StoreSnapshot:
                     (narrow / file.name).symlink_to(self.db_dir / file.name)
             with self._own_manifest() as (path, blocks):
                 self._write_manifest(narrow, path.name, without_files(blocks, path, hidden))
-            if (self.db_dir / FOLDER).is_dir():
+            if is_dir(self.db_dir / FOLDER):
                 (narrow / FOLDER).symlink_to(self.db_dir / FOLDER)
         return narrow
 

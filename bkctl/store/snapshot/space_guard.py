@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct
 
 from bkctl.errors import BkctlError, CancelledError, LowSpaceError, ShortageError, TempSpaceError
+from bkctl.process.files.reads import is_dir
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.temp_space import OWNER, mebibytes, objecting
 from bkctl.store.datadir.column_families import BLOB_FAMILY
@@ -160,9 +161,9 @@ class SpaceGuard:
             return
         own, store = snapshot.db_dir.name, snapshot.source
         with temp_file_errors(snapshot.folder):
-            mark_guarded(snapshot.folder, {own: store, f"{own}/{FOLDER}": store / FOLDER})
+            mark_guarded(snapshot.folder, {own: store, f"{own}/{FOLDER}": snapshot.titan_dir})
         # Titan's directory can be a link to another volume.
-        folders = {each.stat().st_dev: each for each in (store / FOLDER, store) if each.is_dir()}
+        folders = {each.stat().st_dev: each for each in (snapshot.titan_dir, store) if is_dir(each)}
         config = read_tikv_config(store, [])
         volumes = {device: Volume.of(folder, config) for device, folder in folders.items()}
         thread = threading.Thread(target=self._run, args=(volumes,), name="space-guard")

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bkctl.errors import CorruptionError, WorkerDiedError
+from bkctl.process.files.reads import is_dir
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.process.host_errors import rocksdb_host_failure
 from bkctl.store.datadir.read_policy import begin_reading
@@ -111,7 +112,7 @@ def _flush(db_dir: Path, source: Path) -> None:
         if is_merge_failure(text):
             raise merge_rewrite_error(source) from None
         text = text.replace(str(db_dir), str(source))
-        if "blob index" in text and not (db_dir / FOLDER).is_dir():
+        if "blob index" in text and not is_dir(db_dir / FOLDER):
             text += (
                 "; the WAL refers to values in blob files, but the store has no titandb directory"
             )

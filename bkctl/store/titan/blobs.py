@@ -18,6 +18,7 @@ import numpy as np
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
+from bkctl.process.files.reads import exists, is_dir
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.titan.blob_file import MAX_RECORD_SIZE, BlobFile, plain_size
 from bkctl.store.titan.blob_index import BlobIndexes
@@ -57,7 +58,7 @@ class Blobs:
     @property
     def has_titandb(self) -> bool:
         """Whether the store has a titandb directory."""
-        return self._folder.is_dir()
+        return is_dir(self._folder)
 
     def close(self) -> None:
         """Close all files."""
@@ -172,7 +173,7 @@ class Blobs:
         if number == DELETION_MARKER:
             raise merge_rewrite_error(self._display_dir.parent)
         name = blob_name(number)
-        if not (self._folder / name).exists():
+        if not exists(self._folder / name):
             raise CorruptionError(f"{self._display_dir / name}: {self._why_missing(key)}")
         reader = self._open_file(self._folder / name)
         try:

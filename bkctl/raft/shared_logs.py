@@ -1,0 +1,62 @@
+"""Keep one Raft log from counting for several stores.
+
+Hosts often have their Raft logs at the same path outside the data directory. If the data
+directories are gathered on one host, all of their configurations name that host's log.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from bkctl.errors import BkctlError, UsageError
+from bkctl.raft.raft_apply.replayer import data_dir_of
+from bkctl.raft.raft_log.locate import EnginePlace, find_raft_log
+from bkctl.store.datadir.layout import db_dir_of
+from bkctl.store.datadir.tikv_config import read_config_in
+from bkctl.store.open_store import RaftLogMode, SourceOptions
+
+
+def with_own_raft_logs(stores: Sequence[SourceOptions]) -> list[SourceOptions]:
+    """Return the local `stores`, with those marked whose configuration names another one's log.
+
+    A log belongs to the store that has it as `--raft-dir`, or that has not been moved away from it.
+    Raise UsageError unless that is exactly one store.
+    """
+    users: dict[str, dict[str, bool]] = {}
+    for store in stores:
+        if store.raft_log is not RaftLogMode.IGNORE and (found := _log_of(store)):
+            users.setdefault(os.path.realpath(found[0]), {})[_data_dir(store)] = found[1]
+    lacking: set[str] = set()
+    for folder, is_owner in users.items():
+        if len(is_owner) == 1:
+            continue
+        if sum(is_owner.values()) != 1:
+            raise UsageError(
+                f"{folder}: {len(is_owner)} stores name this Raft log, which belongs to only one; "
+                "specify each Raft log that you have with --raft-dir STORE=DIR"
+            )
+        lacking.update(path for path in is_owner if not is_owner[path])
+    return [replace(e, lacks_raft_log=True) if _data_dir(e) in lacking else e for e in stores]
+
+
+def _data_dir(store: SourceOptions) -> str:
+    return os.path.realpath(store.path).removesuffix("/db")
+
+
+def _log_of(store: SourceOptions) -> tuple[Path, bool] | None:
+    """Return the directory of a store's Raft log, and whether it is known to be its own."""
+    if store.raft_dir:
+        return store.raft_dir, True
+    try:
+        data_dir = data_dir_of(db_dir_of(store.path))
+        place, config = find_raft_log(data_dir, salvages=True), read_config_in(data_dir, [])
+    except (BkctlError, OSError):
+        return None  # Opening the store reports the error, or warns of the log that it assumes.
+    if place is None:
+        return None
+    folder = place.folders[0] if isinstance(place, EnginePlace) else place.path
+    return folder, config is None or not config.is_foreign(folder)
