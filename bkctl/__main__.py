@@ -8,7 +8,7 @@ import gc
 import os
 import sys
 
-from bkctl.process import interrupts
+from bkctl.process import interrupts, streams
 from bkctl.process.open_files import raise_open_file_limit
 from bkctl.process.surroundings import name_unknown_user
 
@@ -34,7 +34,10 @@ def main() -> None:
 
             sys.exit(host_worker.main(sys.argv[2:]))
         from bkctl.cli import app
+        from bkctl.process.watchdog import WATCHDOG
 
+        streams.protect()
+        WATCHDOG.start()
         app(prog_name="bkctl")
     finally:
         interrupts.settle()

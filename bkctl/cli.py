@@ -14,6 +14,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
@@ -40,11 +41,11 @@ from bkctl.commands.parsing.scalars import enable_fast_parsing
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.commands.runtime.remedies import PARAMS, with_remedy
 from bkctl.errors import BkctlError
-from bkctl.process import interrupts, phases
+from bkctl.process import interrupts, phases, streams
 from bkctl.process.files.access import private_files
-from bkctl.process.files.closing import close_descriptor
-from bkctl.process.shortage import SHORTAGE_ERRNOS, describe_failure, shortage_from_error
+from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.process.surroundings import working_directory
+from bkctl.process.watchdog import WATCHDOG
 from bkctl.ui.terminal import log, quiet, redaction
 from bkctl.ui.terminal import table_names as naming
 
@@ -148,6 +149,8 @@ _MODULES = {
 
 WATCHED = frozenset({"copy", "doctor", "export", "merge", "prune", "restore", "status", "verify"})
 """The commands that get hooks and metrics from `bkctl.commands.runtime.command_reporting`."""
+_SCHEDULED = WATCHED - {"doctor", "restore"} | {"backup", "seal"}
+"""The commands that fail if they stall. TiDB and PD can keep a restore waiting for hours."""
 
 
 class BkctlGroup(TyperGroup):
@@ -170,6 +173,9 @@ class BkctlGroup(TyperGroup):
         ctx.meta["bkctl.json"] = _asks_for_json(args)  # also applies if the command is unknown
         try:
             return super().parse_args(ctx, args)
+        except streams.OutputError:  # from --help or --version
+            with error_boundary():
+                raise
         except typer.TyperException as e:
             self._explain_misplaced(ctx, args, e)
             _exit_with_usage_error(e, is_json=ctx.meta["bkctl.json"])
@@ -279,6 +285,8 @@ class BkctlCommand(TyperCommand):
         """
         ctx.meta[PARAMS] = ctx.params | dict.fromkeys(overridden_options(ctx) & ctx.params.keys())
         warn_about_misspelled_variables(self)
+        if self.name == "restore" and not ctx.params.get("pd"):
+            WATCHDOG.limits_stalls = True
         try:
             if self.name not in WATCHED:
                 return self._check_and_invoke(ctx)
@@ -308,6 +316,8 @@ class BkctlCommand(TyperCommand):
             log.use(log.LogFormat.JSON)
         # --redact is eager, but an error in another option may be reported before it is parsed.
         redaction.use("--redact" in args or bool(os.environ.get("BKCTL_REDACT")))
+        WATCHDOG.limits_stalls = self.name in _SCHEDULED
+        WATCHDOG.report = partial(_report_early_end, ctx, self, list(args))
         log_file = _peek_option(args, "--log-file", "BKCTL_LOG_FILE")
         bare_options = getattr(sys.modules[_MODULES[self.name or ""]], "BARE_OPTIONS", {})
         args = _with_implied_values(args, bare_options)
@@ -325,6 +335,22 @@ class BkctlCommand(TyperCommand):
             if log_file:
                 log.set_log_file(Path(log_file))
             raise
+
+
+def _report_early_end(ctx: Any, command: TyperCommand, args: list[str], error: BkctlError) -> None:
+    """Report a command that the watchdog ends, if it has no hooks or hangs on an option's path."""
+    from bkctl.commands.options.hooks import Hooks
+    from bkctl.commands.runtime.command_reporting import early_reporter
+
+    def setting(name: str) -> str:
+        if all(each.name != name for each in command.params) or "--dry-run" in args:
+            return ""
+        typed = _peek_option(args, f"--{name.replace('_', '-')}", f"BKCTL_{name.upper()}")
+        return typed or str((ctx.default_map or {}).get(name) or "")
+
+    path = setting("metrics_file")
+    hooks = Hooks(on_failure=setting("on_failure"), metrics_file=Path(path) if path else None)
+    early_reporter(command.name or "", hooks).report_abandoned(error)
 
 
 def _with_implied_values(args: list[str], implied: Mapping[str, str]) -> list[str]:
@@ -367,24 +393,26 @@ def error_boundary(describe: Callable[[BkctlError], str] = str) -> Iterator[None
             try:
                 yield
             finally:
+                WATCHDOG.stand_back()
                 sys.stdout.flush()
             interrupts.settle()
+            if (unwritten := streams.error_of(sys.stdout)) is not None:
+                raise unwritten
     except BkctlError as e:
         message = describe(e)
         _log_error(e, message if e.kind == "other" else f"{e.kind}: {message}", e.kind)
         raise typer.Exit(exit_code_of(e)) from None
-    except BrokenPipeError:
-        _flush_or_discard_stdout()
+    except BrokenPipeError as e:
+        if e is not streams.error_of(sys.stdout):
+            _log_error(e, "the connection to another process broke; run the command again")
         raise typer.Exit(1) from None
     except OSError as e:
-        is_output = not e.filename and e.errno not in SHORTAGE_ERRNOS - {errno.ENOSPC}
-        message = (
-            f"cannot write the output: {e.strerror or e}" if is_output else describe_failure(e)
-        )
-        if is_output and e.errno == errno.ENOENT and working_directory() is None:
+        message = describe_failure(e)
+        if isinstance(e, streams.OutputError):
+            message = f"cannot write the output: {e.strerror or e}"
+        elif not e.filename and e.errno == errno.ENOENT and working_directory() is None:
             message = "the working directory no longer exists; change to another directory"
         _log_error(e, message)
-        _flush_or_discard_stdout()
         raise typer.Exit(1) from None
     except KeyboardInterrupt as e:
         _log_error(e, "interrupted")
@@ -421,17 +449,6 @@ def _open_missing_streams() -> None:
 
 def _log_error(error: BaseException, message: str, kind: str = "other") -> None:
     log.error("error", message, kind=kind, exit_code=exit_code_of(error))
-
-
-def _flush_or_discard_stdout() -> None:
-    """Flush stdout. If that fails, redirect it to /dev/null so that Python exits silently."""
-    try:
-        sys.stdout.flush()
-    except OSError:
-        with contextlib.suppress(OSError):
-            null = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(null, sys.stdout.fileno())
-            close_descriptor(null)
 
 
 @contextlib.contextmanager

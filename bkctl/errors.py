@@ -194,6 +194,10 @@ class WorkerDiedError(BkctlError):
     """A worker process exited without a result (it was killed, ran out of memory or crashed)."""
 
 
+class ReaderLostError(WorkerDiedError):
+    """A process that opened a store or held its snapshot is gone, or its host is."""
+
+
 class ClusterError(BkctlError):
     """PD or TiKV in a running cluster timed out, or rejected a request."""
 

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import DEADLINE_SECONDS, Method, StoreClient
+from bkctl.process import progress
 
 _Item = TypeVar("_Item")
 
@@ -43,6 +44,7 @@ def answers_by_region(
         except RegionRefusedError as e:
             deadline.wait(e.cause, str(e), e.at_least)
             continue
+        progress.made()
         yield batch, answer
         first += len(batch)
         deadline = stores.pd.deadline(DEADLINE_SECONDS)

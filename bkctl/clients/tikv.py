@@ -19,6 +19,7 @@ from bkctl.clients.refusals import AnswerTooLargeError, RegionRefusedError, refu
 from bkctl.codec import memcomparable
 from bkctl.codec.proto import errorpb_pb2, import_service_pb2, kvrpcpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
+from bkctl.process import progress
 from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Peer, Region
 
@@ -155,7 +156,9 @@ class StoreClient:
             region = self.region_of(key)
             try:
                 timeout = min(_TRY_SECONDS, max(deadline.left, 0.1))
-                return self.try_region(region, method, request_for(region), timeout), region
+                response = self.try_region(region, method, request_for(region), timeout)
+                progress.made()
+                return response, region
             except RegionRefusedError as e:
                 deadline.wait(e.cause, str(e), e.at_least)
 

@@ -11,6 +11,8 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from bkctl.process import progress
+
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
@@ -43,6 +45,7 @@ def adopt(heartbeats: Heartbeats, cancel_flag: Any = None) -> None:
     """
     global _current, _cancel_flag
     heartbeats.own()
+    progress.report_to(heartbeats.step)
     _current, _cancel_flag = heartbeats, cancel_flag
 
 
@@ -52,7 +55,13 @@ def is_cancelled() -> bool:
 
 
 def beat() -> None:
-    """Tell the parent process that this worker is still making progress.
+    """Count a step of progress, and tell the parent process that this worker is not stuck."""
+    progress.made()
+    alive()
+
+
+def alive() -> None:
+    """Tell the parent process that this worker is not stuck, although it only waits for a thread.
 
     This has no effect outside a worker's main thread.
     """
@@ -87,7 +96,7 @@ def result_of(future: Future[_T]) -> _T:
     from concurrent.futures import wait
 
     while _current is not None and not wait([future], BEAT_SECONDS).done:
-        beat()
+        alive()
     return future.result()
 
 

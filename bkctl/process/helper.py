@@ -11,15 +11,23 @@ from __future__ import annotations
 
 import ctypes
 import multiprocessing
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-from signal import SIGTERM
+from signal import SIGKILL, SIGTERM
 from typing import Any
 
-from bkctl.errors import BkctlError, CancelledError, ShortageError, StorageError, WorkerDiedError
-from bkctl.process import heartbeat, phases, processes
+from bkctl.errors import (
+    BkctlError,
+    CancelledError,
+    ReaderLostError,
+    ShortageError,
+    StorageError,
+    WorkerDiedError,
+)
+from bkctl.process import heartbeat, phases, processes, progress
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
 from bkctl.process.host_errors import read_failure
 from bkctl.process.shared import Heartbeats, shared
@@ -39,9 +47,13 @@ class HelperDiedError(WorkerDiedError):
     `is_crash` is true if it crashed in a native library.
     """
 
-    def __init__(self, how: str, *, is_crash: bool) -> None:
+    def __init__(self, how: str, *, is_crash: bool, is_killed: bool = False) -> None:
         super().__init__(how)
-        self.is_crash = is_crash
+        self.is_crash, self._is_killed = is_crash, is_killed
+
+    def reader_error(self, message: str) -> WorkerDiedError:
+        """Return the error for a store's reader, which is replaced if it was killed."""
+        return (ReaderLostError if self._is_killed else WorkerDiedError)(message)
 
 
 class _Child:
@@ -138,7 +150,10 @@ class Helper:
                 # A signal sent to all processes of the run also terminates this one.
                 raise CancelledError(0) from None
             ending = processes.describe_exit(code)
-            raise HelperDiedError(ending.how, is_crash=ending.is_crash) from None
+            is_killed = code in (-SIGKILL, -SIGTERM)
+            raise HelperDiedError(
+                ending.how, is_crash=ending.is_crash, is_killed=is_killed
+            ) from None
         finally:
             if not ended:
                 self.close()
@@ -158,12 +173,15 @@ class Helper:
             # A subprocess that waits for a rate limit uses no CPU time, but sends heartbeats.
             before, beats = beats, child.heartbeats.beats
             quiet = 0.0 if activity.goes_on() or beats != before else quiet + _POLL_SECONDS
+            if child.heartbeats.has_progressed() or activity.has_computed():
+                progress.made()
             if quiet >= SILENT_SECONDS:
                 how = (
                     f"the subprocess did nothing for {quiet:.0f} s and was killed; check that "
                     "the machine has free memory"
                 )
                 raise HelperDiedError(how, is_crash=False)
+        progress.made()
         return child.connection.recv()
 
     def _poll(self, child: _Child) -> bool:
@@ -198,7 +216,21 @@ class Activity:
 
     def __init__(self, pid: int) -> None:
         self._tasks = Path(f"/proc/{pid}/task")
-        self._ticks = -1
+        self._main = self._tasks / str(pid) / "stat"
+        self._ticks, self._main_ticks, self._was_running = -1, 0, False
+
+    def has_computed(self) -> bool:
+        """Return whether the main thread keeps running, or has used another second of CPU time."""
+        try:
+            fields = _stat_fields(self._main)
+            ticks = int(fields[11]) + int(fields[12])
+        except (OSError, IndexError, ValueError):
+            return True
+        was_running, self._was_running = self._was_running, fields[0] == "R"
+        if ticks - self._main_ticks < os.sysconf("SC_CLK_TCK"):
+            return was_running and self._was_running
+        self._main_ticks = ticks
+        return True
 
     def goes_on(self) -> bool:
         """Return whether the monitored process shows signs of life.
@@ -209,7 +241,7 @@ class Activity:
         ticks, before = 0, self._ticks
         try:
             for task in self._tasks.iterdir():
-                fields = (task / "stat").read_text("utf-8", "replace").rpartition(")")[2].split()
+                fields = _stat_fields(task / "stat")
                 if fields[0] in "RD":
                     return True
                 ticks += int(fields[11]) + int(fields[12])
@@ -217,6 +249,10 @@ class Activity:
             return True  # no /proc, or the process is exiting, which its pipe will show
         self._ticks = ticks
         return ticks != before
+
+
+def _stat_fields(path: Path) -> list[str]:
+    return path.read_text("utf-8", "replace").rpartition(")")[2].split()
 
 
 def _failing_handler(error: BkctlError) -> Handler:

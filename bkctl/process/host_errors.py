@@ -42,7 +42,7 @@ _UNFIT_ERRNOS = frozenset(
 )
 _UNSUPPORTED = {
     "more levels than options.num_levels": "it has more than 7 levels (num-levels)",
-    "(zlib|bzip2) not supported|unsupported compression": (
+    "compressed block contents: (zlib|bzip2)|unsupported compression": (
         "it is compressed with zlib or bzip2 (compression-per-level, bottommost-level-compression)"
     ),
 }

@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from bkctl.process import progress
+
 
 class _Checks(threading.local):
     def __init__(self) -> None:
@@ -44,4 +46,5 @@ def pause(seconds: float) -> None:
     """Sleep as one step of a long wait, after stopping the workers that have been idle too long."""
     for check in _checks.registered:
         check()
+    progress.made()
     time.sleep(seconds)

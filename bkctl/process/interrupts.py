@@ -19,7 +19,7 @@ from typing import Any
 
 from bkctl.process.files.closing import close_descriptor
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 _AGAIN_SECONDS = 0.05
 
@@ -86,7 +86,7 @@ def ignore_signals() -> None:
     Call this just before exiting, so that a signal during Python's shutdown cannot kill the process
     and change its exit code.
     """
-    for signum in _SIGNALS:
+    for signum in SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
 
 
@@ -148,7 +148,7 @@ def _install(handler: Callable[[int, FrameType | None], None]) -> dict[int, Any]
     # Signals that were ignored at startup (such as SIGINT in a shell's background job) stay
     # ignored.
     handled_signals = [
-        signum for signum in _SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN
+        signum for signum in SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN
     ]
 
     def handle(signum: int, frame: FrameType | None) -> None:

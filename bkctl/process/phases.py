@@ -41,6 +41,7 @@ class _Reporter:
 
 _phases: list[str] = []
 _reporters: list[_Reporter] = []
+_awaited_hosts: list[str] = []
 
 
 @contextmanager
@@ -78,5 +79,12 @@ def waiting(hosts: Sequence[str] = (), starved: Starved = _starved_here) -> None
     Call this repeatedly while waiting. `hosts` are the other machines that work on the phase.
     `starved` returns the machines whose low-priority workers hardly get any CPU time.
     """
+    _awaited_hosts[:] = hosts
     for reporter in _reporters[-1:]:
         reporter.waiting(hosts, starved)
+
+
+def describe() -> str:
+    """Return a clause with the current phase and the hosts that were awaited last, or ""."""
+    hosts = f" (last waiting for {', '.join(_awaited_hosts)})" if _awaited_hosts else ""
+    return "".join(f" while {name}" for name in _phases[-1:]) + hosts

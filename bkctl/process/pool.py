@@ -28,7 +28,8 @@ from typing import Any
 from msgspec import Struct
 
 from bkctl.errors import WorkerDiedError
-from bkctl.process import phases, processes
+from bkctl.process import phases, processes, progress
+from bkctl.process.heartbeat import SILENT_SECONDS
 from bkctl.process.idle import checked_in_pauses
 from bkctl.process.processes import describe_exit
 from bkctl.process.shared import shared
@@ -125,7 +126,7 @@ class WorkerPool:
         self._workers: list[Worker] = []
         self._queue: deque[Any] = deque()
         self._failed_starts = 0
-        self._may_fork = True
+        self._may_fork, self._is_hanging = True, False
         self.size = 0
         self._last_active = clock()
 
@@ -237,9 +238,17 @@ class WorkerPool:
                 self._read_all(sources[connection], events)
         for worker in self._workers:
             worker.kill_if_stuck(is_stopping=bool(self._cancel_flag.value))
+            self._count_progress(worker)
         self._resize_workers()
         self._dispatch()
         return bool(readable)
+
+    def _count_progress(self, worker: Worker) -> None:
+        """Pass a worker's progress on, unless it only repeats the first steps of one that hung."""
+        self._is_hanging |= bool(worker.killed_for)
+        is_new = self._clock() - worker.started_at < 2 * SILENT_SECONDS
+        if worker.heartbeat.has_progressed() and not (self._is_hanging and is_new):
+            progress.made()
 
     def dismiss(self) -> None:
         """Ask the idle workers to exit, and return without waiting for them.
@@ -337,6 +346,8 @@ class WorkerPool:
             worker.job = None
         else:
             self.heartbeat()
+            self._is_hanging = False
+            progress.made()
             events.append(JobDone(worker.number, worker.ending.popleft()))
 
     def _handle_worker_exit(self, worker: Worker, events: list[PoolEvent]) -> None:

@@ -18,13 +18,14 @@ import signal
 import sys
 import threading
 import time
+import warnings
 from collections.abc import Callable
 from multiprocessing import resource_tracker
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
-from bkctl.process import priority
+from bkctl.process import priority, watchdog
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.shortage import (
     NoThreadError,
@@ -65,12 +66,13 @@ _lifeline: tuple[int, int] | None = None
 def can_fork() -> bool:
     """Return whether this process can be forked safely, which requires it to have only one thread.
 
-    Threads that native libraries started count too.
+    Threads that native libraries started count too. The watchdog's thread does not.
     """
+    safe = 1 + any(each.name == watchdog.THREAD_NAME for each in threading.enumerate())
     until = time.monotonic() + _THREAD_EXIT_SECONDS
     try:
-        while len(os.listdir("/proc/self/task")) > 1:
-            if threading.active_count() > 1 or time.monotonic() > until:
+        while len(os.listdir("/proc/self/task")) > safe:
+            if threading.active_count() > safe or time.monotonic() > until:
                 return False
             time.sleep(_THREAD_EXIT_SECONDS / 50)
     except OSError:  # no /proc
@@ -103,7 +105,9 @@ def start_shielded(
     process: BaseProcess = context.Process(target=_run, args=run_args, name=name, daemon=True)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _SHIELDED)
     try:
-        process.start()
+        with warnings.catch_warnings():  # Python 3.12 counts the watchdog's thread.
+            warnings.filterwarnings("ignore", ".*multi-threaded", DeprecationWarning)
+            process.start()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
     return process

@@ -3,6 +3,7 @@
 The values outlive the worker, and updating them needs no message:
 
     beats     the number of heartbeats from the worker's main thread
+    steps     the number of steps of progress in any thread (`bkctl.process.progress`)
     waits     the number of active waits that have their own deadline (such as storage retries)
     current_item   the store or file being passed to RocksDB, for the error message if the worker
     dies
@@ -36,6 +37,7 @@ def shared(kind: Any) -> Any:
 class _Shared(ctypes.Structure):
     _fields_ = (
         ("beats", ctypes.c_uint64),
+        ("steps", ctypes.c_uint64),
         ("waits", ctypes.c_uint32),
         ("current_item", ctypes.c_char * _NOTE_BYTES),
     )
@@ -49,7 +51,16 @@ class Heartbeats:
 
     def __init__(self) -> None:
         self._shared: Any = shared(_Shared)
-        self._owner = 0
+        self._owner = self._steps_seen = 0
+
+    def step(self) -> None:
+        """Count a step of progress; the worker calls this."""
+        self._shared.steps += 1
+
+    def has_progressed(self) -> bool:
+        """Return whether the worker has counted a step since the parent's last call."""
+        before, self._steps_seen = self._steps_seen, int(self._shared.steps)
+        return before != self._steps_seen
 
     @property
     def beats(self) -> int:

@@ -83,6 +83,9 @@ def describe_failure(error: OSError | MemoryError | RecursionError) -> str:
     if number in SHORTAGE_ERRNOS:
         where = f"{error.filename}: " if error.filename else ""
         return f"{where}{_describe_shortage(number)}"
+    if number in IO_ERRNOS:
+        subject = error.filename or "a file operation failed"
+        return f"{subject}: {error.strerror}{write_error_advice(error)}"
     return f"{error.filename}: {error.strerror}" if error.filename else str(error)
 
 

@@ -78,7 +78,7 @@ class Worker:
         *,
         may_fork: bool,
     ) -> None:
-        self.number = number
+        self.number, self.started_at = number, clock()
         self.connection, child_end = multiprocessing.Pipe()
         self.heartbeat = Heartbeats()
         self.process = processes.start_shielded(
@@ -194,7 +194,7 @@ def _worker_main(
                     break
                 background_work.popleft()
                 connection.send((DONE, None))
-            heartbeat.beat()
+            heartbeat.alive()
             if connection in wait(sources, heartbeat.BEAT_SECONDS if background_work else None):
                 message = connection.recv()
                 if message is None:

@@ -16,8 +16,9 @@ from bkctl.errors import BkctlError, UsageError
 from bkctl.raft.raft_apply.replayer import data_dir_of
 from bkctl.raft.raft_log.locate import EnginePlace, find_raft_log
 from bkctl.store.datadir.layout import db_dir_of
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.tikv_config import read_config_in
-from bkctl.store.open_store import RaftLogMode, SourceOptions
+from bkctl.store.open_store import SourceOptions
 
 
 def with_own_raft_logs(stores: Sequence[SourceOptions]) -> list[SourceOptions]:

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from bkctl.source.dispatch.lost_readers import ReaderLostError
+from bkctl.errors import ReaderLostError
 from bkctl.source.dispatch.retry_gate import RetryGate
 from bkctl.source.plan.open_stores import can_repair
 from bkctl.source.scan.remedies import cluster_asker, open_gate, retry_locked

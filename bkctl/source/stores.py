@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
-from bkctl.errors import LowSpaceError
+from bkctl.errors import LowSpaceError, ReaderLostError
 from bkctl.raft.salvaged_stores import SalvagedStores, open_salvaged_stores
 from bkctl.source.dispatch.local_executor import check_store
-from bkctl.source.dispatch.lost_readers import LostReaders, ReaderLostError
+from bkctl.source.dispatch.lost_readers import LostReaders
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.plan.build_plan import CheckedPlan, plan_reads
 from bkctl.source.plan.damaged_store import find_corruption_losses

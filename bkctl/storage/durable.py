@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from bkctl.process import progress
 from bkctl.process.files.access import FILE_MODE, FOLDER_MODE
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.page_cache import drop_synced
@@ -111,6 +112,7 @@ def remove_files(folder: int, names: Sequence[str]) -> bool:
     def remove(name: str) -> bool:
         with suppress(FileNotFoundError):
             os.unlink(name, dir_fd=folder)
+            progress.made()
             return True
         return False
 

@@ -21,6 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from bkctl.errors import ReadError, StorageError
+from bkctl.process import progress
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.files.reads import DISK_ERRNOS, IO_ERRNOS, retried, retried_pread
@@ -145,6 +146,7 @@ class LocalStorage(Storage):
         folders, files = [], []
         with self._folder(folder) as fd, os.scandir(fd) as entries:
             for entry in entries:
+                progress.made()
                 parts = (*folder, entry.name)
                 if entry.is_dir(follow_symlinks=False):
                     folders.append(entry.name)
@@ -363,6 +365,7 @@ class LocalStorage(Storage):
                 with suppress(OSError):
                     error.modified = (self._root / name.partition("/")[0]).lstat().st_mtime
             raise error from e
+        progress.made()
 
     @contextmanager
     def _publishing(self, name: str, what: str) -> Iterator[tuple[int, str]]:

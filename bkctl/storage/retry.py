@@ -19,7 +19,7 @@ from typing import TypeVar
 from msgspec import Struct
 
 from bkctl.errors import OutageError, StorageError
-from bkctl.process import heartbeat
+from bkctl.process import heartbeat, progress
 from bkctl.storage.base import (
     AlreadyExistsError,
     ChangedError,
@@ -90,6 +90,7 @@ class RetryStorage(WrappedStorage):
     def succeeded(self) -> None:
         """Record that the storage works."""
         self.has_answered, self.is_down = True, False
+        progress.made()
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
         """Run the storage operation `attempt`, and retry it after each TransientError.

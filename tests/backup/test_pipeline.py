@@ -250,7 +250,7 @@ def test_existing_backup_name_is_rejected(tmp_path: Path) -> None:
     assert {path: path.stat().st_mtime_ns for path in (tmp_path / "repo" / "b").iterdir()} == files
 
 
-def test_a_worker_killed_in_its_range_fails_that_range_only(tmp_path: Path) -> None:
+def test_a_worker_killed_in_its_range_is_replaced(tmp_path: Path) -> None:
     store = generated_stores() / "mvcc-short"
     killed: list[int] = []
 
@@ -264,12 +264,8 @@ def test_a_worker_killed_in_its_range_fails_that_range_only(tmp_path: Path) -> N
         request(store, tmp_path / "repo", end_ts=440000000001000000, name="b"), listener
     )
     assert killed
-    # The kill may come after the worker's last range; a range in work fails alone.
-    assert report.ranges.failed <= 1
-    assert report.ranges.done + report.ranges.failed == report.ranges.total
-    if report.ranges.failed:
-        assert "SIGKILL" in report.errors[0].message
-        assert not (tmp_path / "repo" / "b" / "backupmeta").exists()
+    intact = backup(store, tmp_path / "intact", end_ts=440000000001000000)
+    assert (report.status, report.crc64xor) == ("ok", intact.crc64xor)
 
 
 def test_cancelled_backup_is_not_published(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ import struct
 import subprocess
 import sys
 import threading
+import traceback
 import urllib.request
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -217,6 +218,7 @@ class FaultProxy:
         handler = type("Handler", (_Handler,), {"proxy": self})
         server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
         server.daemon_threads = True
+        server.handle_error = _print_unless_disconnected
         if self.tls is not None:
             # Who does not trust it hangs up, which would be printed.
             server.handle_error = lambda *_: None  # type: ignore[method-assign]
@@ -264,6 +266,11 @@ def answering(status: int, body: bytes, content_type: str = "application/json") 
     proxy.forward = lambda request: answer  # type: ignore[method-assign]
     with proxy.running():
         yield proxy.endpoint
+
+
+def _print_unless_disconnected(*_):
+    if not isinstance(sys.exc_info()[1], ConnectionError):
+        traceback.print_exc()
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.errors import StorageError
+from bkctl.errors import OutageError, StorageError
 from bkctl.storage.base import (
     AlreadyExistsError,
     ChangedError,
@@ -328,3 +328,16 @@ def test_the_retry_delay_is_read_from_the_response(text: str, seconds: float) ->
     assert (error.is_answer, error.pause) == (True, seconds)
     again = pickle.loads(pickle.dumps(error))
     assert (str(again), again.pause, again.is_answer) == (str(error), seconds, True)
+
+
+def test_after_an_outage_no_call_is_retried_until_one_succeeds(tmp_path):
+    slept, inner = [], Flaky(tmp_path)
+    storage = RetryStorage(inner, clock=lambda: sum(slept), sleep=slept.append)
+    inner.errors = [TransientError("busy", is_answer=True)] * 1000
+    for _ in range(10):
+        with pytest.raises(OutageError):
+            storage.stat("a")
+    assert sum(slept) <= 300
+    for errors in [], [TransientError("busy")]:
+        inner.errors = errors
+        assert storage.stat("a") is None

@@ -2,19 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import itertools
+import math
 import os
 
 import pytest
 
 from bkctl.codec.log import write_records
-from bkctl.errors import SourceError
+from bkctl.errors import (
+    BkctlError,
+    StoreReadError,
+    TempSpaceError,
+    UnsupportedStoreError,
+)
+from bkctl.process.folders import PrivateFolder
+from bkctl.process.host_errors import rocksdb_host_failure
+from bkctl.source.gc_check import latest_pairs
+from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.open_and_link import is_open
 from bkctl.store.format.wal_files import HeldLogs, matching_files
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
+from tests.system import test_repository_health
 
 pytestmark = pytest.mark.usefixtures("one_process")
+backed_up, site = test_repository_health.backed_up, test_repository_health.site
 
 
 def fail(monkeypatch, function, path, code):
@@ -28,12 +42,16 @@ def fail(monkeypatch, function, path, code):
     monkeypatch.setattr(os, function, failing)
 
 
-@pytest.mark.parametrize("code", [errno.EIO, errno.EACCES, errno.EMFILE, errno.ENOENT])
-def test_a_store_whose_lock_cannot_be_tested_counts_as_running(tmp_path, monkeypatch, code):
+@pytest.mark.parametrize("code", [errno.EIO, errno.EACCES, errno.EMFILE])
+def test_a_store_whose_lock_cannot_be_tested_is_neither_running_nor_stopped(
+    tmp_path, monkeypatch, code
+):
+    assert not is_open(tmp_path)
     (tmp_path / "LOCK").touch()
     assert not is_open(tmp_path)
     fail(monkeypatch, "open", tmp_path / "LOCK", code)
-    assert is_open(tmp_path) == (code != errno.ENOENT)
+    with pytest.raises(BkctlError, match="LOCK: this file, which shows whether TiKV is running"):
+        is_open(tmp_path)
 
 
 def test_a_wal_file_that_cannot_be_examined_is_not_deleted(tmp_path, monkeypatch):
@@ -41,7 +59,7 @@ def test_a_wal_file_that_cannot_be_examined_is_not_deleted(tmp_path, monkeypatch
     logs = HeldLogs(tmp_path)
     logs.open_listed(0, 6, 0)
     fail(monkeypatch, "stat", tmp_path / "000005.log", errno.EIO)
-    with pytest.raises(SourceError, match=r"000005\.log"):
+    with pytest.raises(StoreReadError, match=r"000005\.log"):
         logs.measure()
     logs.close()
 
@@ -65,3 +83,77 @@ def test_an_unreadable_wal_file_in_lost_is_damage(tmp_path, monkeypatch):
     fail(monkeypatch, "open", log, errno.EIO)
     done = bkctl(*command)
     assert (done.code != 0, log.name in done.stderr) == (True, True), done.stderr
+
+
+def test_a_store_that_cannot_be_listed_has_no_time_of_its_last_write(tmp_path, monkeypatch):
+    (tmp_path / "CURRENT").touch()
+    fail(monkeypatch, "listdir", tmp_path, errno.EIO)
+    with pytest.raises(StoreReadError):
+        last_write(tmp_path)
+
+
+@pytest.mark.parametrize(("stores", "unreadable"), [(1, 1), (2, 1), (3, 1), (5, 2)])
+def test_only_another_replica_makes_up_for_an_unreadable_safe_point(stores, unreadable):
+    class Store(int):
+        def records(self, *bounds):
+            if self < unreadable:
+                raise StoreReadError("Input/output error")
+            return ()
+
+    with contextlib.nullcontext() if stores == 3 else pytest.raises(StoreReadError):
+        assert list(latest_pairs([*map(Store, range(stores))], b"a", b"b")) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("IO error: While pread offset 0 len 9: {}/1.sst: Input/output error", StoreReadError),
+        ("Corruption: IO error: While fsync: {}/2.sst: Input/output error", TempSpaceError),
+        ("Corruption: Corrupted compressed block contents: Zlib", UnsupportedStoreError),
+        ("Invalid argument: db has more levels than options.num_levels", UnsupportedStoreError),
+        ("Corruption: block checksum mismatch in {}/1.sst", type(None)),
+    ],
+)
+def test_rocksdb_blames_the_data_only_for_its_own_faults(tmp_path, text, error):
+    with PrivateFolder("bkctl-x-", tmp_path) as snapshot:
+        (snapshot / "1.sst").symlink_to(tmp_path / "1.sst")
+        assert type(rocksdb_host_failure(text.format(snapshot), tmp_path, snapshot)) is error
+
+
+def bad_sector(monkeypatch, *paths, times=math.inf):
+    pread, bad, failures = os.pread, {each.stat().st_ino for each in paths}, itertools.count()
+
+    def failing(fd, *args):
+        if os.fstat(fd).st_ino in bad and next(failures) < times:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return pread(fd, *args)
+
+    monkeypatch.setattr(os, "pread", failing)
+
+
+@pytest.mark.parametrize("files", ["report.json", "*"])
+@pytest.mark.parametrize(("name", "code"), [("incr", 1), ("full", 1), ("old", 0)])
+def test_only_an_unneeded_backup_may_be_unreadable(site, tmp_path, monkeypatch, files, name, code):
+    bad_sector(monkeypatch, *(site.repo / name).glob(files))
+    out = "--to", tmp_path / "out"
+    for command in ("restore", "latest", *out), ("scan", "latest"), ("verify",), ("status",):
+        done = site.run(*command)
+        assert (done.code, "Input/output error" in done.stderr) == (code, True), command
+        assert "corrupt" not in done.stderr
+    assert site.run("verify", "--all").code == 1
+    assert site.run("scan", "full" if name == "old" else "old").code == 0
+    assert not list(site.repo.glob(".bkctl-checks/*.findings"))
+
+
+def test_unreadable_findings_are_not_taken_for_none(site, monkeypatch):
+    site.flip("full")
+    assert site.run("verify").code == 5
+    bad_sector(monkeypatch, *site.repo.glob(".bkctl-checks/*.findings"))
+    assert site.run("status").code == 1
+    assert site.backup("next", 3, "--incremental").document.get("base") not in ("full", "incr")
+    assert site.run("status").code == 0
+
+
+def test_two_errors_are_no_finding(site, monkeypatch):
+    bad_sector(monkeypatch, min(site.repo.glob("full/*.sst")), times=2)
+    assert (site.run("verify").code, site.run("status").code) == (0, 0)

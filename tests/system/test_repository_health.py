@@ -396,8 +396,12 @@ def test_keep_within_does_not_take_months_for_minutes(site, span, keeps, warns):
 
 def test_minutes_stay_minutes_for_frequent_backups(site):
     site.backup("soon", 3.999)
-    site.run("prune", "--keep-within", "6m")
-    assert site.names() == {"full", "incr", "soon"}
+    assert "means minutes" in site.run("prune", "--keep-within", "6m").stderr
+    assert "old" in site.names()
+    for number, days in enumerate((3.998, 3.997, 3.996)):
+        site.backup(f"soon{number}", days)
+    assert site.run("prune", "--keep-within", "6m", "--warnings-only").stderr == ""
+    assert "old" not in site.names()
 
 
 def test_another_users_backup_blocks_nothing_and_keeps_its_base(site, tmp_path, monkeypatch):
@@ -480,3 +484,9 @@ def test_a_lost_mount_is_reported_every_night(site, monkeypatch):
     shutil.rmtree(site.repo)
     for age in 2, 1:
         assert "is not mounted" in site.backup(f"n{age}", age).stderr
+
+
+@pytest.mark.parametrize(("early", "is_full"), [(2, True), (3600, True), (3 * 3600, False)])
+def test_full_every_tolerates_an_early_start(site, early, is_full):
+    done = site.backup("next", 2 + early / 86400, "--incremental", "--full-every", "3d")
+    assert (done.document["start_ts"] == 0) == is_full

@@ -29,6 +29,8 @@ from bkctl.source.model.base import BaseBackup
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
 
+_MOST_JITTER_SECONDS = 90 * 60
+
 
 class BackupIdentity(Struct, frozen=True):
     """The identity of the data in a backup: its cluster, store, mode and key range.
@@ -232,7 +234,8 @@ def _choose_base(
     for found in chains.newest_first(lambda backup: backup.name in remaining):
         root = chains.chain_of(found)[0]
         age = (physical_ms(end_ts) - physical_ms(root.facts.end_ts or 0)) / 1000
-        if full_every is not None and age >= full_every:
+        interval = (physical_ms(end_ts) - physical_ms(found.facts.end_ts or 0)) / 1000
+        if full_every is not None and age + _jitter(full_every, interval) >= full_every:
             reason = f"the last full backup, {root.name}, has reached the age of --full-every"
             break
         try:
@@ -255,6 +258,14 @@ def _choose_base(
     if warning and not damage:
         return _with_warnings(base, warning)
     return _with_warnings(base, *_damage_warning(damage, base))
+
+
+def _jitter(full_every: int, interval: float) -> float:
+    """Return the seconds by which a backup may be early for --full-every, and still be a full one.
+
+    That covers cron's delays and a change of the clocks, but never selects the backup before it.
+    """
+    return min(_MOST_JITTER_SECONDS, full_every / 20, interval / 2)
 
 
 def with_reached(storage: Storage, subject: BackupIdentity, base: BaseBackup) -> BaseBackup:

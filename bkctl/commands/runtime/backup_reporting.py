@@ -1,28 +1,34 @@
 """Report the end of a run to the metrics file and the hooks.
 
 Every outcome after option parsing is reported: success, failed key ranges, unreadable input, a
-locked repository, a signal, and even a bug in bkctl.
+locked repository, a signal, a stall, and even a bug in bkctl.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.commands.runtime.exit_codes import exit_code_of
 from bkctl.errors import BkctlError, CancelledError, UsageError
+from bkctl.process import streams
 from bkctl.process.events import Listener, Listeners, OperationCounts
 from bkctl.process.shortage import os_error_reason
-from bkctl.ui.terminal import log
+from bkctl.process.watchdog import WATCHDOG, finish_within
+from bkctl.ui.terminal import log, quiet
 
 if TYPE_CHECKING:
     from bkctl.commands.options.hooks import Hooks
+    from bkctl.commands.runtime.run_hooks import SpareRunner
     from bkctl.repository.backup_dir.report import Report
     from bkctl.ui.metrics.backup_metrics import RunMetrics
     from bkctl.ui.metrics.outcome import CommandOutcome
     from bkctl.ui.metrics.task_metrics import TaskMetrics
+
+_WRITE_SECONDS = 2.0
 
 FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 """A function that builds a report for a run that failed before it produced one."""
@@ -68,6 +74,8 @@ class OutcomeReporter:
         self.failed = failed
         self.is_skipped = False
         self.downloads = _Downloads()
+        self._runner: SpareRunner | None = None
+        self._is_reported = False
 
     def listener(self, *displays: Listener) -> Listener:
         """Return a progress listener that updates `displays`, `downloads` and any metrics."""
@@ -75,7 +83,13 @@ class OutcomeReporter:
         return Listeners(*displays, self.downloads, *metrics)
 
     def __enter__(self) -> OutcomeReporter:
+        WATCHDOG.report = self.report_abandoned
+        streams.defer_output_error()
         try:
+            if WATCHDOG.is_running and self._hooks.on_failure:
+                from bkctl.commands.runtime.run_hooks import SpareRunner
+
+                self._runner = SpareRunner()
             self._begin()
         except BaseException as e:
             self.__exit__(type(e), e, None)
@@ -99,14 +113,40 @@ class OutcomeReporter:
                 raise
             self._on_unwritable(e)
             return
+        self._metrics = self._new_metrics()
+
+    def _new_metrics(self) -> RunMetrics | TaskMetrics:
         if self._command == "backup":
             from bkctl.ui.metrics.backup_metrics import RunMetrics
 
-            self._metrics = RunMetrics(self._command, is_raw=self._is_raw)
-        else:
-            from bkctl.ui.metrics.task_metrics import TaskMetrics
+            return RunMetrics(self._command, is_raw=self._is_raw)
+        from bkctl.ui.metrics.task_metrics import TaskMetrics
 
-            self._metrics = TaskMetrics(self._command)
+        return TaskMetrics(self._command)
+
+    def report_abandoned(self, error: BkctlError) -> None:
+        """Report a command that the watchdog ends. Any file, including the log, may hang."""
+        from bkctl.commands.runtime.run_hooks import HOOK_SECONDS, run_hook
+
+        hooks, code = self._hooks, exit_code_of(error)
+
+        def tell() -> None:
+            quiet.end(went_well=False)
+            log.error("error", str(error), kind=error.kind, exit_code=code)
+
+        def write(path: Path) -> None:
+            self._write_metrics(self._metrics or self._new_metrics(), path, report, code)
+
+        finish_within(_WRITE_SECONDS, tell)
+        if self._is_reported:
+            return
+        report = self.failed(error)
+        if hooks.metrics_file is not None:
+            finish_within(2 * _WRITE_SECONDS, partial(write, hooks.metrics_file))
+        if hooks.on_failure:
+            run = run_hook if self._runner is None else self._runner.run
+            hook = partial(run, "--on-failure", hooks.on_failure, report, code)
+            finish_within(HOOK_SECONDS + _WRITE_SECONDS, hook)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Write the metrics file and run the user's --on-success or --on-failure hook.
@@ -114,6 +154,7 @@ class OutcomeReporter:
         `error` is the exception that ended the command, if any. The command's exit code stays the
         same if the hook fails or the file cannot be written.
         """
+        WATCHDOG.stand_back()
         hooks, code = self._hooks, exit_code_of(error)
         hook = ("--on-failure", hooks.on_failure) if code else ("--on-success", hooks.on_success)
         if self.is_skipped or (self._metrics is None and not hook[1]):
@@ -123,6 +164,8 @@ class OutcomeReporter:
             if self._metrics is not None and hooks.metrics_file is not None:
                 self._write_metrics(self._metrics, hooks.metrics_file, report, code)
         finally:
+            WATCHDOG.stand_back()
+            self._is_reported = True
             if hook[1]:
                 from bkctl.commands.runtime.run_hooks import run_hook
 

@@ -18,7 +18,11 @@ from msgspec.structs import replace
 from bkctl.commands.framework.config_file import skip_unusable
 from bkctl.commands.framework.option_groups import side_options
 from bkctl.commands.options.hooks import Hooks
-from bkctl.commands.runtime.backup_reporting import OutcomeReporter, as_bkctl_error
+from bkctl.commands.runtime.backup_reporting import (
+    OutcomeReporter,
+    as_bkctl_error,
+    early_failure_report,
+)
 from bkctl.commands.runtime.exit_codes import exit_code_of
 from bkctl.ui.metrics.outcome import MAX_REPORTED_FAILURES, CommandOutcome, Failure
 from bkctl.ui.terminal import log
@@ -89,6 +93,13 @@ def reporting_outcome(ctx: typer.Context) -> Iterator[None]:
             watch.report = outcome(None)
         finally:
             _log(watch.report)
+
+
+def early_reporter(command: str, hooks: Hooks) -> OutcomeReporter:
+    """Return the reporter for any command that has not got past its options."""
+    if command in ("backup", "seal"):
+        return OutcomeReporter("backup", hooks, partial(early_failure_report, "", time.time()))
+    return OutcomeReporter(command, hooks, lambda error: _outcome(command, error, 0.0))
 
 
 def _outcome(command: str, error: BaseException | None, seconds: float) -> CommandOutcome:

@@ -14,11 +14,14 @@ import os
 import signal
 import subprocess
 import sys
+import threading
+from collections.abc import Iterator
 from types import FrameType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from bkctl.process import interrupts
+from bkctl.process import interrupts, streams
 from bkctl.process.files.access import outside_umask
+from bkctl.process.helper import Handler, Helper, HelperDiedError
 from bkctl.process.open_files import inherited_open_file_limit
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.output import exact
@@ -46,7 +49,9 @@ def run_hook(
     The shell command receives `report` as JSON on stdin, and bkctl's `exit_code` in an environment
     variable. If it fails, a warning is logged that names `option`, the option that supplied it.
     """
-    sys.stderr.flush()
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_main:
+        sys.stderr.flush()
     try:
         process = subprocess.Popen(
             _shell_arguments(command),
@@ -65,7 +70,7 @@ def run_hook(
     )
     try:
         # The finished run ignores signals, but the user must be able to interrupt the hook.
-        with interrupts.handled_by(_interrupt):
+        with interrupts.handled_by(_interrupt) if is_main else contextlib.nullcontext():
             process.communicate(document, seconds)
     except subprocess.TimeoutExpired:
         _end_group(process)
@@ -80,6 +85,37 @@ def run_hook(
         _warn(
             option, f"was killed by signal {-code}" if code < 0 else f"failed with exit code {code}"
         )
+
+
+class SpareRunner:
+    """A subprocess, started ahead, that runs the hook of a command which hangs.
+
+    A process that the command started later would close the files that it inherits. On a hung
+    mount, that can hang too.
+    """
+
+    def __init__(self) -> None:
+        self._helper = Helper(_make_runner, "hook")
+        self._helper.start()
+
+    def run(self, option: str, command: str, report: Report | CommandOutcome, code: int) -> None:
+        """Run a hook like `run_hook`."""
+        answers = self._helper.ask((option, command, report, code))
+        try:
+            next(answers)
+        except HelperDiedError:  # A service manager signals all processes.
+            run_hook(option, command, report, code)
+        with contextlib.suppress(HelperDiedError):
+            next(answers, None)
+
+
+def _make_runner() -> Handler:
+    def run(arguments: Any) -> Iterator[None]:
+        yield None  # The hook is not started a second time after this.
+        run_hook(*arguments)
+
+    log.set_log_file(None)
+    return run
 
 
 def _shell_arguments(command: str) -> list[str]:
@@ -108,7 +144,8 @@ def _environment(report: Report | CommandOutcome, exit_code: int) -> dict[str, s
 
 def _stderr() -> int:
     with contextlib.suppress(OSError, ValueError, io.UnsupportedOperation):
-        return sys.stderr.fileno()
+        if streams.error_of(sys.stderr) is None:
+            return sys.stderr.fileno()
     return subprocess.DEVNULL
 
 

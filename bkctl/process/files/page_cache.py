@@ -24,6 +24,7 @@ import os
 import re
 from pathlib import Path
 
+from bkctl.process import progress
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.reads import retried, retried_pread
 
@@ -111,6 +112,7 @@ def _read_direct(descriptor: int, length: int, offset: int) -> bytes | None:
         # The offset, the length and the buffer's address must all be aligned.
         with mmap.mmap(-1, -(-(skipped + length) // _PAGE) * _PAGE, mmap.MAP_PRIVATE) as buffer:
             count = os.preadv(direct, [buffer], offset - skipped)
+            progress.made()
             # A short read must not look like the end of the file.
             return buffer[skipped : min(count, skipped + length)] if count > skipped else None
     except OSError as e:

@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
+from bkctl.process import progress
+
 # ext4 and XFS report a wrong checksum and a corrupt structure with the last two.
 DISK_ERRNOS = frozenset({errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)})
 IO_ERRNOS = DISK_ERRNOS | {errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTDOWN}
@@ -38,11 +40,13 @@ def retried(read: Callable[_P, _T], *args: _P.args, **options: _P.kwargs) -> _T:
 def retried_pread(descriptor: int, length: int, offset: int) -> bytes:
     """Read like `os.pread`. An error has the file's path, if the system tells it."""
     try:
-        return retried(os.pread, descriptor, length, offset)
+        data = retried(os.pread, descriptor, length, offset)
     except OSError as e:
         with suppress(OSError):
             e.filename = os.readlink(f"/proc/self/fd/{descriptor}")
         raise
+    progress.made()
+    return data
 
 
 def list_names(folder: Path | str) -> list[str]:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from bkctl.process import progress
 from bkctl.process.files.closing import close_descriptor
 
 OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -159,6 +160,7 @@ def _remove_next(levels: list[_OpenDirectory]) -> None:
     """
     level = levels[-1]
     name = level.left.pop()
+    progress.made()
     if not stat.S_ISDIR(os.stat(name, dir_fd=level.folder, follow_symlinks=False).st_mode):
         os.unlink(name, dir_fd=level.folder)
         return

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from bkctl.errors import WorkerDiedError
 from bkctl.keys import KeySet
 from bkctl.process.heap import keep_memory
 from bkctl.process.helper import Helper, HelperDiedError
@@ -312,7 +311,7 @@ class RaftReplayer(Replayer):
         except HelperDiedError as e:
             if e.is_crash:
                 raise reader_death_error(self._source, e) from None
-            raise WorkerDiedError(
+            raise e.reader_error(
                 f"{self._source}: the process that applies the Raft log exited unexpectedly: {e}"
             ) from None
 

@@ -210,7 +210,7 @@ class PinnedRaftRocks:
         """Wait until the thread that takes the snapshot completes `step`, or raise its error."""
         either: list[Future[Any]] = [step, self._view]
         while not wait(either, heartbeat.BEAT_SECONDS, FIRST_COMPLETED).done:
-            heartbeat.beat()
+            heartbeat.alive()
         if not step.done():
             self._view.result()
 

@@ -12,6 +12,7 @@ import contextlib
 import os
 import signal
 import sys
+import time
 from collections import deque
 from collections.abc import Callable
 from multiprocessing.connection import Connection
@@ -21,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.process import priority
+from bkctl.process import priority, progress
 from bkctl.process.files.access import let_group_read
 from bkctl.process.open_files import raise_open_file_limit
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent, WorkerPool, started_pool
@@ -154,6 +155,20 @@ class Agent:
         self._connection.send((number, replace(pool_event, job=None)))
 
 
+def _report_progress() -> None:
+    """Have progress write a byte to stdout, which the Dask worker reads, at most once a second."""
+    told_at = 0.0
+
+    def tell() -> None:
+        nonlocal told_at
+        if time.monotonic() - told_at >= 1:
+            told_at = time.monotonic()
+            with contextlib.suppress(BrokenPipeError):  # The agent is about to exit too.
+                os.write(sys.stdout.fileno(), b".")
+
+    progress.report_to(tell)
+
+
 def main() -> None:
     """Run the subprocess that reads a TiKV store for a Dask worker, until that worker disconnects.
 
@@ -168,6 +183,7 @@ def main() -> None:
     if sys.argv[3:] == ["1"]:
         let_group_read()
     connection = Connection(int(sys.argv[1]))
+    _report_progress()
     try:
         # Fork the workers before any store is open.
         with started_pool(int(sys.argv[2]), run_numbered, "bkctl.source.worker.main") as pool:

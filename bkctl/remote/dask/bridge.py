@@ -27,6 +27,7 @@ from typing import Any
 from msgspec import Struct
 
 from bkctl import __version__
+from bkctl.process import progress
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.process.processes import describe_exit
 from bkctl.remote.dask.messages import Parcel, Refused
@@ -62,7 +63,7 @@ class AgentProcess:
                 [*command, str(theirs.fileno()), str(processes), str(int(group_readable))],
                 pass_fds=(theirs.fileno(),),
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
                 # Keep terminal signals away from the agent, which exits when its socket closes.
                 start_new_session=True,
                 env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},
@@ -72,6 +73,13 @@ class AgentProcess:
         self._next = 0
         self._waiting: dict[int, queue.SimpleQueue[Any]] = {}
         threading.Thread(target=self._listen, name="bkctl-agent", daemon=True).start()
+        threading.Thread(target=self._count_progress, name="bkctl-agent", daemon=True).start()
+
+    def _count_progress(self) -> None:
+        assert self._process.stdout is not None
+        with self._process.stdout as steps:
+            while steps.read(1):
+                progress.made()
 
     def send(self, asked: Parcel) -> queue.SimpleQueue[Any]:
         """Send a query or a backup job to the agent, and return a queue that receives its replies.

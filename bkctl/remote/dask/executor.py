@@ -16,7 +16,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from bkctl.errors import SourceError, WorkerDiedError
+from bkctl.errors import ReaderLostError, SourceError, WorkerDiedError
 from bkctl.keys import KeyRange
 from bkctl.process.pool import Again, JobLost, PoolEvent
 from bkctl.raft.open_store import OpenStore
@@ -40,7 +40,6 @@ from bkctl.remote.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, 
 from bkctl.remote.dask.sent_jobs import SentJobs, adapted
 from bkctl.remote.dask.store import WorkerStore
 from bkctl.source.dispatch.executor import StoreJob
-from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions

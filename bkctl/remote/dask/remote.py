@@ -9,7 +9,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
-from bkctl.errors import CancelledError, WorkerDiedError
+from bkctl.errors import CancelledError, ReaderLostError, WorkerDiedError
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
 from bkctl.process.files.access import lets_group_read
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
@@ -21,7 +21,6 @@ from bkctl.remote.dask.messages import Parcel, Question, Refused
 from bkctl.remote.dask.scheduler import DaskWorker, Scheduler, WorkerLostError
 from bkctl.remote.dask.store import RemoteStoreFacts, WorkerStore
 from bkctl.source.dispatch.executor import NotTheStoreError, StoreJob
-from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.worker.messages import RangeJob
 from bkctl.store.datadir.column_families import require_families
 from bkctl.store.datadir.store_ident import StoreIdent

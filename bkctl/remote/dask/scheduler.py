@@ -11,23 +11,32 @@ import logging
 import pickle
 import pkgutil
 import threading
+import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
+from functools import partial
 from typing import Any, TypeVar
 from uuid import uuid4
 
 from msgspec import Struct
 
 from bkctl import __version__
-from bkctl.errors import BkctlError, CancelledError, UsageError, WorkerDiedError, missing_library
-from bkctl.process import phases
+from bkctl.errors import (
+    BkctlError,
+    CancelledError,
+    ReaderLostError,
+    UsageError,
+    WorkerDiedError,
+    missing_library,
+)
+from bkctl.process import phases, progress, watchdog
 from bkctl.process.priority import are_workers_starved
 from bkctl.remote.dask import bridge
-from bkctl.source.dispatch.lost_readers import ReaderLostError
 
 _CONNECT_SECONDS = 15.0
 _CALL_SECONDS = 30.0
+_PROGRESS_CHECKS = 30
 _LOOK_SECONDS = 1.0
 _ANSWER_SECONDS = 0.5
 RESOURCE = "store-"
@@ -115,9 +124,21 @@ class Scheduler:
         self.present, self.workers = frozenset(found), tuple(workers)
 
     def _watch(self) -> None:
+        steps: dict[str, Any] = {}
+        asked_at = time.monotonic()
         while not self._ended.wait(_LOOK_SECONDS):
             with contextlib.suppress(WorkerDiedError):  # callers detect this through `is_lost`
                 self.look()
+            if time.monotonic() - asked_at >= watchdog.STALL_SECONDS / _PROGRESS_CHECKS:
+                asked_at = time.monotonic()
+                for worker in self.workers:  # One silent host must not hide the others' progress.
+                    run_in_daemon_thread(partial(self._count_progress, worker.address, steps))
+
+    def _count_progress(self, worker: str, steps: dict[str, Any]) -> None:
+        count = self.run([worker], progress.steps).get(worker)
+        if isinstance(count, int) and count != steps.get(worker, 0):
+            steps[worker] = count
+            progress.made()
 
     def subscribe(self, handler: Callable[[Any], None]) -> str:
         """Subscribe to a new Dask event topic, and return the topic's name.

@@ -21,13 +21,14 @@ from msgspec import DecodeError, Struct, json
 
 from bkctl import __version__
 from bkctl.errors import BkctlError, UsageError
+from bkctl.process import progress
 from bkctl.remote.dask.scheduler import import_dask
 from bkctl.remote.topology.credentials import create_credentials, dask_security
 from bkctl.remote.topology.host_functions import FUNCTIONS
 from bkctl.remote.topology.host_shell import EXIT_SECONDS, REPLY_SECONDS, HostShell
 from bkctl.remote.topology.installation import Installer, InstallPlan
 from bkctl.remote.topology.protocol import LOOPBACK, Credentials, Greeting, WorkerSettings
-from bkctl.remote.topology.ssh import HostDownError, SshClient
+from bkctl.remote.topology.ssh import HostDownError, SshClient, UnknownHostError
 from bkctl.remote.topology.topology_file import Host
 from bkctl.storage.relay import RELAY_VARIABLE, RelayServer
 
@@ -59,11 +60,15 @@ class DeploymentRequest(Struct, frozen=True):
 
 
 class Deployment(Struct, frozen=True):
-    """A running Dask cluster; `down` maps each host without a worker to the reason."""
+    """A running Dask cluster; `down` maps each host without a worker to a message."""
 
     address: str
     security: Any
     down: Mapping[Host, str]
+
+
+class SkippedHostError(BkctlError):
+    """A host is left out although it answers. The message names the host."""
 
 
 class _Session:
@@ -88,6 +93,12 @@ class _Session:
             self.failure = HostDownError(f"SSH does not answer within {REPLY_SECONDS:.0f} s")
         except (OSError, asyncssh.Error, asyncssh.ChannelListenError) as e:
             self.failure = HostDownError(f"the SSH session failed: {e}")
+
+    def describe_failure(self) -> str:
+        """Return a message that names the host, and says why it does not take part."""
+        if isinstance(self.failure, SkippedHostError):
+            return str(self.failure)
+        return f"host {self.host} is down ({self.failure})"
 
     async def check(self, installer: Installer) -> None:
         """Log in, and check that the host allows tunnels, and has or can get this bkctl version."""
@@ -241,8 +252,9 @@ def deployed(request: DeploymentRequest) -> Iterator[Deployment]:
         await asyncio.gather(*(session.close() for session in sessions))
 
     try:
-        cluster.sync(start)
-        down = {each.host: str(each.failure) for each in sessions if each.failure is not None}
+        with progress.waiting():  # Copying bkctl to the hosts can be slow.
+            cluster.sync(start)
+        down = {each.host: each.describe_failure() for each in sessions if each.failure is not None}
         yield Deployment(cluster.scheduler_address, security, down)
     finally:
         cluster.sync(stop)
@@ -279,8 +291,10 @@ def _raise_setup_errors(sessions: Sequence[_Session]) -> None:
     """Raise one UsageError for all hosts that need the user's attention.
 
     Hosts with the same problem are named together. A host whose instances were all scaled in may
-    have been given up already, so it only counts as down.
+    have been given up already, so it only counts as down. So does an unknown host beside
+    known ones, as after a scale-out.
     """
+    has_known = any(session.connection is not None for session in sessions)
     hosts_by_problem: dict[str, list[str]] = {}
     for session in sessions:
         if not isinstance(session.failure, UsageError):
@@ -288,6 +302,8 @@ def _raise_setup_errors(sessions: Sequence[_Session]) -> None:
         host, _, problem = str(session.failure).removeprefix("host ").partition(": ")
         if all(instance.is_offline for instance in session.host.instances):
             session.failure = HostDownError(f"it is being scaled in, and {problem}")
+        elif isinstance(session.failure, UnknownHostError) and has_known:
+            session.failure = SkippedHostError(str(session.failure))
         else:
             hosts_by_problem.setdefault(problem, []).append(host)
     if hosts_by_problem:

@@ -224,7 +224,7 @@ def topology_executor(
             relay,
         )
         deployment = stack.enter_context(deployed(request))
-        down = [f"host {host} is down ({why})" for host, why in deployment.down.items()]
+        down = list(deployment.down.values())
         if len(down) == len(hosts):
             raise BkctlError(f"cannot reach any host in {cluster.topology.path}: {'; '.join(down)}")
         for message in down:

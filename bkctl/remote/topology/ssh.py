@@ -28,6 +28,10 @@ class HostDownError(BkctlError):
     """A host does not answer. A backup can continue without it if every Region has a quorum."""
 
 
+class UnknownHostError(UsageError):
+    """No key of a host is known, and the user has not allowed new hosts."""
+
+
 class SshClient(Struct, frozen=True):
     """The login settings with their files loaded; `keys` is empty if no key was specified."""
 
@@ -68,7 +72,8 @@ class SshClient(Struct, frozen=True):
                 **(identity if self.keys else {}),
             )
         except asyncssh.HostKeyNotVerifiable:
-            raise UsageError(f"host {host}{host_keys.shown_key}: {host_keys.refusal}") from None
+            error = UnknownHostError if host_keys.is_unknown else UsageError
+            raise error(f"host {host}{host_keys.shown_key}: {host_keys.refusal}") from None
         except asyncssh.PermissionDenied:
             key = self.login.key or "your default SSH keys"
             raise UsageError(
@@ -92,7 +97,7 @@ class _HostKeyCheck(asyncssh.SSHClient):
 
     def __init__(self, client: SshClient, host: Host) -> None:
         self._client, self._host = client, host
-        self.shown_key = ""
+        self.shown_key, self.is_unknown = "", False
         self.refusal = "its SSH host key is revoked, or its host certificate is not trusted"
 
     def validate_host_public_key(
@@ -111,6 +116,7 @@ class _HostKeyCheck(asyncssh.SSHClient):
             )
             return False
         if not login.accepts_new_hosts:
+            self.is_unknown = True
             self.refusal = (
                 f"its SSH host key is not in {file}. Check the fingerprint, and "
                 "run the command once with --ssh-accept-new to record the key"

@@ -316,7 +316,7 @@ class Chains:
         chosen = self._select(ts, store_id, tables)
         for backup in self._failing(store_id):
             is_in_time = ts is None or (backup.facts.end_ts or 0) <= ts
-            if is_in_time and not _is_older(backup, chosen):
+            if is_in_time and not _is_superseded(backup, chosen):
                 raise ReadError(
                     f"backup {backup.name} may be the newest, but cannot be read: {backup.remark}. "
                     f"To use the backup {chosen.name} instead, specify its name"
@@ -332,7 +332,7 @@ class Chains:
             own = backup.facts
             is_needed = any(self._unreadable.get(each.name) is backup for each in newest)
             is_replaced = any(
-                _is_older(backup, each)
+                _is_superseded(backup, each)
                 and (not own.mode or own.tables == each.facts.tables)
                 and own.store_id in (None, each.facts.store_id)
                 for each in newest
@@ -553,7 +553,7 @@ def _agree(one: object, other: object) -> bool:
     return one is None or other is None or one == other
 
 
-def _is_older(unreadable: BackupSummary, other: BackupSummary) -> bool:
+def _is_superseded(unreadable: BackupSummary, other: BackupSummary) -> bool:
     """Return whether what is known of an unreadable backup shows that `other` is newer."""
     if unreadable.facts.end_ts:
         return unreadable.facts.end_ts < (other.facts.end_ts or 0)

@@ -25,6 +25,7 @@ from contextlib import contextmanager, suppress
 from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, RepositoryLockedError, StorageError
+from bkctl.process import progress
 from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import LOCKS_FOLDER, REPOSITORY_LOCK_NAME
 from bkctl.repository.locking.lease import ADVICE, WHOLE_REPOSITORY
@@ -201,6 +202,7 @@ class _HeartbeatThread(threading.Thread):
         self._stopped = threading.Event()
 
     def run(self) -> None:
+        progress.ignore_this_thread()
         while not self._stopped.wait(self._lock.timing.heartbeat):
             # A failed heartbeat may succeed next time; `check` decides whether the lock is lost.
             with suppress(StorageError):

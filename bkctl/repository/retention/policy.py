@@ -68,6 +68,8 @@ class RetentionPolicy(Struct, frozen=True):
         return self == RetentionPolicy()
 
 
+_SCHEDULE_INTERVALS, _SHORTEST_INTERVAL, _JITTER = 4, 45, 1.5
+
 WasDropped = Callable[[ScopedTable, BackupSummary], bool]
 """Determines whether a table that is missing in a backup had been dropped by then."""
 
@@ -244,23 +246,36 @@ def _kept_for_months(
 ) -> Iterator[tuple[BackupSummary, str, str]]:
     """Yield extra backups to keep if the user seems to mean months by `--keep-within 6m`.
 
-    `m` means minutes in bkctl, but months in restic. Months are assumed only if no two backups are
-    within that many minutes. Each result is (backup, reason for keeping it, warning).
+    `m` means minutes in bkctl, but months in restic. Months are assumed if minutes would delete a
+    backup of an earlier day, unless the backups are really that frequent. Each result is (backup,
+    reason for keeping it, warning).
     """
     if policy.within is None or policy.within_months is None:
         return
     times = sorted({time_of(each).timestamp() for each in newest_first})
-    if any(later - earlier <= policy.within for earlier, later in pairwise(times)):
+    if _is_frequent([later - earlier for earlier, later in pairwise(times)], policy.within):
         return
     months = RetentionPolicy(within=policy.within_months)
     kept = [backup for backup, _ in _kept_by_rules(newest_first, months)]
-    if any(now - time_of(each).timestamp() > _DAY for each in kept):
+    safe = {backup.name for backup, _ in _kept_by_rules(newest_first, policy)}
+    if any(now - time_of(each).timestamp() > _DAY for each in kept if each.name not in safe):
         count = policy.within // 60
         warning = (
-            f"--keep-within {count}m means minutes, but no two backups are that close, so the "
-            f"backups of as many months are kept; write {count}mo for months, or {count}min"
+            f"--keep-within {count}m means minutes, but backups are not taken that often, so "
+            f"those of as many months are kept; write {count}mo for months, or {count}min"
         )
         yield from ((each, f"within {count}mo of the newest backup", warning) for each in kept)
+
+
+def _is_frequent(intervals: list[float], limit: int) -> bool:
+    """Return whether backups with these intervals, oldest first, are taken every `limit` seconds.
+
+    A few extra backups by hand are no schedule, because they are not evenly spaced.
+    """
+    if max(intervals, default=0) <= limit:
+        return True
+    recent = intervals[-_SCHEDULE_INTERVALS:]
+    return min(recent) >= _SHORTEST_INTERVAL and max(recent) <= min(limit, min(recent) * _JITTER)
 
 
 def _kept_for_tables(

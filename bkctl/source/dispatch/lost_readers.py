@@ -1,22 +1,18 @@
-"""Plan again from new snapshots if the process that reads a store on another machine is lost."""
+"""Plan again from new snapshots if a process that reads a store is lost."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import TypeVar
 
-from bkctl.errors import WorkerDiedError
+from bkctl.errors import ReaderLostError, WorkerDiedError
 
 _RETRIES = 3
 _T = TypeVar("_T")
 
 
-class ReaderLostError(WorkerDiedError):
-    """The process that held a store's snapshot on another machine is gone, or its host is."""
-
-
 class LostReaders:
-    """Counts the lost readers of remote stores, to end a run that keeps losing them."""
+    """Counts the lost readers of stores, to end a run that keeps losing them."""
 
     def __init__(self, notify: Callable[[str], None]) -> None:
         self._notify, self._retries = notify, 0
@@ -30,7 +26,7 @@ class LostReaders:
 
 
 def despite_lost_readers(attempt: Callable[[], _T], notify: Callable[[str], None]) -> _T:
-    """Return the result of `attempt`, retrying it if a process that reads a remote store is lost.
+    """Return the result of `attempt`, retrying it if a process that reads a store is lost.
 
     `attempt` must open the stores itself. That leaves out the hosts that are down, where the
     executor allows it, and replica selection then refuses any Region without a Raft quorum. Raise

@@ -16,11 +16,10 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec import Struct, field, msgpack
 from msgspec.structs import replace
 
-from bkctl.errors import BkctlError, CancelledError, CorruptionError, LowSpaceError
+from bkctl.errors import BkctlError, CancelledError, CorruptionError, LowSpaceError, ReaderLostError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.plan import BackupRange, make_plan
 from bkctl.source.dispatch.coalesce_ranges import as_one, join, members_of
-from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.key_coverage import Cover

@@ -7,11 +7,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from bkctl.errors import LowSpaceError
+from bkctl.errors import LowSpaceError, ReaderLostError
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import Span, keys_span, span_of, subtract_spans
 from bkctl.source.dispatch.coalesce_ranges import members_of
-from bkctl.source.dispatch.lost_readers import ReaderLostError
 from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.output import ScanOutput

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from msgspec import Struct, structs
 
-from bkctl.errors import BkctlError
+from bkctl.errors import BkctlError, OutageError
 from bkctl.process import heartbeat
 from bkctl.process.threads import Threads
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -100,6 +100,7 @@ class Saver:
         self._bucket = bucket
         self._threads = Threads(THREADS, thread_name_prefix="saver")
         self._kept: list[_SmallFile] = []
+        self._outage = ""
         self._in_flight = threading.BoundedSemaphore(MAX_IN_FLIGHT)
 
     @property
@@ -138,7 +139,7 @@ class Saver:
 
     def _submit(self, call: Callable[..., _T], *arguments: Any) -> Future[_T]:
         while not self._in_flight.acquire(timeout=heartbeat.BEAT_SECONDS):
-            heartbeat.beat()
+            heartbeat.alive()
         pending = self._threads.submit(call, *arguments)
         pending.add_done_callback(lambda _: self._in_flight.release())
         return pending
@@ -167,11 +168,21 @@ class Saver:
             if self._staging_cipher is not None and not self.storage.discards:
                 file = self._save_decrypted(file, finished, self._staging_cipher)
             else:
-                self.storage.save_files(self._folder, {file.name: finished.path})
+                self._store({file.name: finished.path})
         except BaseException:
             sst.abandon()
             raise
         return Saved((file,), time.monotonic() - started_at)
+
+    def _store(self, files: Mapping[str, Path]) -> None:
+        """Save files, unless an earlier one has used up its retries, which ends the scan."""
+        if self._outage:
+            raise OutageError(self._outage)
+        try:
+            self.storage.save_files(self._folder, files)
+        except OutageError as e:
+            self._outage = str(e)
+            raise
 
     def _save_decrypted(
         self, file: BackupFile, staged: FinishedSst, staging_cipher: Cipher
@@ -180,7 +191,7 @@ class Saver:
         from bkctl.source.worker.decrypted_file import DecryptedBackupFile
 
         with DecryptedBackupFile(staged, staging_cipher) as plain:
-            self.storage.save_files(self._folder, {file.name: plain.path})
+            self._store({file.name: plain.path})
             staged.path.unlink()
             return structs.replace(file, sha256=plain.sha256, cipher_iv=b"")
 
@@ -215,7 +226,7 @@ class Saver:
         started_at = time.monotonic()
         paths = {file.name: each.path for each in kept for file in each.saved.files}
         try:
-            self.storage.save_files(self._folder, paths)
+            self._store(paths)
         except (BkctlError, OSError, MemoryError) as e:
             for each in kept:
                 each.path.unlink(missing_ok=True)

@@ -150,9 +150,11 @@ class LostFolder:
         """
         try:
             facts = survey_sst(path, self._opened, self._check_cancelled)
-        except UNREADABLE:
+        except UNREADABLE as e:
             if listed is not None:
                 return SetAside(path, WAS_IN_USE, listed, is_bounded=True)
+            if isinstance(e, StorageError):
+                return SetAside(path, "records that cannot be read")
             return self._examine_unindexed(path, has_old_state=has_old_state)
         keys = facts.smallest_key, facts.largest_key
         file = listed or LiveFile(
@@ -192,7 +194,7 @@ class LostFolder:
 
     def _leading_blocks(self, path: Path) -> Iterator[_Block]:
         codec, last = Decompressor(FORMAT_VERSION), (b"", 0)
-        with contextlib.suppress(*UNREADABLE), self._opened(path) as reader:
+        with contextlib.suppress(CorruptionError), self._opened(path) as reader:
             for handle in leading_blocks(reader, Checksums()):
                 trailers: list[int] = []
                 keys, values = data_entries(plain_block(reader, handle, codec), trailers)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from msgspec import Struct
 
-from bkctl.errors import BkctlError, CorruptionError, WorkerDiedError
+from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.store.datadir.store_ident import IDENT_KEY
 
@@ -109,7 +109,7 @@ def reader_death_error(source: Path, death: HelperDiedError) -> BkctlError:
             f"{source}: RocksDB crashed on the store ({death}): one of its files is corrupt or "
             "maliciously crafted; find it with sst_dump --command=verify"
         )
-    return WorkerDiedError(
+    return death.reader_error(
         f"{source}: the process that reads the store ended unexpectedly: {death}"
     )
 

@@ -117,6 +117,7 @@ class Guarded(Protocol):
     """The attributes of a StoreSnapshot that SpaceGuard needs to limit its use of disk space."""
 
     db_dir: Path
+    titan_dir: Path
     is_live: bool
     state: ManifestState
     held: HeldFiles

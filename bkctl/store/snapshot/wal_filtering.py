@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.codec.log import BrokenLogError
-from bkctl.errors import CancelledError, WorkerDiedError
+from bkctl.errors import CancelledError
 from bkctl.process import priority
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.heap import keep_memory
@@ -115,7 +115,7 @@ class ParallelFilters:
                     yield from answer
             self._idle.append(helper)
         except HelperDiedError as e:
-            raise WorkerDiedError(
+            raise e.reader_error(
                 f"{file.path.parent}: a process that reads the write-ahead log ended "
                 f"unexpectedly: {e}"
             ) from None

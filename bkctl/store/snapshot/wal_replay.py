@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from bkctl.errors import CorruptionError, WorkerDiedError
+from bkctl.errors import CorruptionError
 from bkctl.process.files.reads import is_dir
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.process.host_errors import rocksdb_host_failure
@@ -62,7 +62,7 @@ class LogFlusher:
         except HelperDiedError as e:
             if e.is_crash:
                 raise reader_death_error(self._source, e) from None
-            raise WorkerDiedError(
+            raise e.reader_error(
                 f"{self._source}: the process that replays the write-ahead log ended "
                 f"unexpectedly: {e}"
             ) from None

@@ -168,9 +168,12 @@ def _emit(
     if is_json():
         head = {"time": _now(), "level": level, "event": event, "message": message}
         line = json.dumps(head | redaction.document(fields))
-    record(line)
-    if level != "error" and not is_urgent and quiet.hold(line + "\n"):
-        return
+    if level == "error" or is_urgent or not quiet.hold(line + "\n"):
+        _write_to_stderr(line)
+    record(line)  # This comes last, because the file may be on a hung mount.
+
+
+def _write_to_stderr(line: str) -> None:
     # Ignore a broken pipe, a full disk, a closed or missing stream, and a reentrant write from a
     # signal handler.
     with contextlib.suppress(OSError, ValueError, AttributeError, RuntimeError):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
 
-from bkctl.errors import SourceError
-from bkctl.raft.raft_log.locate import EnginePlace, RocksPlace, find_raft_log
+from bkctl.errors import SourceError, UsageError
+from bkctl.raft.raft_log.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
 from bkctl.raft.raft_log.pin import pin_raft_log
 from tests.raft.raft_log.logs import indexes, make_log
 from tests.raft.raft_log.test_rocksdb import records, write
@@ -69,6 +70,7 @@ def test_configured_directories_outside_the_data_directory_are_unchanged(
     store, other = tmp_path / "store", tmp_path / "other"
     store.mkdir()
     place = engine(other)
+    (tmp_path / "spill").mkdir()
     settings(store, raft_engine={"dir": str(other), "spill_dir": str(tmp_path / "spill")})
     assert find_raft_log(store) == EnginePlace((*place.folders, tmp_path / "spill"))
     # A store that was moved, and its log with it, has nothing to do with what is there now.
@@ -133,3 +135,26 @@ def test_both_log_formats_are_snapshotted_and_read(tmp_path: Path, is_live: bool
         with pin_raft_log(place, work, is_live=is_live) as pinned:
             assert indexes(pinned.read({}), 3, 10, 50) == [*range(10, 50)]
         assert not [*work.iterdir()]
+
+
+def test_a_stale_log_beside_the_configured_one_is_not_read(tmp_path, monkeypatch):
+    store = tmp_path / "store"
+    stale, configured = engine(store / "raft-engine"), engine(tmp_path / "raft")
+    for path in stale.folders[0].iterdir():
+        os.utime(path, (1, 1))
+    settings(store, raft_engine={"dir": str(tmp_path / "raft")})
+    with pytest.raises(UsageError, match="looks stale"):
+        find_raft_log(store)
+    monkeypatch.setitem(globals(), "OLD", str(store))
+    settings(store, raft_engine={"dir": str(tmp_path / "raft")})
+    assert find_raft_log(store, warn=pytest.fail) == configured
+
+
+def test_a_specified_log_keeps_its_spill_directory(tmp_path):
+    (folder,) = engine(tmp_path / "disk").folders
+    settings(tmp_path, raft_engine={"spill_dir": f"{OLD}/spill"})
+    with pytest.raises(SourceError, match="spill-dir"):
+        raft_log_at(folder, tmp_path)
+    for spill in tmp_path / "spill", folder / "spill":
+        spill.mkdir()
+        assert raft_log_at(folder, tmp_path) == EnginePlace((folder, spill))

@@ -123,6 +123,15 @@ def test_host_keys_are_checked_before_anything_runs(hosts, tmp_path):
     assert not hosts.commands
 
 
+def test_a_new_host_is_skipped_and_its_key_is_not_accepted(hosts, tmp_path):
+    hosts.add(make_stores(tmp_path))
+    assert run(hosts, "ranges").code == 0
+    port = hosts.add([tmp_path / "new"])
+    done = run(hosts, "ranges", accepts_new=False)
+    assert (done.code, done.stderr.count("--ssh-accept-new")) == (0, 1), done.stderr
+    assert f":{port} " not in (hosts.home / ".ssh" / "known_hosts").read_text()
+
+
 def test_a_reinstalled_host_is_left_out_but_a_quorum_is_required(hosts, tmp_path, monkeypatch):
     ports = [hosts.add([store]) for store in make_stores(tmp_path)]
     (hosts.home / ".ssh").mkdir()

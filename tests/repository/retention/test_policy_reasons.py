@@ -133,9 +133,18 @@ def test_gaps_that_were_allowed_cause_no_warning():
 
 
 @pytest.mark.parametrize(
-    ("ends", "now", "keeps"), [((1, 9), 25.1, True), ((1, 9), 25, False), ((1, 8.9, 9), 99, False)]
+    ("ends", "now", "keeps"),
+    [
+        ((1, 9), 25.1, True),
+        ((1, 9), 25, False),
+        ((1, 8.9, 9), 99, True),
+        ((1, 8.85, 8.9, 8.95, 9), 99, True),
+        ((1, 8.8, 8.85, 8.9, 8.95, 9), 99, False),
+        ((1, 8.8, 8.82, 8.9, 8.95, 9), 99, True),
+        ((1, 8.996, 8.997, 8.998, 8.999, 9), 99, True),
+    ],
 )
-def test_minutes_are_taken_for_months_if_no_two_backups_are_that_close(ends, now, keeps):
+def test_minutes_are_taken_for_months_unless_a_schedule_is_that_frequent(ends, now, keeps):
     policy = RetentionPolicy(within=360, within_months=6 * MONTH)
     found = reasons(fulls(-5000, *ends), policy, now=seconds(now))
     assert ("1" in found, "-5000" in found) == (keeps, False)

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 from rocksdict import Options, Rdict
 
-from bkctl.errors import AccessError, CorruptionError
+from bkctl.errors import AccessError, CorruptionError, StoreReadError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.source.dispatch.local_executor import check_store
@@ -100,7 +100,7 @@ def test_an_unlisted_file_that_cannot_be_read_is_no_leftover(tmp_path, monkeypat
         return real_open(path, *args, **options)
 
     monkeypatch.setattr(os, "open", failing)
-    with pytest.raises(CorruptionError if code == errno.EIO else AccessError, match=older.name):
+    with pytest.raises(StoreReadError if code == errno.EIO else AccessError, match=older.name):
         examine(SourceOptions(tmp_path))
     if code == errno.EIO:
         assert examine(SourceOptions(tmp_path, salvages=True))[1] == [(DATA_START, DATA_END)]

@@ -1,0 +1,107 @@
+"""The checks of a cluster before and after a restore."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from bkctl.clients.pd import PdClient
+from bkctl.codec.crc64 import crc64
+from bkctl.errors import UsageError
+from bkctl.keys import KeyRange
+from bkctl.maintain.fetch.download import PlannedFile
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.restore.cluster import verify
+from bkctl.restore.cluster.preflight import Layout, check_clock, check_empty
+from bkctl.restore.cluster.verify import RangeDifference, RestoredRange, Sums
+from tests.support.fake_cluster.cluster import Cluster
+
+TXN = Layout(0, False, "default")
+
+
+@pytest.fixture(scope="module")
+def pd(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("cluster"), stores=1) as cluster:
+        for key in b"c", b"g", b"m":
+            cluster.commit(key, 1, 2, b"value")
+        cluster.delete(b"g")
+        with PdClient(cluster.pd_address) as pd:
+            yield pd
+
+
+def keys(text):
+    return KeyRange(*(each.encode() for each in text.split("-")))
+
+
+def planned(text, number=0, backup="full", totals=(0, 0, 0), **more):
+    own = keys(text)
+    file = BackupFile("f", b"", own.start_key, own.end_key, 0, 9, *totals, "write", 1)
+    return PlannedFile(number, f"{backup}/1/f", "f", file, "write", **more)
+
+
+def test_every_range_must_be_empty(pd):
+    def check(*texts, layout=TXN):
+        check_empty(pd, layout.connect(pd), layout, [*map(keys, texts)])
+
+    check("-c", "d-g", "h-m", "n-")
+    with pytest.raises(UsageError, match=r"contains key 6D\."):
+        check("-c", "d-g", "h-")
+    with pytest.raises(UsageError, match=r"deleted key 6700000000000000F8\."):
+        check("-c", "d-h")
+    check("d-h", layout=Layout(0, True, "default"))
+    with pytest.raises(UsageError, match="contains key 67"):
+        check("-c", "d-h", layout=Layout(0, True, "write"))
+
+
+def test_the_clock_must_be_past_the_backup():
+    check_clock(SimpleNamespace(tso=lambda: 6), 5)
+    with pytest.raises(UsageError, match="clock is at 5"):
+        check_clock(SimpleNamespace(tso=lambda: 5), 5)
+
+
+@pytest.mark.parametrize("wrong", [{}, {"pairs": 2}, {"size": 5}, {"crc64xor": 1}])
+def test_each_total_is_compared(pd, wrong):
+    found = Sums(1, 6, crc64(b"cvalue"))
+    expected = replace(found, **wrong)
+    difference = RangeDifference(keys("a-d"), expected, found) if wrong else None
+    assert verify._Comparison(keys("a-d"), expected, TXN, 5, 0).run(pd, None) == (1, difference)
+    assert verify._Comparison(keys("d-f"), Sums(), TXN, 5, 0).run(pd, None) == (0, None)
+
+
+@pytest.mark.parametrize(
+    ("files", "ranges"),
+    [
+        ("c-e a-d g-h", {"a-c": [1], "c-d": [0, 1], "d-e": [0], "g-h": [2]}),
+        ("c- -d", {"-c": [1], "c-d": [0, 1], "d-": [0]}),
+        ("b- b-", {"b-": [0, 1]}),
+        ("-b", {"-b": [0]}),
+        ("-", {"-": [0]}),
+    ],
+)
+def test_every_restored_key_is_in_one_range(files, ranges):
+    found = verify.split_at_file_boundaries([planned(e, n) for n, e in enumerate(files.split())])
+    assert [(each.keys, [file.number for file in each.files]) for each in found] == [
+        (keys(text), numbers) for text, numbers in ranges.items()
+    ]
+
+
+def test_only_whole_files_of_a_full_backup_give_the_totals():
+    def totals(*files, layout=TXN):
+        check = verify.ReadBack.__new__(verify.ReadBack)
+        check._layout, check._full_backups = layout, {"full", "other"}
+        return check._totals_from_backupmeta(RestoredRange(keys("a-c"), files))
+
+    one, two = planned("a-c", totals=(3, 1, 10)), planned("a-c", totals=(5, 2, 20))
+    for layout in TXN, Layout(2, False, "default"), Layout(0, True, "default"):
+        assert totals(one, two, layout=layout) == Sums(3, 30, 6)
+    assert totals(planned("a-c")) == Sums()
+    assert totals(one, layout=Layout(1, True, "default")) is None
+    assert totals(planned("a-c", totals=(0, 1, 10))) is None
+    assert totals(planned("a-c", backup="incremental")) is None
+    for other in (
+        planned("a-d"),
+        planned("a-c", backup="other"),
+        planned("a-c", window=(b"a", b"b")),
+        planned("a-c", repaired="copy"),
+    ):
+        assert totals(one, other) is None
