@@ -9,7 +9,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
 AZURITE := $(CACHE)/azurite
 GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 
-.PHONY: lock gcs-emulator azurite dist mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
+.PHONY: lock gcs-emulator azurite dist sweep mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -55,6 +55,10 @@ collect: $(STAMP)
 
 soak: $(STAMP)  ## run all tests with every combination and more random rounds (hours)
 	BKCTL_SOAK=1 $(BIN)/pytest -m "not cluster"
+
+sweep: $(STAMP) gcs-emulator  ## fail each file call and request in turn (hours); options go in SWEEP
+	rm -rf dist/sweep
+	$(BIN)/python -m tests.sweep dist/sweep $(SWEEP)
 
 SAMPLE ?= 200
 

@@ -1,0 +1,30 @@
+"""Run a seeded part of the sweep. `make sweep` runs all of it."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.storage.servers import gcs_emulator
+from tests.support.oracles import require_tool
+from tests.sweep.scenarios import SCENARIOS
+from tests.sweep.services import Bucket
+
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.skipif(sys.version_info >= (3, 13), reason="the sweep needs Python 3.12 or older"),
+]
+_SLOW = "three", "encrypted", "titan", "part", "log"
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_no_fault_does_harm(name, tmp_path):
+    require_tool("cc")
+    if SCENARIOS[name].service is Bucket:
+        gcs_emulator()
+    most = "3" if name in _SLOW else "8"
+    command = [sys.executable, "-m", "tests.sweep", tmp_path, name, "--most", most]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r"(?m)^[1-9]\d* faults", done.stdout)
