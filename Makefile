@@ -61,9 +61,11 @@ sweep: $(STAMP) gcs-emulator  ## fail each file call and request in turn (hours)
 	$(BIN)/python -m tests.sweep dist/sweep $(SWEEP)
 
 SAMPLE ?= 200
+# A regular expression for the modules to draw from.
+MODULES ?= .
 
 mutants: $(STAMP)  ## check that the tests catch SAMPLE random changes to the code that decides about data
-	PYTHONDONTWRITEBYTECODE= PATH="$(CURDIR)/$(BIN):$$PATH" sh tests/mutants.sh $(SAMPLE)
+	PYTHONDONTWRITEBYTECODE= PATH="$(CURDIR)/$(BIN):$$PATH" sh tests/mutants.sh $(SAMPLE) '$(MODULES)'
 
 # BKCTL_CLUSTER_BIN names the programs to test; see CONTRIBUTING.md.
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback

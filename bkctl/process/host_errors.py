@@ -89,6 +89,7 @@ def rocksdb_host_failure(text: str, source: Path, snapshot: Path) -> BkctlError 
 
     `snapshot` is the temporary directory in which RocksDB opened the store `source`.
     """
+    text = re.sub(r"Unexpected error\((\d{1,3})\)", lambda e: os.strerror(int(e[1])), text)
     if (error := error_in_message(text)) is not None:
         if error.errno in SPACE_ERRNOS:
             return ran_out_of_space(snapshot, error)
@@ -101,6 +102,9 @@ def rocksdb_host_failure(text: str, source: Path, snapshot: Path) -> BkctlError 
             name = named[1] if named else ""
             error = OSError(number, os.strerror(number), str(snapshot / name))
             return read_failure(f"{source / name}:", error)
+    # RocksDB concludes these from a failed stat() or open() in the snapshot's directory.
+    if "exists but is not a directory" in text or "Direct I/O is not supported" in text:
+        return unusable_work_dir(snapshot, OSError(errno.EIO, text))
     for pattern, reason in _UNSUPPORTED.items():
         if re.search(pattern, text, re.IGNORECASE):
             return UnsupportedStoreError(

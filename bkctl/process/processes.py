@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 from bkctl.process import priority, watchdog
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import IO_ERRNOS
 from bkctl.process.shortage import (
     NoThreadError,
     can_start_threads,
@@ -48,6 +49,7 @@ _SHORTAGES: dict[int | None, int] = {
     75: errno.EAGAIN,
     76: errno.ENFILE,
     77: errno.EDQUOT,
+    78: errno.EIO,
 }
 _EXIT_CODES = {number: code for code, number in _SHORTAGES.items()}
 # Libraries abort if an allocation fails, or use its result unchecked. glibc exits with 127 if it
@@ -122,10 +124,12 @@ def _run(target: Callable[..., None], *args: Any) -> None:
 
 
 def _exit_on_shortage(error: BaseException | None) -> None:
-    """Exit the child process immediately if `error` means that a resource ran out.
+    """Exit the child process immediately if `error` is a shortage or an I/O error.
 
     Normal cleanup is skipped, because it would fail too and print more errors.
     """
+    if isinstance(error, OSError) and error.errno in IO_ERRNOS:
+        os._exit(_EXIT_CODES[errno.EIO])
     if error is not None and (shortage := shortage_from_error(error)) is not None:
         os._exit(_EXIT_CODES.get(getattr(shortage, "errno", 0)) or _NO_MEMORY)
 
@@ -207,8 +211,8 @@ class ProcessExit(NamedTuple):
 
 def describe_exit(exitcode: int | None) -> ProcessExit:
     """Describe how a process exited, from its `multiprocessing` exit code."""
-    if exitcode in _SHORTAGES:
-        return ProcessExit(describe_failure(OSError(_SHORTAGES[exitcode], "")), is_crash=False)
+    if number := _SHORTAGES.get(exitcode):
+        return ProcessExit(describe_failure(OSError(number, os.strerror(number))), is_crash=False)
     known = {member.value: member.name for member in signal.Signals}
     if exitcode is None or exitcode >= 0:
         how = f"exit code {exitcode}"

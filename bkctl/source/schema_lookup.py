@@ -13,12 +13,14 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import (
+    AccessError,
     BkctlError,
     CancelledError,
     CorruptionError,
     KeyIsLockedError,
     LowSpaceError,
     SourceError,
+    StorageError,
     UsageError,
 )
 from bkctl.keys import KeyRange, KeySet
@@ -131,7 +133,10 @@ def _check(result: RunResult) -> None:
         if failure.kind == LowSpaceError.kind:
             raise LowSpaceError(failure.message)
         message = f"TiDB's schemas cannot be read: {failure.message}"
-        raise KeyIsLockedError(message) if failure.kind == LOCKED else BkctlError(message)
+        if failure.kind == LOCKED:
+            raise KeyIsLockedError(message)
+        is_io = issubclass(failure.error, StorageError | AccessError)
+        raise (failure.host_error or (StorageError if is_io else BkctlError))(message)
 
 
 def _cipher(stores: Stores) -> Cipher | None:

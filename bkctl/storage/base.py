@@ -77,10 +77,10 @@ class DeniedError(UnavailableError):
 
 
 class UnreadableFileError(ReadError):
-    """Raised if the disk or the file system fails each time that a file is read.
+    """Raised if the disk or the file system fails each time that a data file is read.
 
-    Checks record such a data file as corrupt. Such metadata makes its backup unreadable instead, so
-    that `prune` keeps whatever the backup may depend on.
+    Checks record such a file as corrupt. Metadata raises a plain ReadError, which makes its backup
+    unreadable instead, so that `prune` keeps whatever the backup may depend on.
     """
 
     kind = CorruptionError.kind

@@ -74,6 +74,8 @@ _SHARED_NAME = re.compile(r"bkctl\.lock|\.bkctl-(locks|checks)(/.*)?|[^/]+/tags\
 _OPENING, _READING = "cannot be opened", "cannot be read"
 _LOOKING_UP, _LISTING = "cannot be looked up", "cannot be listed"
 
+_DATA_SUFFIXES = ".sst", ".log"
+
 _DAY = 86400.0
 _TRIES = 10
 _CHECKS = {
@@ -461,7 +463,7 @@ def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     storage_error = failure(url, name, f"{what} ({os.strerror(code) if code else error})", check)
     if code in (errno.ENOSPC, errno.EDQUOT):
         return NoSpaceError(str(storage_error))
-    if code in DISK_ERRNOS and what in (_OPENING, _READING):
+    if code in DISK_ERRNOS and what in (_OPENING, _READING) and name.endswith(_DATA_SUFFIXES):
         return UnreadableFileError(str(storage_error))
     if code in IO_ERRNOS and what in (_OPENING, _READING, _LOOKING_UP, _LISTING):
         return ReadError(str(storage_error))

@@ -157,8 +157,9 @@ def test_root_gives_only_shared_files_to_the_owner(storage, name, is_shared):
 )
 def test_each_error_has_its_class(code, what, kind):
     cause = OSError(code, "") if code else OSError("odd")
-    error = os_failure("url", "name", f"cannot be {what}", cause)
+    error = os_failure("url", "a.sst", f"cannot be {what}", cause)
     start, advice = str(error).split("; ", 1)
     assert type(error) is kind
-    assert start == f"url: name: cannot be {what} ({os.strerror(code) if code else 'odd'})"
+    assert os_failure("url", "backupmeta", f"cannot be {what}", cause).kind == "storage"
+    assert start == f"url: a.sst: cannot be {what} ({os.strerror(code) if code else 'odd'})"
     assert (advice == "check the path and the file system") == (code in (errno.ENOENT, None))

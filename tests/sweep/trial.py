@@ -15,6 +15,7 @@ from tests.sweep.services import REQUEST
 NOT_REACHED = "not reached"
 _KEPT = "store", "live"
 _OF_A_BASE = {"base", "start_ts", "covered", "total_kvs", "crc64xor", "schemas"}
+_SKIPPED = re.compile(r"warning: .*(was skipped|are unknown): .*Permission denied")
 _BLAME = re.compile(r"\bcorruption:|(is|are) corrupt(?!,)|--skip-damaged|cannot write the output")
 
 
@@ -85,8 +86,11 @@ class Trial:
         found = self._state()
         if _is_bad_sector(run, fault):
             found["repo:findings"] = self._wanted["repo:findings"]
-        elif _BLAME.search(run.said) and not _is_damaged(self.clean):
-            return "BLAME", _BLAME.search(run.said)[0]
+        elif (blame := _BLAME.search(run.said)) and not _deserves(blame[0], self.clean):
+            return "BLAME", blame[0]
+        # By the manual, a backup or a finding that the user may not read is skipped with a warning.
+        if run.code == 0 and fault.get("errno") == errno.EACCES and _SKIPPED.search(run.said):
+            return "denied", ""
         if run.code == 0:
             return self._judge_success(run, found)
         wrong = _differences(found, self._before, self._wanted)
@@ -126,8 +130,8 @@ class Trial:
         return "refused", ""
 
 
-def _is_damaged(clean):
-    return clean.code == 5 or "corrupt" in clean.said
+def _deserves(blame, clean):
+    return clean.code == 5 or blame in clean.said or "corrupt" in clean.said
 
 
 def _is_bad_sector(run, fault):

@@ -25,7 +25,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
-from bkctl.storage.base import DeniedError, NotFoundError, Storage, UnreadableFileError
+from bkctl.storage.base import DeniedError, NotFoundError, Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import open_storage
 from bkctl.verify.files.file import Finding
@@ -175,7 +175,7 @@ class _Copier:
         try:
             findings = each.run(self._lock.check, self._bases_of(backup.name))
             is_gone = bool(findings) and not own.is_complete()
-        except (DeniedError, UnreadableFileError) as e:
+        except DeniedError as e:
             if not str(e).startswith(f"{self._source.url}: "):
                 raise  # The target would refuse the other backups too.
             return _make_result(backup, CopyState.LEFT_OUT, why=str(e))

@@ -23,7 +23,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from bkctl.codec.json_struct import decode, encode
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, ReadError
 from bkctl.keys import KeyRange
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER, META_NAME
 from bkctl.storage.base import (
@@ -31,7 +31,6 @@ from bkctl.storage.base import (
     NoSpaceError,
     NotFoundError,
     Storage,
-    UnreadableFileError,
     read_many,
 )
 from bkctl.storage.stored import open_stored
@@ -141,7 +140,7 @@ class CheckRecords:
         """
         try:
             return decode(self._read(subject + _VERIFIED), dict[str, _UnixTime])
-        except (NotFoundError, DeniedError, UnreadableFileError, ValueError, CorruptionError):
+        except (NotFoundError, DeniedError, ReadError, ValueError, CorruptionError):
             return {}
 
     def update(

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import BkctlError, CancelledError, ReadError, ShortageError
+from bkctl.errors import BkctlError, CancelledError, ReadError, ShortageError, StorageError
 from bkctl.mvcc.format.lock import BlockedError, DecidedLock
 from bkctl.mvcc.format.lock_summary import LockCounts, summarize_locks
 from bkctl.mvcc.scan.lock_bypass import Bypass
@@ -415,7 +415,7 @@ def _failure(
     if isinstance(error, BkctlError):
         lock = error.lock if isinstance(error, BlockedError) else None
         return RangeFailed(number, error.kind, str(error), error.raw_key, type(error), lock)
-    cause = BkctlError if shortage_from_error(error) is None else ShortageError
+    cause = StorageError if shortage_from_error(error) is None else ShortageError
     return RangeFailed(number, system_kind, describe_failure(error), None, cause)
 
 

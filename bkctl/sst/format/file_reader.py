@@ -44,7 +44,11 @@ class FileReader:
         except OSError as e:
             raise _failure(path, "opened", e) from None
         self._open = True
-        self._size = retried(os.fstat, self._fd).st_size
+        try:
+            self._size = retried(os.fstat, self._fd).st_size
+        except OSError as e:
+            self.close()
+            raise _failure(path, "opened", e) from None
 
     @property
     def size(self) -> int:
@@ -87,6 +91,7 @@ class FileReader:
 
 def _failure(path: Path | str, action: str, error: OSError) -> BkctlError:
     if error.errno in SHORTAGE_ERRNOS | DENIED_ERRNOS | IO_ERRNOS:
+        error.filename = error.filename or str(path)
         return read_failure(f"{path}:", error)
     return StorageError(
         f"{path}: cannot be {action}: {os_error_reason(error)}; check the file's permissions and "

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 from msgspec import Struct
@@ -20,9 +21,14 @@ from rocksdict import IngestExternalFileOptions, Options, Rdict
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.files.access import FOLDER_MODE
-from bkctl.process.files.reads import exists
+from bkctl.process.files.reads import IO_ERRNOS, exists
 from bkctl.process.files.sync import sync_directory_at
-from bkctl.process.shortage import os_error_reason, shortage_in_message, write_error_advice
+from bkctl.process.shortage import (
+    SHORTAGE_ERRNOS,
+    os_error_reason,
+    shortage_in_message,
+    write_error_advice,
+)
 from bkctl.store.format.wal_files import matching_files
 
 TIKV_FAMILIES = ("default", "lock", "write", "raft")
@@ -109,12 +115,10 @@ class NewStore:
         options.set_move_files(True)
         handle = db if family == "default" else db.get_column_family(family)
         try:
-            handle.ingest_external_file([str(path) for path in paths], options)
+            with nullcontext() if handle is db else closing(handle):
+                handle.ingest_external_file([str(path) for path in paths], options)
         except Exception as e:  # noqa: BLE001 - rocksdict raises nothing narrower
             raise self._error(e, _BAD_FILE) from None
-        finally:
-            if handle is not db:
-                handle.close()
 
     def finish(self) -> None:
         """Close the new database and make its directory usable as a TiKV store.
@@ -141,8 +145,11 @@ class NewStore:
 
     def _close(self) -> None:
         db, self._db = self._db, None
-        if db is not None:
-            db.close()
+        try:
+            if db is not None:
+                db.close()
+        except Exception as e:  # noqa: BLE001 - rocksdict raises nothing narrower
+            raise self._error(e) from None
 
     def _replace_options(self) -> None:
         written = sorted(matching_files(self.path, "OPTIONS-*"))
@@ -158,7 +165,8 @@ class NewStore:
         self, error: Exception, corruption: tuple[str, ...] = ("Corruption: ",)
     ) -> BkctlError:
         rocksdb_message = " ".join(str(error).split())
-        if rocksdb_message.startswith(corruption):
+        is_io = any(os.strerror(each) in rocksdb_message for each in IO_ERRNOS | SHORTAGE_ERRNOS)
+        if rocksdb_message.startswith(corruption) and not is_io:
             return CorruptionError(f"{self.path}: {rocksdb_message}")
         if shortage := shortage_in_message(rocksdb_message):
             return StorageError(f"{self.path}: cannot create the store: {shortage}")
