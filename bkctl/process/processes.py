@@ -41,7 +41,7 @@ _SHIELDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _STDERR = 2
 # Exit codes from sysexits.h, which bkctl uses for nothing else, and the errno that each reports.
 _NO_MEMORY = 71
-_SHORTAGES: dict[int | None, int] = {
+_SHORTAGES = {
     _NO_MEMORY: errno.ENOMEM,
     72: errno.EMFILE,
     73: errno.ENOSPC,
@@ -211,7 +211,7 @@ class ProcessExit(NamedTuple):
 
 def describe_exit(exitcode: int | None) -> ProcessExit:
     """Describe how a process exited, from its `multiprocessing` exit code."""
-    if number := _SHORTAGES.get(exitcode):
+    if number := _SHORTAGES.get(exitcode or 0):
         return ProcessExit(describe_failure(OSError(number, os.strerror(number))), is_crash=False)
     known = {member.value: member.name for member in signal.Signals}
     if exitcode is None or exitcode >= 0:

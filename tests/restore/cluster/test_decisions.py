@@ -5,28 +5,43 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from bkctl.clients.pd import PdClient
 from bkctl.codec.crc64 import crc64
+from bkctl.codec.memcomparable import encode
+from bkctl.codec.strings import ByteStrings
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.restore.cluster import verify
+from bkctl.restore.cluster import preflight, verify
 from bkctl.restore.cluster.preflight import Layout, check_clock, check_empty
 from bkctl.restore.cluster.verify import RangeDifference, RestoredRange, Sums
-from tests.support.fake_cluster.cluster import Cluster
 
 TXN = Layout(0, False, "default")
 
 
-@pytest.fixture(scope="module")
-def pd(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("cluster"), stores=1) as cluster:
-        for key in b"c", b"g", b"m":
-            cluster.commit(key, 1, 2, b"value")
-        cluster.delete(b"g")
-        with PdClient(cluster.pd_address) as pd:
-            yield pd
+@pytest.fixture
+def pd(monkeypatch):
+    """Return a PD whose cluster has the keys c and m, and had g. gRPC would not survive a fork."""
+    pd = SimpleNamespace(tso=lambda: 5)
+    visible = {b"c": b"value", b"m": b"value"}
+    records = {encode(key) + bytes(8): kind + b"\1" for key, kind in ((b"e", b"R"), (b"g", b"D"))}
+
+    def pages(pairs, start, end):
+        assert isinstance(end, bytes)
+        if found := [key for key in pairs if start <= key and (not end or key < end)]:
+            yield ByteStrings.of(found), ByteStrings.of([pairs[key] for key in found])
+
+    def pages_at(stores, ts, start, end):
+        assert (stores.pd, ts) == (pd, 5)
+        return pages(visible, start, end)
+
+    def raw_pages(stores, family, start, end):
+        assert (stores.pd, stores.is_encoded) == (pd, False)
+        return pages(records if family == "write" else {}, start, end)
+
+    monkeypatch.setattr(preflight, "pages_at", pages_at)
+    monkeypatch.setattr(preflight, "raw_pages", raw_pages)
+    return pd
 
 
 def keys(text):
@@ -50,7 +65,7 @@ def test_every_range_must_be_empty(pd):
         check("-c", "d-h")
     check("d-h", layout=Layout(0, True, "default"))
     with pytest.raises(UsageError, match="contains key 67"):
-        check("-c", "d-h", layout=Layout(0, True, "write"))
+        check("-c", "f-h", layout=Layout(0, True, "write"))
 
 
 def test_the_clock_must_be_past_the_backup():
