@@ -23,6 +23,6 @@ mutmut results --all true | sed 's/^ *//; s/:.*//' |
 shuf -n "$1" mutants/all | sort >mutants/sample
 xargs mutmut run <mutants/sample >/dev/null
 
-mutmut results | sed -n 's/^ *\(.*\): \(survived\|no tests\)$/\1/p' | grep -Fxf mutants/sample >mutants/survivors || true
+mutmut results | sed -n 's/^ *\(.*\): \(survived\|no tests\|timeout\)$/\1/p' | grep -Fxf mutants/sample >mutants/survivors || true
 xargs -r -n 1 mutmut show <mutants/survivors
-echo "$(wc -l <mutants/survivors) of $(wc -l <mutants/sample) mutants survived."
+echo "$(wc -l <mutants/survivors) of $(wc -l <mutants/sample) mutants survived or timed out."

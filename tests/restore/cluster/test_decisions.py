@@ -12,6 +12,8 @@ from bkctl.errors import UsageError
 from bkctl.keys import KeyRange
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.read.chain_excerpt import ChainExcerpt
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster import preflight, verify
 from bkctl.restore.cluster.preflight import Layout, check_clock, check_empty
 from bkctl.restore.cluster.verify import RangeDifference, RestoredRange, Sums
@@ -120,3 +122,11 @@ def test_only_whole_files_of_a_full_backup_give_the_totals():
         planned("a-c", repaired="copy"),
     ):
         assert totals(one, other) is None
+
+
+def test_a_chain_is_read_for_its_totals_without_expired_pairs(pd, monkeypatch):
+    batch = PairBatch.of_columns(ByteStrings.of([b"c"]), ByteStrings.of([b"value"]))
+    monkeypatch.setattr(ChainExcerpt, "batches", lambda _, storage: storage)
+    monkeypatch.setattr(verify, "unexpired", lambda batches, now: batches[now:])
+    chain = ChainExcerpt(keys("a-d"), (), None)
+    assert verify._Comparison(keys("a-d"), chain, TXN, 5, 1).run(pd, [batch] * 2) == (1, None)
