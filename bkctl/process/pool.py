@@ -97,6 +97,11 @@ class JobLost(Struct, frozen=True):
     is_crash: bool = False
     is_host_lost: bool = False
 
+    @property
+    def was_killed(self) -> bool:
+        """Whether only the process is gone, and not by a crash, so that another may succeed."""
+        return self.again is Again.UNBEGUN and not self.is_crash
+
 
 PoolEvent = Emitted | JobDone | JobLost
 

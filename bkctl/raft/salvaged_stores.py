@@ -71,7 +71,7 @@ class SalvagedStores(Stores):
         )
         self.own = tuple(each for each in self.sources if isinstance(each, RaftSource))
         self.elected = len(chosen.sources)
-        self.left_out = tuple(left_out)
+        self.left_out, self.reported_absent = tuple(left_out), len(left_out)
         self.regions = chosen.regions
 
     @property

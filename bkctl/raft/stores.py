@@ -45,7 +45,8 @@ class Stores:
     `choices` has the selected replica of each Region. It is None if no selection was requested, or
     for a single store without a Raft log. `is_partial` means that the backup has further stores.
     `proof` is the running cluster's proof for these snapshots, and `pd_safe_point` is its GC safe
-    point just after them; each is None if the cluster was not asked.
+    point just after them; each is None if the cluster was not asked. `reported_absent` is the
+    number of stores that were left out with a warning of their own.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class Stores:
         """
         self.choices = choices
         self.is_partial = False
+        self.reported_absent = 0
         self.proof: Proof | None = None
         self.pd_safe_point: int | None = None
         self.allow_minority = allow_minority

@@ -265,6 +265,7 @@ class GcHold:
             self._held_until = requested_at + HELD_SECONDS - _MARGIN_SECONDS
 
     def _renew(self) -> None:
+        has_warned = False
         while not self._ended.wait(HELD_SECONDS / 3):
             try:
                 with self._lock:
@@ -273,7 +274,8 @@ class GcHold:
                     elif self._is_reserved:
                         self._connect().hold_gc(self._service, self._point, HELD_SECONDS)
             except (ClusterError, UsageError) as e:
-                if not self._ended.is_set():
+                if not (self._ended.is_set() or has_warned):
+                    has_warned = True
                     self._notify(
                         f"cannot renew the service GC safe point in PD: {e}. If this lasts, GC "
                         "may remove versions that are being read; check that PD is reachable"

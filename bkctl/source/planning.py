@@ -9,7 +9,7 @@ from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.dispatch.unchanged_files import UNCHANGED
 from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to, since_base
 from bkctl.source.plan.absent_stores import (
-    absent_store_notes,
+    absent_store_warnings,
     describe_absent_stores,
     describe_stopped_stores,
 )
@@ -33,7 +33,7 @@ __all__ = [
     "Cover",
     "Regions",
     "Sizes",
-    "absent_store_notes",
+    "absent_store_warnings",
     "assign",
     "chosen_notes",
     "compute_coverage",

@@ -150,7 +150,8 @@ def test_unreadable_findings_are_not_taken_for_none(site, monkeypatch):
     assert site.run("verify").code == 5
     bad_sector(monkeypatch, *site.repo.glob(".bkctl-checks/*.findings"))
     assert site.run("status").code == 1
-    assert site.backup("next", 3, "--incremental").document.get("base") not in ("full", "incr")
+    done = site.backup("next", 3, "--incremental")
+    assert (done.document["start_ts"], len(done.stderr.splitlines())) == (0, 1), done.stderr
     assert site.run("status").code == 0
 
 

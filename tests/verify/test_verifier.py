@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import StorageError, UsageError
+from bkctl.process.pool import JobLost, WorkerPool
 from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
@@ -165,7 +166,7 @@ def test_a_repository_without_a_backup_is_a_usage_error(tmp_path: Path) -> None:
         verify(tmp_path, "x")
 
 
-def test_a_dead_worker_is_an_error_and_the_others_continue(repository: Path) -> None:
+def test_a_killed_worker_is_replaced(repository: Path) -> None:
     killed: list[int] = []
 
     def kill_first(event: str) -> None:
@@ -177,10 +178,8 @@ def test_a_dead_worker_is_an_error_and_the_others_continue(repository: Path) -> 
     listener = Quiet(kill_first)
     found = verify(repository, listener=listener)
     assert not found.damages
-    if found.errors:  # the worker may have sent its result before
-        assert found.status == "failed"
-        assert "the worker process died: killed by SIGKILL" in found.errors[0]
-        assert len(found.errors) == 1
+    assert killed
+    assert (found.status, found.errors) == ("ok", ())
 
 
 def test_a_file_that_cannot_be_read_is_an_error(repository: Path) -> None:
@@ -315,3 +314,11 @@ def test_a_shared_base_backup_is_read_once(
         names = verifier.all_names()
         assert {verifier.verify(name, Quiet()).status for name in names} == {"ok"}
     assert read == names == [f"b{number}" for number in range(5)]
+
+
+def test_a_job_that_loses_two_workers_is_an_error(repository, one_process, monkeypatch):
+    monkeypatch.setattr(WorkerPool, "_dispatch", lambda pool: None)
+    monkeypatch.setattr(WorkerPool, "wait", lambda pool, _: [JobLost(0, pool._queue.pop(), "gone")])
+    found = verify(repository)
+    assert (found.status, found.damages) == ("failed", ())
+    assert "the worker process died: gone" in found.errors[0]

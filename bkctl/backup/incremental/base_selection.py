@@ -82,13 +82,13 @@ def find_base(
     if not (subject.store_id or subject.cluster_id):
         return BaseBackup(0, "", "a full backup, because the store has no store ID or cluster ID")
     catalog = _read_catalog(storage, kept)
-    warnings = *catalog.access_warnings, *_key_warnings(catalog, subject)
+    warnings = _key_warnings(catalog, subject)
     related = [each for each in catalog.chains.oldest_first if _is_related(catalog, each, subject)]
     published = [each for each in related if each.is_whole or each.damage]
     same_data = [each for each in published if _find_difference(each, subject) is None]
     if not same_data:
         base = _first_of_chain(storage, catalog, [e for e in related if e.is_whole], subject)
-        return _with_warnings(base, *warnings)
+        return _with_warnings(base, *catalog.access_warnings, *warnings)
     checks = RestoreChecks(storage, catalog)
     candidates, problem = _intact_candidates(checks, same_data)
     for backup in candidates:
@@ -96,6 +96,7 @@ def find_base(
     base = BaseBackup(0, "", f"a full backup, because {problem}")
     if candidates:
         base = _choose_base(checks, subject, candidates, end_ts, full_every, nothing)
+    warnings = *catalog.access_warnings_beside(problem), *warnings
     return _with_warnings(base, *warnings, *_damage_warning(problem, base))
 
 

@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, SourceError, WorkerDiedError, missing_library
+from bkctl.raft.stores import Stores
 from bkctl.remote.dask.cluster_file import ClusterStore, StoreLocation
 from bkctl.remote.dask.executor import DaskExecutor
 from bkctl.remote.dask.host_pool import HostPool
@@ -83,13 +84,28 @@ class TopologyExecutor(DaskExecutor):
         relay: RelayServer,
         warn: Callable[[str], None],
         quorum_hint: str = "",
+        skipped: int = 0,
     ) -> None:
         super().__init__(scheduler, stores, grace=_GRACE_SECONDS)
         self._quorum_hint = quorum_hint
-        self._relay, self._warn = relay, warn
+        self._relay, self._warn, self._store_count = relay, warn, len(stores) + skipped
         self._lost_host_messages: set[str] = set()
         self._specs: dict[tuple[str, StorageSpec, Path | None], StorageSpec] = {}
         self._pool: HostPool | None = None
+
+    def open_stores(
+        self,
+        options: Sequence[SourceOptions],
+        is_cancelled: Callable[[], bool],
+        *,
+        selects_replicas: bool,
+        allow_minority: bool,
+    ) -> Stores:
+        stores = super().open_stores(
+            options, is_cancelled, selects_replicas=selects_replicas, allow_minority=allow_minority
+        )
+        stores.reported_absent = self._store_count - len(stores.sources)
+        return stores
 
     def among(self, cluster: RemoteCluster) -> TopologyExecutor:
         """Return a new executor on the same hosts, for only the stores of `cluster`."""
@@ -231,7 +247,9 @@ def topology_executor(
             warn(f"{message}; continuing without its stores")
         up = [store for (host, _), store in stores.items() if host not in deployment.down]
         scheduler = stack.enter_context(Scheduler(deployment.address, deployment.security))
-        yield TopologyExecutor(scheduler, up, relay, warn, cluster.quorum_hint)
+        yield TopologyExecutor(
+            scheduler, up, relay, warn, cluster.quorum_hint, len(stores) - len(up)
+        )
 
 
 def _storage_environment(storages: Sequence[StorageSpec]) -> dict[str, str]:

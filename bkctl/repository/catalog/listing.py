@@ -112,12 +112,18 @@ class Catalog(Struct, frozen=True):
     @property
     def access_warnings(self) -> tuple[str, ...]:
         """Warnings about the parts of the repository that this user cannot read."""
+        return self.access_warnings_beside("")
+
+    def access_warnings_beside(self, told: str) -> tuple[str, ...]:
+        """Return one access warning for each cause that the message `told` does not name."""
         found = [
             f"backup {each.name} cannot be read and was skipped: {each.remark}"
             for each in self.backups
             if each.state is BackupState.UNREADABLE
+            and each.remark not in told
+            and each.name not in self.suspects
         ]
-        if self.checks_error:
+        if self.checks_error not in told:
             found.append(f"the findings of earlier checks are unknown: {self.checks_error}")
         return tuple(found)
 

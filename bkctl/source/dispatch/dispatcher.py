@@ -371,7 +371,7 @@ class BackupRun:
         unfinished = self._unfinished(lost.job)
         in_progress = [number for number in unfinished if self._open[number].started][-1:]
         for number in unfinished:
-            is_first_kill = not lost.is_crash and self._open[number].dispatches == 1
+            is_first_kill = lost.was_killed and self._open[number].dispatches == 1
             may_retry = lost.again is Again.ALL or number not in in_progress or is_first_kill
             if lost.again is Again.NOTHING:
                 self._fail(

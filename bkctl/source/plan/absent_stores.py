@@ -15,20 +15,16 @@ def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int])
 
     `choices` has the selected replica by Region ID. `read` has the IDs of the stores read.
     """
-    absent = sorted(
-        {
-            store_id
-            for choice in choices.values()
-            if choice.config.state != "tombstone"
-            for store_id in (*choice.config.voters, *choice.config.outgoing)
-            if store_id not in read
-        }
-    )
-    if not absent:
+    if not (absent := _absent_stores(choices, read)):
         return ()
     names = ", ".join(map(str, absent))
     subject = f"store {names} was" if len(absent) == 1 else f"stores {names} were"
     return (f"{subject} not read, so the backup uses only the replicas on the other stores",)
+
+
+def _absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> list[int]:
+    configs = (each.config for each in choices.values() if each.config.state != "tombstone")
+    return sorted({e for own in configs for e in (*own.voters, *own.outgoing) if e not in read})
 
 
 def describe_stopped_stores(is_live: Mapping[int, bool]) -> tuple[str, ...]:
@@ -50,3 +46,9 @@ def absent_store_notes(stores: Stores) -> tuple[str, ...]:
     if stores.choices is None or len(stores.sources) == 1:
         return ()
     return describe_absent_stores(stores.choices, {each.ident.store_id for each in stores.sources})
+
+
+def absent_store_warnings(stores: Stores) -> tuple[str, ...]:
+    """Return `absent_store_notes`, unless other warnings have accounted for that many stores."""
+    absent = _absent_stores(stores.choices or {}, {each.ident.store_id for each in stores.sources})
+    return absent_store_notes(stores) if len(absent) > stores.reported_absent else ()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import TextIO
 
+from bkctl.errors import CorruptionError
 from bkctl.process.events import JobRange
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.keys import describe_ends
@@ -25,7 +26,9 @@ def failure_line(
     """
     start, end = describe_ends(backup_range.raw_start_key, backup_range.raw_end_key, _MAX_SHOWN_KEY)
     why = f"{kind}: {redaction.text(log.one_line(message))}" if message else kind
-    outcome = f"is unfinished: {kind}" if may_retry else f"failed: {why}"
+    # Only the retries show whether the store is corrupt, or was removing a dropped table.
+    cause = "" if kind == CorruptionError.kind else f": {kind}"
+    outcome = f"is unfinished{cause}" if may_retry else f"failed: {why}"
     return printable(f"region {backup_range.region.id} [{start}, {end}) {outcome}")
 
 

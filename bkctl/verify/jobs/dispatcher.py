@@ -135,26 +135,33 @@ class _VerifyRun:
     def run(self, pool: Runner, size: int, sent: Sequence[VerifyJob | StoreJob]) -> list[JobResult]:
         """Run the jobs on a pool of `size` workers, and return their results by job number.
 
-        Raise WorkerDiedError if no worker process can be started.
+        The job of a killed worker is repeated once. Raise WorkerDiedError if no worker process can
+        be started.
         """
         jobs = [*map(_unwrap, sent)]
         self._listener.started(len(jobs), sum(map(_expected_kvs, jobs)) or None, size)
         poll = None if self._reads is None else self._reads.needed.poll
+        loop, repeated = JobLoop(pool, each_round=poll, has_room=lambda: True), set[int]()
         try:
             # Queue all jobs at once, so that a busy store does not hold up the other stores' jobs.
-            for event in JobLoop(pool, each_round=poll, has_room=lambda: True).run(sent):
-                self._handle(event)
+            for event in loop.run(sent):
+                number = _unwrap(event.job).number
+                is_killed = isinstance(event, JobLost) and event.was_killed
+                if is_killed and number not in repeated and number not in self._results:
+                    repeated.add(number)
+                    loop.submit(event.job)
+                else:
+                    self._handle(event)
         finally:
             self._listener.finished()
         return [self._results[number] for number in sorted(job.number for job in jobs)]
 
     def _handle(self, event: PoolEvent) -> None:
         worker, job = event.worker, _unwrap(event.job)
-        if isinstance(event, JobLost):
-            self._end(worker, job, self._lost(job, event.reason))
-        elif isinstance(event, JobDone):
+        if isinstance(event, JobLost | JobDone):
             if job.number not in self._results:
-                self._end(worker, job, self._lost(job, "it returned no result"))
+                reason = event.reason if isinstance(event, JobLost) else "it returned no result"
+                self._end(worker, job, self._lost(job, reason))
         elif isinstance(message := event.event, JobStarted):
             self._listener.range_started(worker, as_range(job, self._is_raw))
         elif isinstance(message, JobAdvanced):
