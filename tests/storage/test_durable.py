@@ -163,3 +163,10 @@ def test_each_error_has_its_class(code, what, kind):
     assert os_failure("url", "backupmeta", f"cannot be {what}", cause).kind == "storage"
     assert start == f"url: a.sst: cannot be {what} ({os.strerror(code) if code else 'odd'})"
     assert (advice == "check the path and the file system") == (code in (errno.ENOENT, None))
+
+
+def test_another_run_may_create_the_root_first(tmp_path, monkeypatch):
+    mkdir = Path.mkdir
+    monkeypatch.setattr(Path, "mkdir", lambda *arguments: [mkdir(*arguments) for _ in range(2)])
+    LocalStorage(tmp_path / "new").write("a", b"x")
+    assert (tmp_path / "new/a").read_bytes() == b"x"

@@ -100,6 +100,7 @@ def test_a_published_backup_has_its_files_and_no_others(site, monkeypatch, comma
     assert (meta.cluster_id, meta.is_raw_kv, meta.raw_ranges) == (last.cluster_id, False, ())
     assert (meta.cluster_version, meta.is_partial) == ("", False)
     assert report["pace"]
+    assert all(b"LZ4" in each.read_bytes() for each in site.repo.glob("new/*.sst"))
     assert json.loads((site.repo / "new/backup.lock").read_text())["command"] == command
     assert __version__ in meta.br_version
     assert meta.tables is not None

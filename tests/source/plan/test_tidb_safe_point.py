@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.tso import parse_timestamp
-from bkctl.errors import CorruptionError
+from bkctl.errors import StoreReadError
 from bkctl.raft.stores import Stores
 from bkctl.source.plan import tidb_safe_point
 from bkctl.source.plan.tidb_safe_point import parse_time, stored_safe_point
@@ -52,7 +52,7 @@ def test_a_transient_read_error_does_not_hide_the_safe_point(tmp_path, monkeypat
     with TikvStore(tmp_path / "store") as store:
         point = {1: b"tikv_gc_safe_point", 2: b"20260106-00:00:00.000 +0000", 3: None}
         MadeTidb(store, START_TS).put(row_key(20, number(9)), row_v1(point))
-    read, errors = tidb_safe_point._read, [CorruptionError("Input/output error")]
+    read, errors = tidb_safe_point._read, [StoreReadError("Input/output error")]
 
     def failing(*args):
         if errors:
@@ -61,6 +61,8 @@ def test_a_transient_read_error_does_not_hide_the_safe_point(tmp_path, monkeypat
 
     monkeypatch.setattr(tidb_safe_point, "_read", failing)
     with Stores([Source(SourceOptions(tmp_path / "store"))], None, allow_minority=False) as stores:
+        with pytest.raises(StoreReadError):
+            stored_safe_point(stores)
         assert (stored_safe_point(stores), errors) == (parse_timestamp("2026-01-06T00:00:00Z"), [])
 
 

@@ -87,6 +87,6 @@ def test_a_full_log_file_is_reported_once(capsys: pytest.CaptureFixture[str]) ->
     log.info("notice", "one")
     log.info("notice", "two")
     assert capsys.readouterr().err == (
-        "bkctl: warning: --log-file /dev/full: cannot be written any more "
-        "(No space left on device); check the free space on its volume\nbkctl: one\nbkctl: two\n"
+        "bkctl: one\nbkctl: warning: --log-file /dev/full: cannot be written any more "
+        "(No space left on device); check the free space on its volume\nbkctl: two\n"
     )
