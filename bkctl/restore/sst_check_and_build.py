@@ -128,8 +128,10 @@ class ValidatingStoreBuilder(SstValidator):
                         return (Finding(refused.shown_name, None, refused.what),)
             self._builder.finish()
         except CorruptionError as e:
-            name, _, what = str(e).partition(": ")
-            return tuple(_find_corrupt_files(ready)) or (Finding(name, None, what),)
+            if findings := tuple(_find_corrupt_files(ready)):
+                return findings
+            # RocksDB also crashes if an allocation fails.
+            raise WorkerDiedError(f"{e}, although the files are valid") from None
         return ()
 
 

@@ -28,6 +28,7 @@ from bkctl.process.files.reads import DISK_ERRNOS, IO_ERRNOS, retried, retried_p
 from bkctl.process.files.sync import fsync_directory
 from bkctl.process.files.trees import remove_reserved
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
+from bkctl.process.temp_space import work_dir_of
 from bkctl.storage.base import (
     STAGING_FOLDER,
     DeniedError,
@@ -73,8 +74,6 @@ _SHARED_NAME = re.compile(r"bkctl\.lock|\.bkctl-(locks|checks)(/.*)?|[^/]+/tags\
 
 _OPENING, _READING = "cannot be opened", "cannot be read"
 _LOOKING_UP, _LISTING = "cannot be looked up", "cannot be listed"
-
-_DATA_SUFFIXES = ".sst", ".log"
 
 _DAY = 86400.0
 _TRIES = 10
@@ -456,6 +455,11 @@ class LocalReader(RandomReader):
             close_descriptor(fd)
 
 
+def _is_backup_data(url: str, name: str) -> bool:
+    """Return whether an object is a data file of a repository, and not a temporary one."""
+    return name.endswith((".sst", ".log")) and not work_dir_of(Path(url.removeprefix("local://")))
+
+
 def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     """Convert an OSError into a StorageError that names the object, the cause and a remedy."""
     code = error.errno or 0
@@ -463,7 +467,7 @@ def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     storage_error = failure(url, name, f"{what} ({os.strerror(code) if code else error})", check)
     if code in (errno.ENOSPC, errno.EDQUOT):
         return NoSpaceError(str(storage_error))
-    if code in DISK_ERRNOS and what in (_OPENING, _READING) and name.endswith(_DATA_SUFFIXES):
+    if code in DISK_ERRNOS and what in (_OPENING, _READING) and _is_backup_data(url, name):
         return UnreadableFileError(str(storage_error))
     if code in IO_ERRNOS and what in (_OPENING, _READING, _LOOKING_UP, _LISTING):
         return ReadError(str(storage_error))

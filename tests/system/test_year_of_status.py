@@ -138,14 +138,14 @@ def test_if_status_is_silent_the_latest_backup_restores(tmp_path, monkeypatch, b
         stack.callback(site.storage.close)
         site.new_cluster(100)
         stack.callback(site.store.close)
-        pread = local._pread
+        pread = local.retried_pread
 
         def failing_pread(fd, *args):
             if local.os.fstat(fd).st_ino in site.failing:
                 raise OSError(errno.EIO, "Input/output error")
             return pread(fd, *args)
 
-        monkeypatch.setattr(local, "_pread", failing_pread)
+        monkeypatch.setattr(local, "retried_pread", failing_pread)
         for number in range(NIGHTS):
             site.set_time(day := FIRST_DAY + timedelta(days=number))
             if event := calendar.get(number):

@@ -11,7 +11,7 @@ from typing import Annotated
 from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_in_future, parse_timestamp
 from bkctl.commands.framework.declare import FromClock, explain_point, option, parse_point, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.errors import UsageError
+from bkctl.errors import AccessError, UsageError
 from bkctl.process.host_errors import from_readable_stores
 from bkctl.store.datadir.last_write import last_write
 from bkctl.ui.terminal import log
@@ -104,7 +104,11 @@ def check_clock(stores: Iterable[Path]) -> None:
     With such a clock, a backup at the current time would omit the newest data.
     """
     now = time.time()
-    for path, seconds in from_readable_stores(lambda e: (e, last_write(e)), list(stores)):
+    try:
+        times = from_readable_stores(lambda path: (path, last_write(path)), list(stores))
+    except AccessError:
+        return  # Opening the stores reports it, unless they are on other hosts.
+    for path, seconds in times:
         written = compose(int(seconds * 1000))
         if is_in_future(written, now):
             raise UsageError(

@@ -71,9 +71,13 @@ def open_request(
     lost, and any error of the executor.
     """
     from bkctl.raft.salvaged_stores import SalvagedStores
+    from bkctl.store.snapshot.probe_process import StoreCrashError
 
     begin_proof(request, only)
-    stores = _open_or_repair(request, executor, is_cancelled)
+    try:
+        stores = _open_or_repair(request, executor, is_cancelled)
+    except StoreCrashError:  # Libraries also crash if one allocation fails. A corrupt file repeats.
+        stores = _open_or_repair(request, executor, is_cancelled)
     try:
         _check(stores, request, notify)
         record_safe_point(request, stores)

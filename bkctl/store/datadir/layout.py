@@ -21,7 +21,13 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError, DamagedStoreError, SourceError, UnsupportedStoreError
+from bkctl.errors import (
+    AccessError,
+    CorruptionError,
+    DamagedStoreError,
+    SourceError,
+    UnsupportedStoreError,
+)
 from bkctl.process.files.reads import exists, is_dir, list_names, names_if_any
 from bkctl.process.files.small import read_small
 from bkctl.process.host_errors import from_readable_stores, read_failure
@@ -126,7 +132,10 @@ def is_in_use(path: Path) -> bool:
 
 def any_in_use(paths: Sequence[Path]) -> bool:
     """Return whether a process has any of the stores open."""
-    return any(from_readable_stores(is_in_use, paths))
+    try:
+        return any(from_readable_stores(is_in_use, paths))
+    except AccessError:
+        return True  # This is the safe answer, and opening the stores reports the error.
 
 
 def stores_in(path: Path) -> list[Path]:
