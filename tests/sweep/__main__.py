@@ -22,7 +22,7 @@ from tests.sweep.faults import plan
 from tests.sweep.runner import preload
 from tests.sweep.scenarios import SCENARIOS
 from tests.sweep.services import REQUEST, serving
-from tests.sweep.trial import NOT_REACHED, Trial, set_up
+from tests.sweep.trial import NOT_REACHED, OUTSIDE, Trial, set_up
 
 _SCENARIO = "SWEEP_SCENARIO"
 _ENVIRONMENT = {
@@ -88,6 +88,8 @@ def sweep(name, options):
                 results.write(json.dumps(row) + "\n")
             if verdict.isupper():
                 print(f"{verdict}: {name}: {label}: {why}", flush=True)
+            if verdict == OUTSIDE:
+                break  # The stores are not reset.
     seconds = time.monotonic() - started_at
     print(f"{name}: {verdicts.total()} of {len(faults)} in {seconds:.0f} s: {dict(verdicts)}")
     return 0

@@ -12,7 +12,7 @@ from tests.sweep.oracle import BYSTANDERS, state
 from tests.sweep.runner import HANG, in_fork, run_bkctl
 from tests.sweep.services import REQUEST
 
-NOT_REACHED = "not reached"
+NOT_REACHED, OUTSIDE = "not reached", "OUTSIDE THE TARGET"
 _KEPT = "store", "live"
 _OF_A_BASE = {"base", "start_ts", "covered", "total_kvs", "crc64xor", "schemas"}
 _SKIPPED = re.compile(r"warning: .*(was skipped|are unknown): .*Permission denied")
@@ -84,6 +84,8 @@ class Trial:
         if (run.code < 0 and not is_signalled) or re.search("Traceback|internal error", run.said):
             return "CRASH", ""
         found = self._state()
+        if changed := [key for key in ("bystanders", "store") if found[key] != self._before[key]]:
+            return OUTSIDE, changed
         if _is_bad_sector(run, fault):
             found["repo:findings"] = self._wanted["repo:findings"]
         elif (blame := _BLAME.search(run.said)) and not _deserves(blame[0], self.clean):
