@@ -17,20 +17,19 @@ from bkctl.raft.raft_apply.replayer import data_dir_of
 from bkctl.raft.raft_log.locate import EnginePlace, find_raft_log
 from bkctl.store.datadir.layout import db_dir_of
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
-from bkctl.store.datadir.tikv_config import read_config_in
 from bkctl.store.open_store import SourceOptions
 
 
 def with_own_raft_logs(stores: Sequence[SourceOptions]) -> list[SourceOptions]:
     """Return the local `stores`, with those marked whose configuration names another one's log.
 
-    A log belongs to the store that has it as `--raft-dir`, or that has not been moved away from it.
-    Raise UsageError unless that is exactly one store.
+    A log belongs to the store that has it as `--raft-dir`. Raise UsageError unless that is exactly
+    one store, because the other logs may only have been left behind.
     """
     users: dict[str, dict[str, bool]] = {}
     for store in stores:
-        if store.raft_log is not RaftLogMode.IGNORE and (found := _log_of(store)):
-            users.setdefault(os.path.realpath(found[0]), {})[_data_dir(store)] = found[1]
+        if store.raft_log is not RaftLogMode.IGNORE and (log := _log_of(store)):
+            users.setdefault(os.path.realpath(log), {})[_data_dir(store)] = bool(store.raft_dir)
     lacking: set[str] = set()
     for folder, is_owner in users.items():
         if len(is_owner) == 1:
@@ -48,16 +47,14 @@ def _data_dir(store: SourceOptions) -> str:
     return os.path.realpath(store.path).removesuffix("/db")
 
 
-def _log_of(store: SourceOptions) -> tuple[Path, bool] | None:
-    """Return the directory of a store's Raft log, and whether it is known to be its own."""
+def _log_of(store: SourceOptions) -> Path | None:
+    """Return the directory of the Raft log that would be read for a store."""
     if store.raft_dir:
-        return store.raft_dir, True
+        return store.raft_dir
     try:
-        data_dir = data_dir_of(db_dir_of(store.path))
-        place, config = find_raft_log(data_dir, salvages=True), read_config_in(data_dir, [])
+        place = find_raft_log(data_dir_of(db_dir_of(store.path)), salvages=True)
     except (BkctlError, OSError):
         return None  # Opening the store reports the error, or warns of the log that it assumes.
     if place is None:
         return None
-    folder = place.folders[0] if isinstance(place, EnginePlace) else place.path
-    return folder, config is None or not config.is_foreign(folder)
+    return place.folders[0] if isinstance(place, EnginePlace) else place.path

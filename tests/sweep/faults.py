@@ -84,7 +84,8 @@ def _groups(call, path, stack):
     if not inner:
         return [f"{call} {kind_of(path) if call != 'stat' or '.' in path else path[:3]} {place}"]
     own = " ".join([call, *inner[:1], *filter(_may_absorb, inner[1:])])
-    if call in ("read", "readdir", "write", "fsync", "unlink") and not path.startswith("tmp"):
+    is_transfer = call in ("read", "readdir", "write", "fsync", "unlink")
+    if (is_transfer or (call == "open" and path.endswith(".sst"))) and not path.startswith("tmp"):
         return [own, f"{call} {kind_of(path)} {place}"]
     return [own, f"lookup {place}"]
 

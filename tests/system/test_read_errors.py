@@ -10,9 +10,12 @@ import os
 
 import pytest
 
+from bkctl.backup.parts.parts_dir import PartsFolder
+from bkctl.backup.parts.settings import find_round_settings
 from bkctl.codec.log import write_records
 from bkctl.errors import (
     BkctlError,
+    ReadError,
     StoreReadError,
     TempSpaceError,
     UnsupportedStoreError,
@@ -20,6 +23,7 @@ from bkctl.errors import (
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.host_errors import rocksdb_host_failure
 from bkctl.source.gc_check import latest_pairs
+from bkctl.storage.local import LocalStorage
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.open_and_link import is_open
 from bkctl.store.format.wal_files import HeldLogs, matching_files
@@ -158,3 +162,15 @@ def test_unreadable_findings_are_not_taken_for_none(site, monkeypatch):
 def test_two_errors_are_no_finding(site, monkeypatch):
     bad_sector(monkeypatch, min(site.repo.glob("full/*.sst")), times=2)
     assert (site.run("verify").code, site.run("status").code) == (0, 0)
+
+
+def test_an_unreadable_old_backup_stops_neither_a_copy_nor_a_round(site, tmp_path, monkeypatch):
+    assert bkctl("copy", site.repo, tmp_path / "copy").code == 0
+    bad_sector(monkeypatch, *tmp_path.glob("copy/old/backup*"))
+    done = bkctl("copy", site.repo, tmp_path / "copy")
+    assert (done.code, "Input/output error" in done.stderr) == (0, True), done.stderr
+    folder = PartsFolder(LocalStorage(tmp_path / "copy"), "old")
+    assert find_round_settings(folder) is None
+    (tmp_path / "copy/old/backupmeta").unlink()
+    with pytest.raises(ReadError):
+        find_round_settings(folder)

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct, field
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.state import settings_digest
 from bkctl.codec.json_struct import Count, Hex, convert
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import CorruptionError, OutageError, ReadError, UsageError
 from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backupmeta.names import PART_SETTING
 from bkctl.repository.catalog.summary import parse_claim, settings_in
@@ -114,6 +114,10 @@ def find_round_settings(parts_folder: PartsFolder) -> PartSettings | None:
         return _parse(settings) if ROUND_SETTING in settings else None
     except (ValueError, CorruptionError, DeniedError):
         return None
+    except ReadError as e:
+        if isinstance(e, OutageError) or not parts_folder.backup_dir.is_complete():
+            raise
+        return None  # No store can join a published backup.
 
 
 def _parse(settings: dict[str, Any]) -> PartSettings:

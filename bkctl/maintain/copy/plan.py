@@ -9,7 +9,7 @@ from types import MappingProxyType
 
 from msgspec import Struct
 
-from bkctl.errors import UsageError
+from bkctl.errors import OutageError, ReadError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
@@ -106,8 +106,8 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
     def is_in_target(backup: BackupSummary) -> bool:
         try:
             return _is_in_target(source, target, backup.name)
-        except DeniedError as e:
-            if not _has_meta(target, backup.name):
+        except (DeniedError, ReadError) as e:
+            if isinstance(e, OutageError) or not _has_meta(target, backup.name):
                 raise
             warnings.append(f"backup {backup.name} was compared with its copy only by size: {e}")
             return True
