@@ -69,7 +69,8 @@ class JobDone(Struct, frozen=True):
 class Again(Enum):
     """Which part of a job may be retried after the worker process that ran it has died.
 
-    - UNBEGUN: only the part that the worker had not started, because the rest may crash again.
+    - UNBEGUN: the part that the worker had not started. The rest may end the next worker too, so it
+      gets only one more attempt.
     - ALL: the entire job. The worker's machine was lost, so the job was not at fault.
     - NOTHING: no part, because no worker is left to run it.
     """
@@ -96,11 +97,6 @@ class JobLost(Struct, frozen=True):
     again: Again = Again.UNBEGUN
     is_crash: bool = False
     is_host_lost: bool = False
-
-    @property
-    def was_killed(self) -> bool:
-        """Whether only the process is gone, and not by a crash, so that another may succeed."""
-        return self.again is Again.UNBEGUN and not self.is_crash
 
 
 PoolEvent = Emitted | JobDone | JobLost

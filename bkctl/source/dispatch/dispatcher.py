@@ -357,9 +357,8 @@ class BackupRun:
     def _handle_lost_job(self, lost: JobLost) -> None:
         """Retry or fail the unfinished key ranges of a job whose worker process died.
 
-        By default, the range that the worker was scanning is retried once, unless the worker has
-        crashed in it. The others are retried a limited number of times. `lost.again` can override
-        this, to retry all ranges or none.
+        By default, the range that the worker was scanning is retried once, and the others a limited
+        number of times. `lost.again` can override this, to retry all ranges or none.
 
         The dead worker may have left files of the retried ranges in the storage.
         """
@@ -371,8 +370,8 @@ class BackupRun:
         unfinished = self._unfinished(lost.job)
         in_progress = [number for number in unfinished if self._open[number].started][-1:]
         for number in unfinished:
-            is_first_kill = lost.was_killed and self._open[number].dispatches == 1
-            may_retry = lost.again is Again.ALL or number not in in_progress or is_first_kill
+            is_first_loss = self._open[number].dispatches == 1
+            may_retry = lost.again is Again.ALL or number not in in_progress or is_first_loss
             if lost.again is Again.NOTHING:
                 self._fail(
                     lost.worker, number, "other", lost.reason, is_host_lost=lost.is_host_lost

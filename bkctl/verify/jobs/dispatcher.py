@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from bkctl.codec.memcomparable import encode
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.job_loop import JobLoop, Runner
-from bkctl.process.pool import JobDone, JobLost, PoolEvent, WorkerPool
+from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent, WorkerPool
 from bkctl.raft.open_store import OpenStore
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
@@ -135,7 +135,7 @@ class _VerifyRun:
     def run(self, pool: Runner, size: int, sent: Sequence[VerifyJob | StoreJob]) -> list[JobResult]:
         """Run the jobs on a pool of `size` workers, and return their results by job number.
 
-        The job of a killed worker is repeated once. Raise WorkerDiedError if no worker process can
+        The job of a dead worker is repeated once. Raise WorkerDiedError if no worker process can
         be started.
         """
         jobs = [*map(_unwrap, sent)]
@@ -146,8 +146,8 @@ class _VerifyRun:
             # Queue all jobs at once, so that a busy store does not hold up the other stores' jobs.
             for event in loop.run(sent):
                 number = _unwrap(event.job).number
-                is_killed = isinstance(event, JobLost) and event.was_killed
-                if is_killed and number not in repeated and number not in self._results:
+                has_died = isinstance(event, JobLost) and event.again is Again.UNBEGUN
+                if has_died and number not in repeated and number not in self._results:
                     repeated.add(number)
                     loop.submit(event.job)
                 else:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -96,11 +95,9 @@ def test_started_range_of_a_lost_machine_is_retried() -> None:
     assert executor.tried[0] in executor.tried[1:]
 
 
-@pytest.mark.parametrize("is_crash", [True, False])
-def test_a_range_is_retried_once_unless_it_crashed_its_worker(monkeypatch, is_crash) -> None:
-    monkeypatch.setitem(globals(), "JobLost", partial(JobLost, is_crash=is_crash))
+def test_the_range_of_a_dead_worker_is_retried_once() -> None:
     result, _ = run([Again.UNBEGUN], [0])
-    assert len(result.failures) == is_crash
+    assert (result.done, result.failures) == (1, [])
     result, _ = run([Again.UNBEGUN] * 2, [0])
     assert (result.done, len(result.failures)) == (0, 1)
     assert "the worker process died: gone" in result.failures[0].message
