@@ -29,6 +29,17 @@ def fetch_gc_safe_point(urls: str, tls: Tls | None = None, *, advice: str = _ADV
         raise UsageError(f"{pd_error}{advice}") from None
 
 
+def fetch_gc_services(urls: str, tls: Tls | None) -> list[str]:
+    """Fetch the IDs of the service GC safe points; raise UsageError if PD does not answer."""
+
+    def read(document: object) -> list[str]:
+        found = document.get("service_gc_safe_points") if isinstance(document, dict) else None
+        entries = found if isinstance(found, list) else []
+        return [str(each.get("service_id")) for each in entries if isinstance(each, dict)]
+
+    return ask_pd(urls, _PATH, read, tls)
+
+
 def _point(document: object) -> int:
     point = document.get("gc_safe_point") if isinstance(document, dict) else None
     if not isinstance(point, int) or isinstance(point, bool) or not 0 <= point < 1 << 64:

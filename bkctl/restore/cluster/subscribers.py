@@ -113,6 +113,22 @@ def find_subscribers(pd: PdClient) -> Subscribers:
     return Subscribers(tasks, list(_changefeeds(pd)))
 
 
+def unlisted_subscriber_warnings(found: Subscribers, gc_services: Sequence[str]) -> Iterator[str]:
+    """Yield a warning for each service that holds back GC, although etcd lists no task of it.
+
+    The service may be idle, or of a release that keeps its tasks under other keys.
+    """
+    for prefix, kind, listed in (
+        ("ticdc", "TiCDC changefeed", found.feeds),
+        ("log-backup-coordinator", "log backup task", found.tasks),
+    ):
+        if not listed and any(each.startswith(prefix) for each in gc_services):
+            yield (
+                f"{prefix} holds back GC, but PD lists no {kind}, so bkctl assumes that there is "
+                "none. If there is one, it does not get the ingested rows"
+            )
+
+
 class _Filter(Struct, frozen=True, rename="kebab"):
     rules: list[str] | None = None
     event_filters: list[object] | None = None

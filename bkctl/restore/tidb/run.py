@@ -22,6 +22,7 @@ from functools import cached_property
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.release import INGEST_RACE
+from bkctl.clients.safe_point import fetch_gc_services
 from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import UsageError
@@ -33,7 +34,7 @@ from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.preflight import check_layout, choose_split_keys, warn_of_ingest_race
-from bkctl.restore.cluster.subscribers import find_subscribers
+from bkctl.restore.cluster.subscribers import find_subscribers, unlisted_subscriber_warnings
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
 from bkctl.restore.tidb.complete_tables import TableCompleter, set_statistics
@@ -202,6 +203,9 @@ class _TableRestore:
             self._warn(message)
         if not all(self._records[each.new_name].is_logged for each in self._tables.with_rows):
             warn_of_ingest_race(self._pd, self._warn)
+            services = fetch_gc_services(into.pd, into.tls)
+            for message in unlisted_subscriber_warnings(self._methods.subscribers, services):
+                self._warn(message)
         self._route, self._hosts = choose_route(
             into, self._plan, self._stores, LAYOUT, self._fence, self._warn
         )

@@ -235,3 +235,12 @@ def test_a_release_with_the_ingest_race_gets_transactions(site, fits, monkeypatc
     site.assert_exact(done := site.restore())
     assert bool(site.ingested) == ("tikv#19891" in done.stderr) == (not fits)
     assert ("TiKV 8.5.3" in str(done.document["tables"][0]["written_for"])) == fits
+
+
+def test_a_safe_point_without_a_listed_task_is_a_warning(site):
+    holds = dict.fromkeys(["ticdc-default-1", "log-backup-coordinator"], (1, 1 << 40))
+    site.cluster.placement.service_safe_points.update(holds)
+    site.cluster.placement.etcd = feed("other.*")
+    site.assert_exact(done := site.restore())
+    assert "lists no log backup task" in done.stderr
+    assert "lists no TiCDC" not in done.stderr
