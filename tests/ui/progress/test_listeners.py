@@ -85,9 +85,10 @@ def test_failures_are_printed_immediately_on_one_line(
     listener.started(2, None, 1)
     listener.range_started(0, backup_range(5))
     listener.range_failed(0, backup_range(5), "corruption", "000012.sst: bad block\nat 4096")
-    said = f"region 5 [k005, k006) {'is unfinished' if may_retry else 'failed'}: corruption"
+    said = f"region 5 [k005, k006) {'is unfinished' if may_retry else 'failed: corruption'}"
     try:
         assert said in stream.getvalue()
+        assert ("corruption" in stream.getvalue()) != may_retry
         assert ("corruption: 000012.sst: bad block at 4096" in stream.getvalue()) is not may_retry
     finally:
         listener.finished()
