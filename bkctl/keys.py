@@ -49,7 +49,7 @@ class KeySet(Struct, frozen=True):
     def __sub__(self, other: KeySet) -> KeySet:
         if not self.ranges:
             return self
-        holes = other._near(KeyRange(self.ranges[0].start_key, self.ranges[-1].end_key))
+        holes = other._near(self.span)
         if len(holes.ranges) > _SPARSE * len(self.ranges) > _SPARSE:
             # A few distant ranges, such as a table's meta keys and rows, touch few of the holes.
             parts = (KeySet((each,)) - holes for each in self.ranges)
@@ -62,6 +62,11 @@ class KeySet(Struct, frozen=True):
 
     def __contains__(self, raw_key: bytes) -> bool:
         return self.has(KeyRange(raw_key, raw_key + b"\0"))
+
+    @property
+    def span(self) -> KeyRange:
+        """The smallest range that contains the set, which must not be empty."""
+        return KeyRange(self.ranges[0].start_key, self.ranges[-1].end_key)
 
     def within(self, keys: KeyRange) -> KeySet:
         """Return the keys of this set that are in the key range `keys`."""

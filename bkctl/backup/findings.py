@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from bkctl.backup.request import BackupRequest
-from bkctl.backup.state import BackupSetup
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS
 from bkctl.repository.backup_dir.encryption import check_key
@@ -21,9 +21,13 @@ from bkctl.repository.catalog.checks import (
 )
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.read.file_index import BackupRef, FileIndex
+from bkctl.source.model.base import BaseBackup
 from bkctl.source.stores import StoreSource
 from bkctl.storage.base import DeniedError, Storage
 from bkctl.store.datadir.store_ident import StoreIdent
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 
 def follow_replica_findings(
@@ -45,13 +49,13 @@ def follow_replica_findings(
     elif len(source.stores.sources) == 1:
         warn_if_outvoted(storage, source.stores.ident, notify)
     else:
-        return _replica_findings(storage, cluster_id, notify)
+        return replica_findings(storage, cluster_id, notify)
     return ()
 
 
 def warn_if_outvoted(storage: Storage, ident: StoreIdent, notify: Callable[[str], None]) -> None:
     """Warn if an earlier check found that this store's data differs from the other replicas."""
-    findings = _replica_findings(storage, ident.cluster_id, notify)
+    findings = replica_findings(storage, ident.cluster_id, notify)
     if own := [each for each in findings if ident.store_id in each.stores]:
         notify(
             f"an earlier comparison found wrong data on this store ({own[0].message}), which this "
@@ -59,9 +63,10 @@ def warn_if_outvoted(storage: Storage, ident: StoreIdent, notify: Callable[[str]
         )
 
 
-def _replica_findings(
+def replica_findings(
     storage: Storage, cluster_id: int, notify: Callable[[str], None]
 ) -> tuple[OpenFinding, ...]:
+    """Return the differences between a cluster's replicas that earlier comparisons have found."""
     try:
         return CheckRecords(storage).findings(replicas_subject(cluster_id))
     except DeniedError as e:
@@ -69,31 +74,39 @@ def _replica_findings(
         return ()
 
 
-def record_base_damage(setup: BackupSetup, message: str, notify: Callable[[str], None]) -> None:
+def record_base_damage(
+    storage: Storage,
+    base: BaseBackup,
+    cipher: Cipher | None,
+    message: str,
+    notify: Callable[[str], None],
+) -> None:
     """Warn of the corrupt file of a base backup that `message` names, and record the finding."""
     notify(
         f"{message}. The affected ranges were saved in full, but a restore may still need that "
         "file; take another backup, which will not build on it"
     )
-    for backup in setup.base.chain.backups if setup.base.chain else ():
+    for backup in base.chain.backups if base.chain else ():
         try:
-            names = _corrupt_files(setup, backup, message)
+            names = _corrupt_files(storage, cipher, backup, message)
             found = [
                 OpenFinding(FindingKind.FILES, f"{name}: is not valid", time.time(), name)
                 for name in names
             ]
-            CheckRecords(setup.storage).update(backup_subject(backup.name, backup.sha256), found)
+            CheckRecords(storage).update(backup_subject(backup.name, backup.sha256), found)
         except (DeniedError, UsageError) as e:
             notify(f"{NOT_RECORDED}: {e}")
 
 
-def _corrupt_files(setup: BackupSetup, backup: BackupRef, message: str) -> list[str]:
+def _corrupt_files(
+    storage: Storage, cipher: Cipher | None, backup: BackupRef, message: str
+) -> list[str]:
     """Return the files of `backup` that `message` names; raise UsageError if the key is wrong."""
     try:
-        files = FileIndex(setup.storage, backup).files(ALL_KEYS.ranges[0])
+        files = FileIndex(storage, backup).files(ALL_KEYS.ranges[0])
         named = [file for file in files if file.name in message]
     except CorruptionError:
         return [META_NAME]
-    backup_dir = open_backup(setup.storage, backup.name)
-    check_key(backup_dir.where, backup_dir.open_file, named, setup.request.cipher)
+    backup_dir = open_backup(storage, backup.name)
+    check_key(backup_dir.where, backup_dir.open_file, named, cipher)
     return [file.name for file in named]

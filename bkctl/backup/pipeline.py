@@ -1,4 +1,4 @@
-"""Take one backup, in the seven steps of `_run_steps`.
+"""Take one backup, in the eight steps of `_run_steps`.
 
 1. open      snapshot the stores, and lock the repository
 2. check     validate the Regions; if they have changed, snapshot the stores again
@@ -6,7 +6,8 @@
 4. plan      compute the key ranges to read
 5. claim     reserve the backup's name, or resume an unfinished backup
 6. scan      back up the ranges on the workers, and retry those that fail
-7. publish   write the report, and then backupmeta if the backup is complete
+7. confirm   compare the result with TiKV's checksums, and scan the keys that differ again
+8. publish   write the report, and then backupmeta if the backup is complete
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from functools import partial
 
 from msgspec import Struct, structs
 
+from bkctl.backup.confirmation import Confirmer
 from bkctl.backup.findings import follow_replica_findings, record_base_damage
 from bkctl.backup.incremental.base_selection import find_unfinished, with_reached
 from bkctl.backup.incremental.start import build_backup_identity, find_start
@@ -29,6 +31,7 @@ from bkctl.backup.publish.resume import was_started_by_table
 from bkctl.backup.publish.run_summary import summarize_run
 from bkctl.backup.publish.throughput import PaceNotes
 from bkctl.backup.request import BackupRequest
+from bkctl.backup.second_scan import SecondScan
 from bkctl.backup.state import BackupSetup, Claimed
 from bkctl.errors import StorageError
 from bkctl.keys import KeyRange
@@ -141,6 +144,7 @@ def take_backup(
 
 def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> Report:
     attempts = Attempts(context)
+    confirmer = Confirmer(request, context.is_cancelled, context.notify)
     while True:  # Starts again with new snapshots. The scan retries its own ranges.
         with (
             attempts.retrying(),
@@ -157,7 +161,10 @@ def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> 
                 return refusal_report(plan.setup, plan.read)
             directory = claim_directory(plan.setup, plan.read, context.notify)
             scanned = scan_ranges(plan, directory, context)
-            return publish(scanned, repository, pace, context.notify)
+            report = confirm(scanned, confirmer, context)
+            return publish(
+                scanned, structs.replace(report, pace=pace.pace), repository, context.notify
+            )
 
 
 @contextlib.contextmanager
@@ -203,9 +210,10 @@ def select_base(
     if is_older_than_base(stores, base):
         notify(
             f"{stores.path} has fewer writes than when the newest backup was taken, so the store "
-            "is an older copy or was recreated. The missing writes remain in the earlier "
-            "backups, and the backup name 'latest' still refers to those backups; check that "
-            "--db is the store's current data directory"
+            "is an older copy or was recreated. The missing writes remain only in the earlier "
+            "backups. If the store has taken newer writes, 'latest' will mean this backup, and "
+            "prune will delete those in time, so pin the newest of them. Check that --db is the "
+            "store's current data directory"
         )
     scope = structs.replace(scope, start_ts=base.start_ts)
     name, resumes = request.name, request.resume
@@ -265,22 +273,41 @@ def scan_ranges(plan: PlannedBackup, directory: Claimed, context: RunContext) ->
     return scanned
 
 
+def confirm(scanned: ScannedBackup, confirmer: Confirmer, context: RunContext) -> Report:
+    """Return the backup's report, after TiKV has confirmed its files, and let the workers exit."""
+    result, read = scanned.result, scanned.plan.read
+    setup = _with_confirmed_time(scanned.plan.setup, result, context.notify)
+    report = summarize_run(setup, read, scanned.directory, result)
+    if not (result.failures or result.cancelled):
+        keyspaces = read_keyspaces(setup, context.notify)
+        report = with_keyspaces(report, keyspaces, setup.base, setup.stores.ident.api_version)
+        report = confirmer.confirmed(
+            report,
+            result.files,
+            setup.storage,
+            setup.scope.window,
+            setup.scope.api_version,
+            setup.base,
+            is_live=any(source.is_live for source in setup.stores.sources),
+            saw_damage=setup.request.repairs or result.has_met_damage,
+            scan_again=SecondScan(setup, context, report, result),
+        )
+    context.executor.dismiss()
+    return report
+
+
 def publish(
     scanned: ScannedBackup,
+    report: Report,
     repository: LockedRepository,
-    pace: PaceNotes,
     notify: Callable[[str], None],
 ) -> Report:
     """Write and return the backup's report, and publish the backup if all ranges have succeeded."""
-    claimed, result = scanned.directory, scanned.result
-    setup = _with_confirmed_time(scanned.plan.setup, result, notify)
-    report = summarize_run(setup, scanned.plan.read, claimed, result)
-    report = structs.replace(report, pace=pace.pace)
-    is_partial = report.is_damaged and not (result.failures or result.cancelled)
-    if report.status != "ok" and not is_partial:
+    setup, claimed, result = scanned.plan.setup, scanned.directory, scanned.result
+    if result.failures or result.cancelled:
         claimed.backup_dir.write_report(report)
         return report
-    meta, request = make_meta(setup, result, is_partial=is_partial), setup.request
+    meta, request = make_meta(setup, result, is_partial=report.is_damaged), setup.request
     if setup.has_schemas and not setup.storage.discards:
         meta, notes = with_schemas(
             claimed.backup_dir,
@@ -293,7 +320,6 @@ def publish(
         )
         report = structs.replace(report, notes=(*report.notes, *notes))
     report = structs.replace(report, lineages=claimed.lineages)
-    report = with_keyspaces(report, read_keyspaces(setup, notify), setup.base, meta.api_version)
     retain_bases_of(setup.storage, report)
     report = claimed.backup_dir.publish(meta, report, repository.lock.check)
     if request.gc_hold is not None:
@@ -309,14 +335,14 @@ def publish(
 def run_plan(
     setup: BackupSetup, read: ReadPlan, claimed: Claimed, context: RunContext
 ) -> RunResult:
-    """Back up the planned ranges that have no checkpoint, and let the workers exit."""
+    """Back up the planned ranges that have no checkpoint."""
     result = scan_plan(
         setup, read, setup.output, claimed.spans(setup.scope.has_plain_keys), context
     )
     if result.base_damage:
-        record_base_damage(setup, result.base_damage, context.notify)
-    if not has_unreadable_keys(setup, result):  # Otherwise the backup starts again as partial.
-        context.executor.dismiss()
+        record_base_damage(
+            setup.storage, setup.base, setup.request.cipher, result.base_damage, context.notify
+        )
     return result
 
 

@@ -35,6 +35,8 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
       True requires them.
     - `rate_limit`: limits writes to the storage, in bytes per second across all workers.
     - `wait_lock`: the seconds to wait for another process to release the repository lock.
+    - `confirm_share`: the part of the chain that an incremental backup compares with TiKV's
+      checksums, or None for the default. With 0, no backup is compared.
 
     Resuming:
 
@@ -64,6 +66,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
     schemas: bool | None = None
     rate_limit: int | None = None
     wait_lock: float = 0.0
+    confirm_share: float | None = None
     resume: bool = False
     resume_newest: bool = False
     compared: Mapping[str, object] = {}
@@ -83,6 +86,11 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
                 "--filter cannot be used with --raw, because RawKV data has no tables; remove one "
                 "of them"
             )
+
+    @property
+    def confirms(self) -> bool:
+        """Whether TiKV is asked to confirm the backup. Its RawKV checksum has no timestamp."""
+        return self.cluster is not None and not self.scope.is_raw and self.confirm_share != 0
 
     @property
     def filter_rules(self) -> tuple[str, ...]:

@@ -25,3 +25,8 @@ def read_pairs(pd: PdClient, prefix: bytes, limit: int = 4096) -> Iterator[tuple
         if not page.more or not page.kvs:
             return
         request.key = page.kvs[-1].key + b"\0"
+
+
+def is_importing(pd: PdClient) -> bool:
+    """Return whether IMPORT INTO, Lightning or a restore by br has registered itself in PD."""
+    return any(read_pairs(pd, b"/tidb/brie/import/", limit=1))

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 DEADLINE_SECONDS = 30.0
 """The time limit for a PD request, including leader changes."""
 
+_POLL_SECONDS = 0.2
 _TRY_SECONDS = 10.0
 _TLS_SECONDS = 1.0
 _PAGE = 512
@@ -157,6 +158,25 @@ class PdClient:
         try:
             yield
         finally:
+            self._ended.clear()
+
+    @contextmanager
+    def ending_if(self, is_cancelled: Callable[[], bool]) -> Iterator[None]:
+        """Stop all retries in the block as soon as `is_cancelled` returns true."""
+        over = threading.Event()
+
+        def watch() -> None:
+            while not over.wait(_POLL_SECONDS):
+                if is_cancelled():
+                    self._ended.set()
+
+        thread = threading.Thread(target=watch, name="cancel-watch", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
             self._ended.clear()
 
     @contextmanager

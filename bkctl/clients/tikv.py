@@ -67,6 +67,7 @@ class StoreClient:
     - `is_background`: the requests have low priority, and ask TiKV not to fill its block cache,
       which RawKV requests do nevertheless.
     - `is_encoded`: the cluster's Region boundaries are in memcomparable encoding.
+    - `bypassed`: the start_ts of the transactions whose locks the reads ignore.
     """
 
     def __init__(
@@ -76,8 +77,10 @@ class StoreClient:
         *,
         is_raw: bool = False,
         is_background: bool = False,
+        bypassed: set[int] | None = None,
     ) -> None:
         self.pd = pd
+        self.bypassed = set() if bypassed is None else bypassed
         self._is_background = is_background
         self._api_version = api_version
         self.is_encoded = api_version == API_V2 or not is_raw
@@ -178,6 +181,7 @@ class StoreClient:
 
         peer = region.leader or _first_to_ask(region)
         request.context.CopyFrom(context_of(region, peer, self._api_version))
+        request.context.resolved_locks.extend(tuple(self.bypassed))
         if self._is_background:
             request.context.priority, request.context.not_fill_cache = kvrpcpb_pb2.Low, True
         services = self.services_of(peer.store_id)

@@ -66,3 +66,8 @@ def keyspace_key_range(
     prefix = (b"r" if is_raw else b"x") + keyspace.to_bytes(3, "big")
     next_prefix = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")
     return prefix + start, prefix + end if end else next_prefix
+
+
+def tidb_prefixes(keyspaces: Iterable[Keyspace]) -> list[bytes]:
+    """Return the key prefixes under which a TiDB can keep its data, including the empty one."""
+    return [b"", *(each.key_range(is_raw=False).start_key for each in keyspaces)]

@@ -16,15 +16,19 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
-from bkctl.maintain.fetch.download import FetchSettings, ReadyFile
+from bkctl.maintain.fetch.download import FetchMethod, FetchSettings, ReadyFile
 from bkctl.process import heartbeat
 from bkctl.process.files.reads import exists
 from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted, JobLost, PoolEvent, WorkerPool
 from bkctl.process.shortage import describe_failure
+from bkctl.restore.gc_fences import clear_fences, has_fences
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.read.record_batches import record_columns
 from bkctl.store.build.create_process import NamedFile, StoreBuilder
 from bkctl.verify.files.file import Finding
 
@@ -41,14 +45,14 @@ PRELOAD = "bkctl.sst.check.validation"
 class SstValidator:
     """Validates SST files in worker processes; use it as a context manager.
 
-    Validation is skipped if the settings turn verification off.
+    It also clears their GC fences, even if the settings turn verification off.
     """
 
     def __init__(self, fetching: FetchSettings) -> None:
         """Start the worker processes now, because forking is safe only before threads exist."""
         self._checks = WorkerPool(run_check, preload=PRELOAD)
         self._validates = fetching.verify
-        self._checks.start_ahead(fetching.jobs if fetching.verify else 0)
+        self._checks.start_ahead(fetching.jobs)
 
     def __enter__(self) -> Self:
         return self
@@ -71,10 +75,10 @@ class SstValidator:
         size, submitted_at = 0, time.monotonic()
         for file in fetched:
             ready.append(file)
-            if not self._validates or file.path is None:
+            if (own := _to_check(file, len(ready) - 1, validates=self._validates)) is None:
                 on_done(file.planned.file.size)
                 continue
-            waiting.append(FetchedFile(len(ready) - 1, file.planned.shown_name, file.path))
+            waiting.append(own)
             size += file.planned.file.size
             if size >= _JOB_BYTES or time.monotonic() - submitted_at >= _JOB_SECONDS:
                 # Downloads do not wait for a free worker.
@@ -94,8 +98,8 @@ class SstValidator:
             if isinstance(event, JobLost):
                 raise WorkerDiedError(f"cannot validate the fetched SST files: {event.reason}")
             if isinstance(event, Emitted):
-                failure: ValidationFailure = event.event
-                ready[failure.file.number] = _rejected(ready[failure.file.number], failure)
+                outcome: CheckOutcome = event.event
+                ready[outcome.file.number] = _with_outcome(ready[outcome.file.number], outcome)
             else:
                 for file in event.job.files:
                     on_done(ready[file.number].planned.file.size)
@@ -173,6 +177,8 @@ class FetchedFile(Struct, frozen=True):
     number: int
     shown_name: str
     path: Path
+    validates: bool = True
+    has_write_records: bool = False
 
 
 class CheckFiles(Struct, frozen=True):
@@ -185,11 +191,11 @@ class CheckFiles(Struct, frozen=True):
     files: tuple[FetchedFile, ...]
 
 
-class ValidationFailure(Struct, frozen=True):
-    """A worker's report that a fetched SST file did not pass validation.
+class CheckOutcome(Struct, frozen=True):
+    """A worker's report that a fetched SST file did not pass validation, or was rewritten.
 
     If the file is corrupt, `what` describes the corruption. If it could not be checked at all,
-    `error` gives the reason.
+    `error` gives the reason. With neither, its GC fences were cleared.
     """
 
     file: FetchedFile
@@ -200,7 +206,7 @@ class ValidationFailure(Struct, frozen=True):
 def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
     """Validate a batch of fetched SST files (`job.files`) in a worker process.
 
-    `emit` receives a report for each file that is corrupt or cannot be checked.
+    `emit` receives a report for each file that is corrupt, rewritten or cannot be checked.
     """
 
     def advance(size: int) -> None:
@@ -209,36 +215,58 @@ def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], boo
 
     with contextlib.suppress(CancelledError):
         for file in job.files:
-            if (failure := _check(file, advance)) is not None:
-                emit(failure)
+            if (outcome := _check(file, advance)) is not None:
+                emit(outcome)
 
 
-def validated(ready: ReadyFile) -> ReadyFile:
-    """Validate one SST file in this process, and return it, with a `finding` if it is corrupt."""
-    if ready.path is None:
-        return ready
-    failure = _check(FetchedFile(0, ready.planned.shown_name, ready.path), lambda size: None)
-    return ready if failure is None else _rejected(ready, failure)
+def validated(ready: ReadyFile, *, validates: bool) -> ReadyFile:
+    """Do as `SstValidator` does for one SST file in this process, and return the file."""
+    file = _to_check(ready, 0, validates=validates)
+    outcome = None if file is None else _check(file, lambda size: None)
+    return ready if outcome is None else _with_outcome(ready, outcome)
 
 
-def _rejected(ready: ReadyFile, failure: ValidationFailure) -> ReadyFile:
-    name = failure.file.shown_name
-    if failure.error:
-        raise WorkerDiedError(f"{name}: cannot validate this SST file: {failure.error}")
-    return replace(ready, path=None, finding=Finding(name, None, failure.what))
+def _to_check(ready: ReadyFile, number: int, *, validates: bool) -> FetchedFile | None:
+    planned = ready.planned
+    if ready.path is None or not (validates or planned.has_write_records):
+        return None
+    return FetchedFile(number, planned.shown_name, ready.path, validates, planned.has_write_records)
 
 
-def _check(file: FetchedFile, advance: Callable[[int], None]) -> ValidationFailure | None:
+def _with_outcome(ready: ReadyFile, outcome: CheckOutcome) -> ReadyFile:
+    name = outcome.file.shown_name
+    if outcome.error:
+        raise WorkerDiedError(f"{name}: cannot validate this SST file: {outcome.error}")
+    if outcome.what:
+        return replace(ready, path=None, finding=Finding(name, None, outcome.what))
+    return replace(ready, how=FetchMethod.REWRITTEN)
+
+
+def _check(file: FetchedFile, advance: Callable[[int], None]) -> CheckOutcome | None:
     heartbeat.note(file.shown_name)
+    is_fenced = False
+
+    def look_at(values: ByteStrings) -> None:
+        nonlocal is_fenced
+        is_fenced = is_fenced or (file.has_write_records and has_fences(values))
+
     try:
         with FileReader(file.path) as reader:
-            validate_sst(reader, file.shown_name, advance)
+            if file.validates:
+                validate_sst(reader, file.shown_name, advance, lambda read: look_at(read.values))
+            else:
+                for _, values in record_columns(SstReader(reader, file.shown_name)):
+                    advance(0)
+                    look_at(values)
+        if is_fenced:
+            clear_fences(file.path, file.shown_name, lambda: advance(0))
+            return CheckOutcome(file)
     except CancelledError:
         raise
     except CorruptionError as e:
-        return ValidationFailure(file, what=str(e).removeprefix(f"{file.shown_name}: "))
+        return CheckOutcome(file, what=str(e).removeprefix(f"{file.shown_name}: "))
     except (BkctlError, MemoryError) as e:
-        return ValidationFailure(
+        return CheckOutcome(
             file, error=describe_failure(e) if isinstance(e, MemoryError) else str(e)
         )
     return None

@@ -12,7 +12,6 @@ it cannot be pushed, its ranges remain failed.
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -31,7 +30,6 @@ from bkctl.source.results import LOCKED, RangeFailure, RunResult
 
 if TYPE_CHECKING:
     from bkctl.clients.locks import LockResolver
-    from bkctl.clients.pd import PdClient
     from bkctl.clients.settled_tso import SettledTso
     from bkctl.security import Tls
 
@@ -139,6 +137,7 @@ def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) ->
         before.uncertain + after.uncertain,
         before.chain_reads + after.chain_reads,
         before.no_base or after.no_base,
+        before.has_met_damage or after.has_met_damage,
     )
 
 
@@ -261,7 +260,7 @@ class AskCluster(Struct, frozen=True):
 
         with (
             PdClient(self.cluster.pd, self.cluster.tls, seconds=_PD_SECONDS) as pd,
-            _abort_on_cancel(self.is_cancelled, pd),
+            pd.ending_if(self.is_cancelled),
         ):
             if pd.cluster_id != self.cluster_id:
                 raise ClusterError(
@@ -276,23 +275,3 @@ def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailur
     message = failure.message.removesuffix(LOCK_REMEDY)
     message += f"; the cluster did not resolve the lock: {error}"
     return replace(failure, message=message, is_held=False)
-
-
-@contextlib.contextmanager
-def _abort_on_cancel(is_cancelled: Callable[[], bool], pd: PdClient) -> Iterator[None]:
-    """Return a context manager that aborts requests to the cluster if the backup is cancelled."""
-    over = threading.Event()
-
-    def watch() -> None:
-        while not over.wait(_POLL_SECONDS):
-            if is_cancelled():
-                with pd.ending():
-                    over.wait()
-
-    thread = threading.Thread(target=watch, name="cancel-watch", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        over.set()
-        thread.join()

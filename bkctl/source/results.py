@@ -74,6 +74,7 @@ class RunResult(Struct):
     - `held_back_bytes`: the peak size of the files that TiKV had deleted, but that were kept open.
     - `chain_reads`: the reason for each segment that was compared with the base backups.
     - `no_base`: the storage error for which a range could not be compared with them, or "".
+    - `has_met_damage`: whether a range was corrupt in one replica, and was then read from another.
     """
 
     done: int = 0
@@ -94,3 +95,4 @@ class RunResult(Struct):
     uncertain: list[UncoveredKeys] = field(default_factory=list)
     chain_reads: list[ChainRead] = field(default_factory=list)
     no_base: str = ""
+    has_met_damage: bool = False

@@ -125,12 +125,15 @@ class ObjectInfo(Struct, frozen=True):
     kept_until  the Unix time until which the service prevents deletion: infinity for a legal
                 hold, and 0 if the object is not protected. `Storage.stat` always sets this
                 field; a listing sets it only if that needs no extra request.
+    may_be_denied  whether a listing shows an archive storage class, or an owner or mode that may
+                keep this user from reading the object
     """
 
     name: str
     size: int
     modified: float
     kept_until: float = 0.0
+    may_be_denied: bool = False
 
 
 def failure(url: str, name: str, what: str, check: str) -> StorageError:

@@ -423,7 +423,8 @@ def _is_directory(folder: int, leaf: str) -> bool:
 
 
 def _info(name: str, status: os.stat_result) -> ObjectInfo:
-    return ObjectInfo(name, status.st_size, status.st_mtime)
+    is_own = status.st_uid == os.geteuid() and status.st_mode & stat.S_IRUSR
+    return ObjectInfo(name, status.st_size, status.st_mtime, may_be_denied=not is_own)
 
 
 class LocalReader(RandomReader):

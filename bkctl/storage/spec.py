@@ -17,7 +17,7 @@ RELAY = "relay"
 """The scheme of a directory that a worker reaches through `bkctl.storage.relay`; no URL has it."""
 
 _SECRET = re.compile(r"credential|key|secret|token|password|passphrase|auth", re.I)
-_ARCHIVES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
+ARCHIVE_CLASSES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
 """The S3 storage classes whose objects must be restored before they can be read."""
 
 
@@ -65,7 +65,7 @@ class StorageSpec(Struct, frozen=True):
     @property
     def is_archive(self) -> bool:
         """Whether files go to an archive storage class, which cannot be read immediately."""
-        return (self.option("storage-class") or "").upper() in _ARCHIVES
+        return (self.option("storage-class") or "").upper() in ARCHIVE_CLASSES
 
     def option(self, name: str) -> str | None:
         """Return the value of a URL option, or None if it is not set."""

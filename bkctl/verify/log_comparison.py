@@ -337,6 +337,15 @@ class LogComparer:
             all(each.replayed is not None for each in results),
             judge.names,
         )
+        if later is not None:
+            backup = self._catalog.chains.look_up(later)
+            comparison = replace(
+                comparison,
+                is_confirmed=backup.facts.confirmed == 1,
+                is_doubted=any(
+                    each.facts.difference for each in self._catalog.chains.ancestry(backup)
+                ),
+            )
         found = replace(self.found, log_comparisons=(*self.found.log_comparisons, comparison))
         damages = [damage for each in results for damage in each.findings]
         if not self._is_known_damaged:

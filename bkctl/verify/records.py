@@ -23,16 +23,20 @@ def record_backup(records: CheckRecords, backup: BackupSummary, found: Verificat
         return
     records.update(backup.subject, (), former=backup.former_subjects)
     record_files(records, backup.subject, backup.findings, found)
+    if found.denial or not (found.errors or found.part_read or found.level is Level.SIZE):
+        _record_count(records, backup, FindingKind.ACCESS, bool(found.denial), found.denial)
+    # An incomplete check clears no difference, but those that it has found are true.
+    if found.differences is not None and not found.damages:
+        count, is_whole = found.differences.total, not (found.errors or found.differences.since)
+        if count or is_whole:
+            message = f"it differs from the stores (keys: {count:,})"
+            _record_count(records, backup, FindingKind.STORE, count, message)
     if found.damages or found.errors:
         return
     if found.rows is not None:
         count = found.rows.findings
         message = f"rows, indexes or ID counters are inconsistent (findings: {count:,})"
         _record_count(records, backup, FindingKind.ROWS, count, message)
-    if found.differences is not None:
-        count = found.differences.total
-        message = f"it differs from the stores (keys: {count:,})"
-        _record_count(records, backup, FindingKind.STORE, count, message)
     if found.replicas is not None and backup.facts.cluster_id:
         is_encrypted = bool(backup.facts.key_check)
         found.replicas.record(records, backup.facts.cluster_id, hides_keys=is_encrypted)
@@ -44,7 +48,14 @@ def record_comparisons(records: CheckRecords, catalog: Catalog, found: Verificat
         if each.later is not None and (each.findings or each.is_complete):
             message = f"the log backup does not lead to its data from {each.base}"
             later = catalog.chains.look_up(each.later)
-            _record_count(records, later, FindingKind.LOG, len(each.findings), message)
+            _record_count(
+                records,
+                later,
+                FindingKind.LOG,
+                len(each.findings),
+                message,
+                is_undecided=each.is_undecided,
+            )
 
 
 def record_files(
@@ -70,8 +81,14 @@ def _checked_again(before: Sequence[OpenFinding], found: Verification) -> Iterat
 
 
 def _record_count(
-    records: CheckRecords, backup: BackupSummary, kind: FindingKind, count: int, message: str
+    records: CheckRecords,
+    backup: BackupSummary,
+    kind: FindingKind,
+    count: int,
+    message: str,
+    *,
+    is_undecided: bool = False,
 ) -> None:
     before = [each for each in backup.findings if each.kind is kind]
-    found = [OpenFinding(kind, message, time.time())] if count else []
+    found = [OpenFinding(kind, message, time.time(), is_undecided=is_undecided)] if count else []
     records.update(backup.subject, found, before, backup.former_subjects)

@@ -55,6 +55,7 @@ class Verification(Struct, frozen=True):
     - `read_on`: where the files were read, if hosts were available for that.
     - `corrupt`: the findings to record, which are the `damages` in the backup's own files.
     - `is_removed`: the backup was deleted before its verification ended.
+    - `denial`: the error about the first of the backup's files that the storage refuses, or "".
     """
 
     name: str
@@ -80,6 +81,7 @@ class Verification(Struct, frozen=True):
     read_on: ReadPlace | None = None
     corrupt: tuple[OpenFinding, ...] = ()
     is_removed: bool = False
+    denial: str = ""
 
     @property
     def status(self) -> str:

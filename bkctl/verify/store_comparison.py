@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.errors import CorruptionError
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import chain_samples, sample_objects
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -15,11 +18,12 @@ from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.request import SourceRequest
-from bkctl.source.planning import describe_repairs
+from bkctl.source.planning import describe_repairs, latest_pairs, stored_safe_point
 from bkctl.source.replica_comparison import compare_replicas
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.source.workers import LocalExecutor, backup_workers
 from bkctl.storage.url import StorageSpec
+from bkctl.tidb.schema.comparable_keys import comparable_keys
 from bkctl.verify.against.chain_plan import ComparedChain, is_collected_past
 from bkctl.verify.against.comparison_plan import (
     Against,
@@ -88,8 +92,7 @@ class StoreComparison:
             nonlocal chain
             assignment, stores = check_stores(source, meta), source.stores
             if chain is not None:
-                is_collected = is_collected_past(meta.end_version, against.safe_point)
-                chain = replace(chain, is_collected=is_collected)
+                chain = _with_state_of_stores(chain, stores, against, meta)
             parts = plan_comparison(stores, against, backup_dir, meta, description, chain)
             if assignment is not None:
                 for message in describe_repairs(assignment):
@@ -155,3 +158,21 @@ class StoreComparison:
             jobs, meta, listener, remote, stores.sources, store_indexes
         )
         return results + not_compared
+
+
+def _with_state_of_stores(
+    chain: ComparedChain, stores: Stores, against: Against, meta: BackupMeta
+) -> ComparedChain:
+    """Add to `chain` whether GC has passed its end, and which of its keys can be compared."""
+    end_ts = meta.end_version
+    chain = replace(chain, is_collected=is_collected_past(end_ts, against.safe_point))
+    if meta.is_raw_kv:
+        return chain
+    # TiDB stores its safe point and deletes dropped tables before it tells PD.
+    if not chain.is_collected and (stored_safe_point(stores) or 0) > end_ts:
+        chain = replace(chain, is_collected=True)
+    if chain.comparable is None and not chain.is_collected:
+        with suppress(CorruptionError):  # All keys are compared then.
+            records = partial(latest_pairs, stores.sources, ts=end_ts)
+            return replace(chain, comparable=comparable_keys(records))
+    return chain

@@ -43,6 +43,7 @@ from bkctl.repository.catalog.summary import BackupState
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.storage.base import UnreadableFileError
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.verify.against.chain_plan import ComparedChain, read_chain
 from bkctl.verify.against.comparison_plan import Against
 from bkctl.verify.against.difference_counts import Differences
@@ -291,6 +292,7 @@ class Verifier:
             damages=tuple(dict.fromkeys(damages)),
             errors=tuple(dict.fromkeys(result.error for result in results if result.error)),
             seconds=round(time.monotonic() - started_at, 3),
+            denial=next((result.error for result in results if result.is_denied), ""),
             differences=differences,
             replicas=replicas,
             holes=holes,
@@ -389,19 +391,19 @@ class Verifier:
     def _chain(
         self, name: str, meta: BackupMeta, against: Against
     ) -> tuple[ComparedChain | None, str]:
-        """Load the backup chain of an incremental backup, in order to compare it with a store.
+        """Load the chain of a backup, in order to compare it with a store.
 
-        Return (chain, "") on success, (None, reason) if the chain cannot be read, and (None, "")
-        for a full backup.
+        Return (chain, "") on success, and (None, reason) if the chain cannot be read. A full backup
+        then needs no reason, and one of RawKV data without timestamps needs no chain.
         """
-        if not meta.start_version:
+        if not meta.start_version and has_plain_keys(meta.is_raw_kv, meta.api_version):
             return None, ""
         chains = self.catalog.chains
         try:
             summaries = chains.chain_of(chains.look_up(name))
             return read_chain(self._storage, summaries, self._cipher), ""
         except (CorruptionError, UsageError) as e:
-            return None, str(e)
+            return None, str(e) if meta.start_version else ""
 
 
 def _to_record(findings: Sequence[Finding], level: Level) -> dict[str, OpenFinding]:

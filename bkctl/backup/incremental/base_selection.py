@@ -7,6 +7,7 @@ encryption key, because each of these has its own chain.
 
 No backup builds on known damage. It continues from the intact beginning of that chain, or else is a
 full backup. An older chain is no substitute, because scheduled checks no longer read it.
+Wrong data always leads to a full backup, because its cause can have affected any key of the chain.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
+from bkctl.repository.catalog.chain import MAY_BE_WRONG
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.restore_checks import RestoreChecks
@@ -146,7 +148,8 @@ def _with_warnings(base: BaseBackup, *warnings: str) -> BaseBackup:
 
 def _damage_warning(problem: str, base: BaseBackup) -> tuple[str, ...]:
     action = f"continues from the earlier {base.name}" if base.name else "starts a new chain"
-    message = f"{problem}. This backup therefore {action}; check the storage and its cleanup rules"
+    advice = "" if MAY_BE_WRONG in problem else "; check the storage and its cleanup rules"
+    message = f"{problem}. This backup therefore {action}{advice}"
     return (message,) if problem else ()
 
 
@@ -163,9 +166,12 @@ def _intact_candidates(
     newest = catalog.chains.expected_of(linked or backups)
     chain = list(catalog.chains.ancestry(newest))
     chains = checks.with_files(chain).chains
+    if doubt := chains.doubt(newest):
+        return [], doubt
     if problem := chains.problem(newest):
         backups = [e for e in backups if e in chain or e.facts.end_ts == newest.facts.end_ts]
-    return [each for each in backups if each.is_whole and not chains.problem(each)], problem
+    intact = (each for each in backups if each.is_whole and not chains.problem(each))
+    return [each for each in intact if not chains.doubt(each)], problem
 
 
 def _load_intact(checks: RestoreChecks, backup: BackupSummary) -> BaseChain:

@@ -310,6 +310,8 @@ class _ShareRun:
                 report = summarize_run(setup, read, claimed, result)
                 if not result.cancelled:
                     report = structs.replace(report, keyspaces=read_keyspaces(setup, self._notify))
+            if report.repairs or any(each.is_damage for each in result.failures):
+                parts_folder.note_damage()
             parts_folder.write_report(store_id, report)
         left = tuple(_describe_remaining_work(part.quorum, part.state))
         if request.tables is not None and (keys is None or keys is META_KEYS):

@@ -6,6 +6,7 @@
     <backup>/parts/store-4.report.json    the report of its last run
     <backup>/parts/tables.json            the key ranges that `--filter` selects
     <backup>/parts/gc-passed              exists if a store saw that GC has passed the end timestamp
+    <backup>/parts/damage                 exists if a store has found corrupt data
     <backup>/parts-done/store-4/*         checkpoints of its finished ranges
     <backup>/parts-done/unchanged-4/*     checkpoints of ranges without changes
 
@@ -42,7 +43,7 @@ from bkctl.storage.stored import open_stored
 
 _OWN = re.compile(r"store-([1-9][0-9]{0,19})\.(state|lock|joined)")
 _MAX_REPORT_BYTES = 1 << 28
-_TABLES, _GC_PASSED = "tables.json", "gc-passed"
+_TABLES, _GC_PASSED, _DAMAGE = "tables.json", "gc-passed", "damage"
 
 
 class _TableKeys(Struct, frozen=True):
@@ -169,6 +170,14 @@ class PartsFolder:
     def has_gc_passed(self) -> bool:
         """Return whether a store has found that GC has passed the end timestamp."""
         return self.storage.stat(self._object(_GC_PASSED)) is not None
+
+    def note_damage(self) -> None:
+        """Record that a store has found corrupt data, so that TiKV is not asked to read it."""
+        self.storage.write(self._object(_DAMAGE), b"")
+
+    def has_damage(self) -> bool:
+        """Return whether a store has found corrupt data."""
+        return self.storage.stat(self._object(_DAMAGE)) is not None
 
     def write_report(self, store_id: int, report: Report) -> None:
         """Save the report of a store's latest `--part` backup attempt, for `bkctl seal` to read."""

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.backup.confirmation import Confirmer
 from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.parts.open_round import Round, find_rounds, open_round
 from bkctl.backup.parts.part import Attempt, PartOutcome, check_request, open_shared, take_share
@@ -156,6 +157,7 @@ class _Member:
 
     def _finish(self, deadline: float) -> RoundOutcome:
         clock = self._timeout.clock
+        confirmer = Confirmer(self._request, self._is_cancelled, self._notify)
         self._own = self._take(Attempt(self._timeout, in_round=True))
         takeovers, active_at = 0, clock()
         refusal: SealOutcome | None = None
@@ -167,7 +169,7 @@ class _Member:
                 if not is_complete and (earlier := self._withdraw_if_late()) is not None:
                     return RoundOutcome(self._own, sealed=earlier, is_late=True)
                 if refusal is None or seen != self._folder.signature(0):
-                    seen, refusal = self._folder.signature(0), self._seal(active_at)
+                    seen, refusal = self._folder.signature(0), self._seal(active_at, confirmer)
                 if refusal is not None and refusal.report.is_published:
                     return RoundOutcome(self._own, refusal)
                 if refusal is not None and refusal.can_take_over and takeovers < _TAKEOVERS:
@@ -207,7 +209,7 @@ class _Member:
             )
         return outcome
 
-    def _seal(self, active_at: float) -> SealOutcome | None:
+    def _seal(self, active_at: float, confirmer: Confirmer) -> SealOutcome | None:
         """Try to publish the backup; return the outcome, or None if that must be retried later.
 
         A locked repository raises RepositoryLockedError only if no store is working, and the lock
@@ -216,7 +218,11 @@ class _Member:
         folder, request = self._folder, self._request
         try:
             return seal(
-                folder.storage, folder.name, allow_gaps=request.allow_gaps, notify=self._notify
+                folder.storage,
+                folder.name,
+                allow_gaps=request.allow_gaps,
+                notify=self._notify,
+                confirmer=confirmer,
             )
         except StoreJoinedError:
             return None

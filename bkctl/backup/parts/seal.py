@@ -4,7 +4,8 @@
 2. check     same cluster and settings, every state newer than the end timestamp, same base
 3. select    replicas from all states; no store may have committed entries left to apply
 4. collect   the valid checkpoints of all stores (`bkctl.backup.parts.finished_ranges`)
-5. publish   as for any other backup
+5. confirm   by TiKV's checksums, if a store seals the backup itself; there is no second scan
+6. publish   as for any other backup
 
 If that fails, the stores that came last are left out, because the others may have completed the
 backup as a Raft quorum. If there are still problems, they are reported per store with the command
@@ -20,6 +21,8 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec import Struct, field, structs
 
 from bkctl import __version__
+from bkctl.backup.confirmation import Confirmer
+from bkctl.backup.findings import replica_findings
 from bkctl.backup.incremental.base_selection import BackupIdentity, find_base
 from bkctl.backup.parts.finished_ranges import Gathered, StoreCheckpoint, gather
 from bkctl.backup.parts.gc_age import describe_missing_ranges, may_be_collected
@@ -127,6 +130,7 @@ def seal(
     allow_gaps: bool = False,
     notify: Callable[[str], None] = lambda message: None,
     wait_lock: float = 0.0,
+    confirmer: Confirmer | None = None,
 ) -> SealOutcome:
     """Publish backup `name` if its per-store backups are complete, or list the missing keys.
 
@@ -141,7 +145,7 @@ def seal(
         settings = read_settings(folder)
         for store_id in folder.store_ids("state", "lock"):
             held.enter_context(folder.lock(store_id, "seal", notify, wait_lock))
-        return _Sealing(folder, settings, started_at, allow_gaps, notify).run(lock)
+        return _Sealing(folder, settings, started_at, allow_gaps, notify, confirmer).run(lock)
 
 
 class _Sealing:
@@ -154,7 +158,9 @@ class _Sealing:
         started_at: float,
         allow_gaps: bool,
         notify: Callable[[str], None],
+        confirmer: Confirmer | None,
     ) -> None:
+        self._confirmer = confirmer
         self._folder, self._settings, self._notify = folder, settings, notify
         self._started_at, self._allow_gaps = started_at, allow_gaps
         self._problems = _Problems()
@@ -172,13 +178,13 @@ class _Sealing:
         quorum = Quorum.of(states, allow_minority=self._settings.allow_minority)
         report, gathered = self._check(quorum, base, self._allow_gaps)
         if not self._problems.errors:
-            return SealOutcome(self._publish(report, gathered, quorum, lock), ())
+            return SealOutcome(self._publish(report, gathered, quorum, base, lock), ())
         problems = self._problems
         for earlier in earlier_quorums(quorum):
             self._problems = _Problems()
             other_report, other = self._check(earlier, base, allow_gaps=False)
             if not self._problems.errors:
-                return SealOutcome(self._publish(other_report, other, earlier, lock), ())
+                return SealOutcome(self._publish(other_report, other, earlier, base, lock), ())
         self._problems = problems
         if self._folder.has_gc_passed():
             self._problems = _Problems()
@@ -499,7 +505,12 @@ class _Sealing:
                 yield f"the backup on store {store_id} stopped before it had finished its share"
 
     def _publish(
-        self, report: Report, gathered: Gathered, quorum: Quorum, lock: RepositoryLock
+        self,
+        report: Report,
+        gathered: Gathered,
+        quorum: Quorum,
+        base: BaseBackup,
+        lock: RepositoryLock,
     ) -> Report:
         settings, files = self._settings, tuple(gathered.result.files)
         window, family = settings.window, settings.family
@@ -526,6 +537,19 @@ class _Sealing:
                     "was being sealed, so it was not published; run bkctl seal again"
                 )
 
+        if self._confirmer is not None:
+            storage = self._folder.storage
+            report = self._confirmer.confirmed(
+                report,
+                files,
+                storage,
+                window,
+                meta.api_version,
+                base,
+                is_live=not quorum.is_dead,
+                saw_damage=self._folder.has_damage()
+                or bool(replica_findings(storage, settings.cluster_id, self._notify)),
+            )
         asks = settings.all.get("schemas") is not False and not settings.all.get("crypter.method")
         if asks and is_for_tables(settings.kind, meta.api_version, report.covered or ()):
             meta, notes = with_schemas(

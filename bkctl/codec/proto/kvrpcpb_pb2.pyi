@@ -69,7 +69,7 @@ LockNotExistDoNothing: Action
 Crc64_Xor: ChecksumAlgorithm
 
 class Context(_message.Message):
-    __slots__ = ("region_id", "region_epoch", "peer", "term", "priority", "not_fill_cache", "resolved_locks", "api_version", "committed_locks", "request_source", "keyspace_id")
+    __slots__ = ("region_id", "region_epoch", "peer", "term", "priority", "not_fill_cache", "resolved_locks", "max_execution_duration_ms", "api_version", "committed_locks", "request_source", "keyspace_id")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_EPOCH_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
@@ -77,6 +77,7 @@ class Context(_message.Message):
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     NOT_FILL_CACHE_FIELD_NUMBER: _ClassVar[int]
     RESOLVED_LOCKS_FIELD_NUMBER: _ClassVar[int]
+    MAX_EXECUTION_DURATION_MS_FIELD_NUMBER: _ClassVar[int]
     API_VERSION_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_LOCKS_FIELD_NUMBER: _ClassVar[int]
     REQUEST_SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -88,11 +89,12 @@ class Context(_message.Message):
     priority: CommandPri
     not_fill_cache: bool
     resolved_locks: _containers.RepeatedScalarFieldContainer[int]
+    max_execution_duration_ms: int
     api_version: APIVersion
     committed_locks: _containers.RepeatedScalarFieldContainer[int]
     request_source: str
     keyspace_id: int
-    def __init__(self, region_id: _Optional[int] = ..., region_epoch: _Optional[_Union[_metapb_pb2.RegionEpoch, _Mapping]] = ..., peer: _Optional[_Union[_metapb_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., priority: _Optional[_Union[CommandPri, str]] = ..., not_fill_cache: bool = ..., resolved_locks: _Optional[_Iterable[int]] = ..., api_version: _Optional[_Union[APIVersion, str]] = ..., committed_locks: _Optional[_Iterable[int]] = ..., request_source: _Optional[str] = ..., keyspace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, region_id: _Optional[int] = ..., region_epoch: _Optional[_Union[_metapb_pb2.RegionEpoch, _Mapping]] = ..., peer: _Optional[_Union[_metapb_pb2.Peer, _Mapping]] = ..., term: _Optional[int] = ..., priority: _Optional[_Union[CommandPri, str]] = ..., not_fill_cache: bool = ..., resolved_locks: _Optional[_Iterable[int]] = ..., max_execution_duration_ms: _Optional[int] = ..., api_version: _Optional[_Union[APIVersion, str]] = ..., committed_locks: _Optional[_Iterable[int]] = ..., request_source: _Optional[str] = ..., keyspace_id: _Optional[int] = ...) -> None: ...
 
 class LockInfo(_message.Message):
     __slots__ = ("primary_lock", "lock_version", "key", "lock_ttl", "txn_size", "lock_type", "lock_for_update_ts", "use_async_commit", "min_commit_ts", "secondaries")

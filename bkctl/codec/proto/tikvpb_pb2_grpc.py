@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from bkctl.codec.proto import coprocessor_pb2 as bkctl_dot_codec_dot_proto_dot_coprocessor__pb2
 from bkctl.codec.proto import kvrpcpb_pb2 as bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
@@ -104,6 +105,11 @@ class TikvStub(object):
                 request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.RawChecksumRequest.SerializeToString,
                 response_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.RawChecksumResponse.FromString,
                 _registered_method=True)
+        self.Coprocessor = channel.unary_unary(
+                '/tikvpb.Tikv/Coprocessor',
+                request_serializer=bkctl_dot_codec_dot_proto_dot_coprocessor__pb2.Request.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_coprocessor__pb2.Response.FromString,
+                _registered_method=True)
         self.SplitRegion = channel.unary_unary(
                 '/tikvpb.Tikv/SplitRegion',
                 request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.SplitRegionRequest.SerializeToString,
@@ -198,6 +204,12 @@ class TikvServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Coprocessor(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SplitRegion(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -276,6 +288,11 @@ def add_TikvServicer_to_server(servicer, server):
                     servicer.RawChecksum,
                     request_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.RawChecksumRequest.FromString,
                     response_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.RawChecksumResponse.SerializeToString,
+            ),
+            'Coprocessor': grpc.unary_unary_rpc_method_handler(
+                    servicer.Coprocessor,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_coprocessor__pb2.Request.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_coprocessor__pb2.Response.SerializeToString,
             ),
             'SplitRegion': grpc.unary_unary_rpc_method_handler(
                     servicer.SplitRegion,
@@ -661,6 +678,33 @@ class Tikv(object):
             '/tikvpb.Tikv/RawChecksum',
             bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.RawChecksumRequest.SerializeToString,
             bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.RawChecksumResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Coprocessor(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tikvpb.Tikv/Coprocessor',
+            bkctl_dot_codec_dot_proto_dot_coprocessor__pb2.Request.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_coprocessor__pb2.Response.FromString,
             options,
             channel_credentials,
             insecure,

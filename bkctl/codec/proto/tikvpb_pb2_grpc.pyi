@@ -3,6 +3,7 @@
 isort:skip_file
 A store's service for reads and for transactions."""
 
+from bkctl.codec.proto import coprocessor_pb2 as _coprocessor_pb2
 from bkctl.codec.proto import kvrpcpb_pb2 as _kvrpcpb_pb2
 from collections import abc as _abc
 import abc as _abc_1
@@ -28,6 +29,7 @@ class TikvStub:
     RawBatchDelete: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.RawBatchDeleteRequest, _kvrpcpb_pb2.RawBatchDeleteResponse]
     RawScan: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.RawScanRequest, _kvrpcpb_pb2.RawScanResponse]
     RawChecksum: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.RawChecksumRequest, _kvrpcpb_pb2.RawChecksumResponse]
+    Coprocessor: _grpc.UnaryUnaryMultiCallable[_coprocessor_pb2.Request, _coprocessor_pb2.Response]
     SplitRegion: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.SplitRegionRequest, _kvrpcpb_pb2.SplitRegionResponse]
 
 class TikvServicer(metaclass=_abc_1.ABCMeta):
@@ -128,6 +130,13 @@ class TikvServicer(metaclass=_abc_1.ABCMeta):
         request: _kvrpcpb_pb2.RawChecksumRequest,
         context: _grpc.ServicerContext,
     ) -> _kvrpcpb_pb2.RawChecksumResponse: ...
+
+    @_abc_1.abstractmethod
+    def Coprocessor(
+        self,
+        request: _coprocessor_pb2.Request,
+        context: _grpc.ServicerContext,
+    ) -> _coprocessor_pb2.Response: ...
 
     @_abc_1.abstractmethod
     def SplitRegion(

@@ -40,6 +40,9 @@ times: it takes a new snapshot of a running store and reloads the map (from --pd
 pd). A range that still conflicts with the store is read using the store's own Region records, if
 they prove that Regions led by this store have split or merged. Otherwise the range fails.
 
+With a PD, the backup is compared with TiKV's own checksums before it is published. Keys that differ
+are scanned again. If they still differ, the next backup is a full one (docs/verify.md).
+
 A full backup of a TiDB cluster is organized by table, so that br restore full, db and table can
 read it; --no-schemas turns this off. --filter backs up selected tables only.
 
@@ -57,10 +60,11 @@ Example:
 Exit codes: 0 backup published; 1 failure; 2 invalid option or unreadable
 input, nothing was started; 3 some key ranges failed, the backup is not
 published, and finished ranges are kept for --resume; 4 like 3, but all ranges
-failed because of transaction locks; 6 another run is backing up this store or
-holds the repository lock, nothing was started; 7 published, but some Regions
-had no Raft quorum (--allow-minority); 8 published, but some keys are lost or
-uncertain (--skip-damaged); 129/130/143 interrupted.
+failed because of transaction locks; 5 published, but it differs from TiKV's
+checksums; 6 another run is backing up this store or holds the repository lock,
+nothing was started; 7 published, but some Regions had no Raft quorum
+(--allow-minority); 8 published, but some keys are lost or uncertain
+(--skip-damaged); 129/130/143 interrupted.
 """
 
 

@@ -21,7 +21,9 @@ _METADATA = (
 def with_cost(report: Report, bytes_read: int) -> Report:
     """Return the report with the bytes read and the causes of a high cost, which are logged."""
     notes = []
-    for size, note in _high_costs(report, bytes_read):
+    # With --part, another store may have made the comparison.
+    compared = min(bytes_read, report.confirmation.bytes_read if report.confirmation else 0)
+    for size, note in _high_costs(report, bytes_read - compared):
         (log.warning if size >= _WARNED_BYTES else log.info)("cost", note)
         notes.append(note)
     return replace(report, repository_bytes_read=bytes_read, cost_notes=tuple(notes))

@@ -43,7 +43,7 @@ from bkctl.commands.options.store import (
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.time_range import Window, check_clock
 from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.parsing.sizes_durations import duration
+from bkctl.commands.parsing.sizes_durations import duration, share
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -205,6 +205,18 @@ SkipDamaged = Annotated[
         help=("Back up the readable data of a corrupt store, and list the unreadable key ranges."),
     ),
 ]
+Confirm = Annotated[
+    str | None,
+    option(
+        "--confirm",
+        metavar="SHARE",
+        help=(
+            "With a PD, how much of the chain an incremental backup compares with TiKV's "
+            "checksums: none, a percentage such as 10%, or all. Except with none, a full backup "
+            "compares all keys. Default: a rotating share that downloads 3% of a full backup."
+        ),
+    ),
+]
 BatchSize = Annotated[
     int | None,
     option(
@@ -238,6 +250,7 @@ class BackupOptions(OptionGroup, frozen=True):
     allow_gaps: AllowGaps = False
     skip_damaged: SkipDamaged = False
     compare_replicas: CompareReplicas = False
+    confirm: Confirm = None
     pd: Pd = None
     tls: TlsOptions = TlsOptions()
     collection: GarbageCollection = GarbageCollection()
@@ -299,6 +312,7 @@ class BackupOptions(OptionGroup, frozen=True):
             incremental=self.following.incremental,
             full_every=_seconds("--full-every", self.following.full_every),
             wait_lock=self.wait_lock or 0,
+            confirm_share=self._confirm_share(),
             cipher=self.encryption.cipher(),
             asks_for_plaintext=self.encryption.crypter_method == "plaintext",
             read_all=self.following.read_all,
@@ -308,6 +322,16 @@ class BackupOptions(OptionGroup, frozen=True):
             read_window=read_window,
             compared=self.compared(),
         )
+
+    def _confirm_share(self) -> float | None:
+        found = None if self.confirm is None else share("--confirm", self.confirm)
+        is_sealed_later = self.parts.part and not self.window.ends_by_clock
+        if found and (self.pd is None or self.raw.raw or is_sealed_later):
+            notify(
+                "--confirm has no effect without a PD, with --raw, or if bkctl seal publishes the "
+                "backup; check the backup with bkctl verify --against instead"
+            )
+        return found
 
     def source_request(self, dask: RemoteStoreSet | None, jobs: int) -> SourceRequest:
         """Convert the options that say which stores are read, and how, into a `SourceRequest`."""

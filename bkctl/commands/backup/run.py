@@ -42,6 +42,7 @@ from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
 
 _ROUND_WAIT = "5m"
+_DIFFERS = 5
 
 
 def run_backup(
@@ -60,6 +61,7 @@ def run_backup(
     log_ending(report, salvages=request.skips_damaged)
     log_resumable(report)
     _end_if_unfinished(report, stop)
+    _end_if_different(report)
     if code := published_exit_code(
         is_damaged=report.is_damaged, has_minority=bool(report.minority)
     ):
@@ -150,6 +152,7 @@ def _run_round(
         # Other stores have taken over whatever this store failed to back up.
         own = watch.report = own if own.status == "ok" else report
         if own is not report:
+            own = replace(own, confirmation=report.confirmation)
             own = watch.report = with_cost(own, watch.downloads.size)
         watch.is_skipped = outcome.is_late
         if options.output.json:
@@ -166,6 +169,7 @@ def _run_round(
             notify(message)
         elif own is report:
             log.info("notice", f"another store has sealed backup {report.name}")
+    _end_if_different(report)
     if code := exit_code_of_seal(report):
         raise typer.Exit(code)
 
@@ -215,6 +219,17 @@ def _end_if_unfinished(report: Report, stop: Stop) -> None:
         raise CancelledError(stop.signum)
     if report.errors:
         raise typer.Exit(exit_code_of_errors(report))
+
+
+def _end_if_different(report: Report) -> None:
+    if report.difference:
+        log.error(
+            "difference",
+            f"backup {report.name} was published, but {report.difference}. The next backup will "
+            "be a full one. Run bkctl doctor on the cluster; if its replicas agree, take a backup "
+            "with br, and report a bug in bkctl",
+        )
+        raise typer.Exit(_DIFFERS)
 
 
 def _print_summary(report: Report) -> None:

@@ -1,7 +1,8 @@
-"""Parse option values that are sizes, rates or durations."""
+"""Parse option values that are sizes, rates, shares or durations."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -35,6 +36,15 @@ def rate(name: str, text: str | None) -> int | None:
             f"{name}: {bytes_per_second} bytes per second is too low; add a unit, as in 50MiB"
         )
     return bytes_per_second
+
+
+def share(name: str, text: str) -> float:
+    """Parse `none`, `all` or a percentage into a fraction, or raise UsageError."""
+    word = text.strip().lower()
+    word = {"none": "0%", "0": "0%", "all": "100%"}.get(word, word)
+    if re.fullmatch(r"[0-9]{1,3}(\.[0-9]+)? ?%", word) and (percent := float(word[:-1])) <= 100:
+        return percent / 100
+    raise UsageError(f"{name}: {text[:40]!a} is not none, all or a percentage such as 10%")
 
 
 def duration(name: str, text: str) -> int:

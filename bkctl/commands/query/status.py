@@ -77,9 +77,8 @@ def status(
     cipher, log_health = encryption.optional_cipher(), None
     with backups.open(cipher) as storage:
         catalog, now = read_catalog(storage), time.time()
-        chains = assess_chains(
-            storage, catalog, StatusRequest(now, limit, backups.store_id, cipher)
-        )
+        request = StatusRequest(now, limit, backups.store_id, cipher, backups.spec().is_archive)
+        chains = assess_chains(storage, catalog, request)
         if log_backup.log_url is not None:
             log_health = _assess_log(storage, log_backup, chains, backups, cipher)
     arguments = (

@@ -22,6 +22,7 @@ from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, make_copy_plan
 from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
@@ -152,6 +153,9 @@ class _Copier:
                 done[backup.name] = _existing_result(plan, backup) or self._copy(
                     backup, context, done
                 )
+                if done[backup.name].is_there:  # Unlike a corrupt file, wrong data is copied.
+                    differences = [each for each in backup.findings if each.is_difference]
+                    CheckRecords(self._target).update(backup.subject, differences)
         return list(done.values())
 
     def _bases_of(self, name: str) -> Iterator[str]:

@@ -3,7 +3,7 @@
     linked     hard-linked, if the backup and the target are on the same file system
     kept       hard-linked to a file from an earlier restore (see `local_files`)
     fetched    copied, because the file is remote or must not be linked
-    rewritten  reduced to the requested key range
+    rewritten  reduced to the requested key range, or cleared of GC fences
 
 The backup's files are only read. Several files are fetched concurrently, each in chunks, so memory
 use does not grow with their size or number.
@@ -76,6 +76,7 @@ class PlannedFile(Struct, frozen=True):
     - `part`: the range of user keys that is needed, or None if the entire file is needed.
     - `window`: the same range as `part`, encoded as RocksDB keys `[lower, upper)`.
     - `repaired`: a local copy of a damaged file's surviving records, to be read in its place.
+    - `has_write_records`: whether its values are the write records of transactional data.
     """
 
     number: int
@@ -86,6 +87,7 @@ class PlannedFile(Struct, frozen=True):
     window: tuple[bytes, bytes] | None = None
     part: KeyRange | None = None
     repaired: Replacement | None = None
+    has_write_records: bool = False
 
     @property
     def keys(self) -> KeyRange:
@@ -117,6 +119,7 @@ def plan_parts(
                 file_column_family(file),
                 window,
                 None if window is None else keys,
+                has_write_records=not is_raw and file_column_family(file) == "write",
             )
         )
     return parts

@@ -66,6 +66,7 @@ class MergeChain(Struct, frozen=True):
     - `warnings`: the warnings about the choice of `latest`.
     - `keyspaces`: the API V2 keyspaces that the backups record.
     - `contents`: the digests and SST file states that the newest backup recorded.
+    - `is_doubted`: a check has found wrong data in this chain, or in one that continues it.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -89,6 +90,7 @@ class MergeChain(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     keyspaces: tuple[Keyspace, ...] = ()
     contents: tuple[ContentDigest, ...] = ()
+    is_doubted: bool = False
 
     @property
     def is_raw(self) -> bool:
@@ -190,6 +192,7 @@ def read_chain(
         catalog.choice_warnings(backups[-1], name, store_id=store_id),
         loaded.keyspaces,
         loaded.links[-1].contents,
+        bool(catalog.chains.doubt(backups[-1])),
     )
 
 

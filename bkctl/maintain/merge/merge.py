@@ -36,6 +36,7 @@ from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import RangeCounts, Report
+from bkctl.repository.backup_dir.report_confirmation import Confirmation
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
@@ -343,6 +344,10 @@ def _report(
         filter=facts.filter_rules,
         contents=_contents(request, chain, result),
     )
+    difference = next(filter(None, (each.difference for each in chain.backups)), "")
+    if difference or chain.is_doubted:
+        inherited = Confirmation(difference=difference, ends_chain=True)
+        report = structs.replace(report, confirmation=inherited)
     return with_statistics(report, result)
 
 

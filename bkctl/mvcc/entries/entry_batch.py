@@ -21,7 +21,7 @@ BATCH_LIMIT = 1024
 class EntrySegment(Struct):
     """The key versions selected for a backup from one read of the write CF, as parallel arrays.
 
-    - `keys`, `values`: the keys and write records as stored.
+    - `keys`, `values`: the keys and write records as stored, but with GC fences cleared.
     - `short_values`: the values inlined in the write records; empty for deletes.
     - `is_long`: a mask of the versions whose value is in the default CF instead.
     - `default_keys`: the default CF key of each version that `is_long` marks.

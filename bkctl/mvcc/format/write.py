@@ -73,3 +73,13 @@ def _bytes(value: bytes, pos: int, length: int) -> bytes:
     if pos + length > len(value):
         raise CorruptionError("the MVCC data is corrupt: a write record is truncated")
     return value[pos : pos + length]
+
+
+def without_fence(value: bytes) -> bytes:
+    """Return a write record with its GC fence set to 0, which points to no later version."""
+    record = parse_write(value)
+    if not record.gc_fence:
+        return value
+    start = max(decode_uvarint(value, 1)[1], record.short_value_at + len(record.short_value or b""))
+    fence = b"F" + record.gc_fence.to_bytes(8, "big")
+    return value[:start] + value[start:].replace(fence, b"F" + bytes(8), 1)

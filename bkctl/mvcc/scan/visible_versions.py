@@ -13,6 +13,7 @@ from __future__ import annotations
 import numpy as np
 from msgspec import Struct
 
+from bkctl.codec.string_assembly import replaced
 from bkctl.codec.strings import I64, U8, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries.entry_batch import EntrySegment
@@ -24,7 +25,7 @@ from bkctl.mvcc.format.version_batch import (
     check_types,
     with_timestamps,
 )
-from bkctl.mvcc.format.write import DELETE, PUT
+from bkctl.mvcc.format.write import DELETE, PUT, without_fence
 
 
 class DecidedKeys:
@@ -93,6 +94,11 @@ class Picked(Struct):
         if len(rows) < len(keys):
             index = candidates[among]
             keys, values = keys.thinned(index).packed(), values.thinned(index)
+        if records.fences.any():
+            # Without the later version that a fence points to, readers take the key for deleted.
+            fenced = np.flatnonzero(records.fences[among])
+            cleared = ByteStrings.of([without_fence(values[row]) for row in fenced.tolist()])
+            values = replaced(values, [(fenced, cleared)])
         lengths = records.short_lengths[among]
         lengths[records.types[among] == DELETE] = 0
         is_long = lengths < 0

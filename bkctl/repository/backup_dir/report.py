@@ -19,6 +19,7 @@
      "contents": [{"start_key", "end_key", "digest"}...],
      "parts": [{"store_id", "host", "pinned_at", "ranges", "files"}...],
      "pace": see `report_throughput`,
+     "confirmation": see `report_confirmation`,
      "held_back_bytes",
      "keyspaces": [{"id", "name", "state"}...],
      "backupmeta_sha256"}
@@ -52,6 +53,7 @@ optional:
     lineages, contents the state from which the next backup detects changes in the stores
     parts              for per-store backups: each store's snapshot time, ranges and files
     pace               the throughput of the final run, excluding runs that it resumed
+    confirmation       the comparison with TiKV's checksums; omitted if none was attempted
     held_back_bytes    the peak size of the files that TiKV had deleted, but that the
                        store snapshots kept open; the total of all stores, omitted if 0
     keyspaces          all keyspaces of an API V2 cluster; omitted if they are unknown
@@ -75,6 +77,7 @@ from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.keyspace import Keyspace
 from bkctl.regions.region_map import SkippedRegion
+from bkctl.repository.backup_dir.report_confirmation import Confirmation
 from bkctl.repository.backup_dir.report_fields import (
     Crc,
     Number,
@@ -234,6 +237,12 @@ class Report(Struct, frozen=True):
     cost: Cost | None = None
     repository_bytes_read: Count | None = None
     cost_notes: tuple[str, ...] = ()
+    confirmation: Confirmation | None = None
+
+    @property
+    def difference(self) -> str:
+        """A description of the wrong data that the backup is known to have, or ""."""
+        return "" if self.confirmation is None else self.confirmation.difference
 
     @property
     def is_damaged(self) -> bool:
@@ -312,6 +321,7 @@ class Report(Struct, frozen=True):
             sequences=list(map(structs.asdict, self.store_sequences)),
             contents=[written(each) | {"digest": each.digest.hex()} for each in self.contents],
             pace=None if self.pace is None else self.pace.to_json_dict(),
+            confirmation=self.confirmation and self.confirmation.to_json_dict(),
             held_back_bytes=self.held_back_bytes,
             keyspaces=list(map(structs.asdict, self.keyspaces)),
             backupmeta_sha256=self.backupmeta_sha256.hex(),

@@ -34,6 +34,8 @@ from bkctl.storage.base import DeniedError
 if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
 
+MAY_BE_WRONG = "may have wrong data"
+
 
 class ChainNode(Struct, frozen=True):
     """A node in the dependency tree of backups.
@@ -76,6 +78,15 @@ class Chains:
         for backup in self._by_name.values():
             if backup.facts.kind == "incr" and backup.state is not BackupState.UNFINISHED:
                 self._place(backup)
+        self._roots: dict[str, str] = {}
+        for name in self._by_name:
+            base = self._bases.get(name)
+            self._roots[name] = name if base is None else self._roots.get(base.name, base.name)
+        self._doubted = {
+            self._roots[name]: each
+            for name, each in self._by_name.items()
+            if each.difference or each.facts.ends_chain
+        }
 
     def _place(self, backup: BackupSummary) -> None:
         base = self.find_base(backup)
@@ -199,6 +210,21 @@ class Chains:
         if (other := self._other_key.get(backup.name)) is not None:
             return f"{backup.name} and its base backup {other.name} have different encryption keys"
         return self._by_name.get(backup.name, backup).gap
+
+    def difference(self, backup: BackupSummary) -> str:
+        """Describe the wrong data that a restore of `backup` is known to have, or return ""."""
+        found = (each for each in self.ancestry(backup) if each.difference)
+        return next((f"backup {each.name}: {each.difference}" for each in found), "")
+
+    def doubt(self, backup: BackupSummary) -> str:
+        """Return why a restore of `backup` may have wrong data, or "".
+
+        A difference can come from any base backup, so it counts for all that share its full backup.
+        """
+        if (found := self._doubted.get(self._roots.get(backup.name, ""))) is None:
+            return ""
+        why = found.difference or "a difference from TiKV's checksums was only partly examined"
+        return f"the chain of {found.name} {MAY_BE_WRONG} ({why})"
 
     def series(self, store_id: int | None = None) -> list[list[BackupSummary]]:
         """Group the published backups that cover the same data; each group is oldest first."""

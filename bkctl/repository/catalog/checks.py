@@ -2,6 +2,7 @@
 
     .bkctl-checks/SUBJECT.findings    the open findings; exists only while there are some
     .bkctl-checks/SUBJECT.verified    when each level of verification last passed
+    .bkctl-checks/clusters-A-B        an empty file, if two clusters were backed up side by side
 
 A subject is a backup, a log backup or the replicas of a cluster. The records are outside the
 backups' directories, which can be immutable, and br and earlier releases ignore them. A repository
@@ -14,6 +15,7 @@ hash still leads to its findings.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from enum import Enum
@@ -37,6 +39,7 @@ from bkctl.storage.stored import open_stored
 
 NOT_RECORDED = "the result cannot be recorded, so backup, prune and status will not know of it"
 _FINDINGS, _VERIFIED = ".findings", ".verified"
+_CLUSTERS = re.compile(r"clusters-([0-9]+)-([0-9]+)")
 _MAX_BYTES = 4 << 20
 _MAX_OF_A_KIND = 32
 _MAX_MESSAGE = 500
@@ -45,9 +48,10 @@ _UnixTime = Annotated[float, Meta(ge=0, le=1 << 36)]
 
 
 class FindingKind(str, Enum):
-    """The kind of problem that a verification found. Only corrupt `FILES` prevent a restore."""
+    """The kind of problem that a verification found. `FILES` and `ACCESS` prevent a restore."""
 
     FILES = "files"
+    ACCESS = "access"
     ROWS = "rows"
     STORE = "store"
     LOG = "log"
@@ -60,6 +64,7 @@ class OpenFinding(Struct, frozen=True, omit_defaults=True):
     - `file`: the corrupt file, or "" if only a check of all files can clear the finding.
     - `level`: the least thorough verification level, such as `sha256`, that detects the problem.
     - `keys`, `stores`: the raw user keys in which these stores' replicas differ from the majority.
+    - `is_undecided`: whether a log differs from the backup, and either of them may be wrong.
     """
 
     kind: FindingKind
@@ -69,6 +74,12 @@ class OpenFinding(Struct, frozen=True, omit_defaults=True):
     level: str = "sha256"
     keys: KeyRange = _ALL_KEYS
     stores: tuple[int, ...] = ()
+    is_undecided: bool = False
+
+    @property
+    def is_difference(self) -> bool:
+        """Whether the chain may have wrong data, which later incremental backups inherit."""
+        return self.kind is FindingKind.STORE or self.is_undecided
 
 
 _NO_DETAILS = OpenFinding(FindingKind.FILES, "a check has failed, and its details are not recorded")
@@ -182,6 +193,16 @@ class CheckRecords:
         if not self._is_single_backup():
             times = self.verified(subject) | {level: round(now, 3)}
             self._storage.write(f"{CHECKS_FOLDER}/{subject}{_VERIFIED}", json.dumps(times).encode())
+
+    def concurrent_clusters(self) -> set[tuple[int, int]]:
+        """Return the pairs of cluster IDs that `add_concurrent_clusters` has recorded."""
+        found = filter(None, map(_CLUSTERS.fullmatch, self._names()))
+        return {(int(each[1]), int(each[2])) for each in found}
+
+    def add_concurrent_clusters(self, pairs: Collection[tuple[int, int]]) -> None:
+        """Record that neither cluster of a pair replaced the other, before the proof is deleted."""
+        for one, other in set(pairs) - self.concurrent_clusters() if pairs else ():
+            self._storage.write(f"{CHECKS_FOLDER}/clusters-{one}-{other}", b"")
 
     def remove_obsolete(self, backup_names: Collection[str]) -> None:
         """Delete the stored verification results of all backups except `backup_names`."""

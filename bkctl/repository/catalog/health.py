@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -17,6 +18,7 @@ from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFindi
 from bkctl.repository.catalog.latest import replaced_clusters, series_key
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.repository.catalog.missing_files import find_unreadable_file
 from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data, partial_refusal
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import Storage, read_many
@@ -135,12 +137,14 @@ class StatusRequest(Struct, frozen=True):
     """The settings by which a repository is judged.
 
     `now` is in Unix seconds, and `max_age` is the age in seconds above which a series is stale.
+    `is_archive` means that the data files are written to an archive storage class on purpose.
     """
 
     now: float
     max_age: int | None = None
     store_id: int | None = None
     cipher: Cipher | None = None
+    is_archive: bool = False
 
 
 def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) -> list[ChainHealth]:
@@ -152,7 +156,8 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
     checks = RestoreChecks(storage, catalog)
     chains = checks.with_gaps(catalog.backups).chains
     records = None if catalog.checks_error else CheckRecords(storage)
-    replaced = replaced_clusters(each for each in catalog.backups if each.is_whole)
+    if (replaced := replaced_clusters(catalog.backups)) and records is not None:
+        replaced = replaced_clusters(catalog.backups, records.concurrent_clusters())
     series = chains.series(request.store_id)
     series.sort(key=lambda own: (not own[-1].facts.scope.is_unlimited, -own[-1].as_of))
     with suppress(BkctlError):  # There is no such backup, or one for each store.
@@ -166,6 +171,11 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         chain = tuple(chains.chain_of(best)) if best else ()
         problems = list(_problems(chains, backups, newest, records))
         is_replaced = newest.facts.cluster_id in replaced
+        is_retired = is_replaced or bool(found and newest.marks.is_pinned)
+        if is_retired or request.is_archive:
+            problems = [each for each in problems if each.finding.kind is not FindingKind.ACCESS]
+        elif not any(map(_prevents_access, problems)):
+            problems += _access_problems(storage, chain)
         if records is not None and not is_replaced:
             outvoted = records.findings(replicas_subject(newest.facts.cluster_id or 0))
             problems += (Problem("", each, True) for each in outvoted)
@@ -186,9 +196,9 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             staleness,
             _ended_encryption(restorable, best, request.cipher),
         )
-        if chains.problem(newest) or best is None:
+        if chains.problem(newest) or best is None or any(map(_prevents_access, problems)):
             condition = Condition.DAMAGED
-        elif is_replaced or (found and newest.marks.is_pinned):
+        elif is_retired:
             condition = Condition.ARCHIVED
         found.append(
             ChainHealth(
@@ -275,15 +285,30 @@ def _problems(
             findings.append(OpenFinding(FindingKind.FILES, why))
         if backup is newest and backup.facts.is_partial:
             findings.append(OpenFinding(FindingKind.STORE, backup.remark))
+        if backup.facts.difference:
+            findings.append(OpenFinding(FindingKind.STORE, backup.facts.difference, backup.created))
         for each in findings:
-            is_current = (
-                backup.name in needed if each.kind is FindingKind.FILES else backup is newest
+            is_inherited = each.is_difference or each.kind in (
+                FindingKind.FILES,
+                FindingKind.ACCESS,
             )
+            is_current = backup.name in needed if is_inherited else backup is newest
             if each.kind is FindingKind.ROWS and records is not None:
                 # Later backups copy the same rows, until one of them passes the check.
                 later = (other for other in backups if other.as_of > backup.as_of)
                 is_current = all("rows" not in records.verified(e.subject) for e in later)
             yield Problem(backup.name, each, is_current)
+
+
+def _prevents_access(problem: Problem) -> bool:
+    return problem.is_current and problem.finding.kind is FindingKind.ACCESS
+
+
+def _access_problems(storage: Storage, chain: Sequence[BackupSummary]) -> Iterator[Problem]:
+    reasons = read_many(partial(find_unreadable_file, storage), chain)
+    for backup, why in zip(chain, reasons, strict=True):
+        if why:
+            yield Problem(backup.name, OpenFinding(FindingKind.ACCESS, why), True)
 
 
 def _last_verified(

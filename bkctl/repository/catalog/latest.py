@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import combinations
 from typing import TYPE_CHECKING
 
 from bkctl.errors import UsageError
@@ -24,14 +25,36 @@ def series_key(backup: BackupSummary) -> tuple[object, ...]:
     return facts.cluster_id, store_id, facts.mode, cf, window, facts.tables, selected
 
 
-def replaced_clusters(backups: Iterable[BackupSummary]) -> set[int]:
-    """Return the IDs of the clusters whose backups all precede those of another cluster."""
+def replaced_clusters(
+    backups: Iterable[BackupSummary], concurrent: Collection[tuple[int, int]] = ()
+) -> set[int]:
+    """Return the IDs of the clusters whose backups all precede those of another cluster.
+
+    `concurrent` has the `concurrent_clusters` of backups that may have been deleted since.
+    """
+    return {
+        one if own[1] < theirs[0] else other
+        for (one, own), (other, theirs) in combinations(_cluster_times(backups), 2)
+        if (own[1] < theirs[0] or theirs[1] < own[0]) and (one, other) not in concurrent
+    }
+
+
+def concurrent_clusters(backups: Iterable[BackupSummary]) -> set[tuple[int, int]]:
+    """Return the pairs of clusters that were backed up side by side, with the lower ID first."""
+    return {
+        (one, other)
+        for (one, own), (other, theirs) in combinations(_cluster_times(backups), 2)
+        if own[1] >= theirs[0] and theirs[1] >= own[0]
+    }
+
+
+def _cluster_times(backups: Iterable[BackupSummary]) -> list[tuple[int, tuple[int, int]]]:
+    """Return each cluster's ID with the times of its first and last backup, ordered by ID."""
     times: dict[int, list[int]] = {}
     for backup in backups:
-        if backup.facts.cluster_id:
+        if backup.is_whole and backup.facts.cluster_id:
             times.setdefault(backup.facts.cluster_id, []).append(backup.as_of)
-    last_start = max(map(min, times.values()), default=0)
-    return {cluster_id for cluster_id, own in times.items() if max(own) < last_start}
+    return sorted((cluster_id, (min(own), max(own))) for cluster_id, own in times.items())
 
 
 def has_tables(backup: BackupSummary, wanted: TableFilter | None) -> bool:

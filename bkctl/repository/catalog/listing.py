@@ -186,13 +186,15 @@ class Catalog(Struct, frozen=True):
         store_id: int | None = None,
         tables: TableFilter | None = None,
     ) -> tuple[str, ...]:
-        """Return warnings about `chosen`; for a named one, only about unreadable backups.
+        """Return warnings about `chosen`; for a named one, only about wrong data and access.
 
         The warnings name its known corruption, backups that cannot be read, backups of other data,
         and later backups with an earlier recovery point.
         """
+        difference = self.chains.difference(chosen)
+        wrong = (f"an earlier check found wrong data in {difference}",) if difference else ()
         if name not in (None, LATEST):
-            return self.access_warnings
+            return *wrong, *self.access_warnings
         candidates = [
             backup
             for backup in self.chains.oldest_first
@@ -203,6 +205,7 @@ class Catalog(Struct, frozen=True):
         ]
         is_enough = tables is not None and chosen.facts.tables and has_tables(chosen, tables)
         return (
+            *wrong,
             *self._damage_warnings(chosen, candidates),
             *(() if is_enough else scope_warnings(chosen, candidates)),
             *recovery_point_warnings(chosen, candidates),

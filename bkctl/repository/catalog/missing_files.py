@@ -1,4 +1,4 @@
-"""Detect backups with missing or truncated files, using one directory listing per backup.
+"""Detect backups with missing, truncated or unreadable files, from their directory listings.
 
 Readable metadata does not prove that the files exist; a copy may have been interrupted. Files are
 therefore counted and their sizes summed before a backup replaces others or is used as a base.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
-from bkctl.storage.base import Storage, read_many
+from bkctl.storage.base import DeniedError, NotFoundError, ObjectInfo, Storage, read_many
 
 _SUFFIX = ".sst"
 
@@ -35,6 +36,25 @@ def find_backups_with_missing_files(
         for backup, missing in zip(backups, found, strict=True)
         if missing
     }
+
+
+def find_unreadable_file(storage: Storage, backup: BackupSummary) -> str:
+    """Return why the storage refuses to read one of a backup's data files, or "".
+
+    One byte is read from the largest file, and from each file that the listing casts doubt on.
+    """
+
+    def probe(info: ObjectInfo) -> None:
+        with suppress(NotFoundError), storage.open(info.name) as reader:  # It was just pruned.
+            reader.read_at(0, 1)
+
+    listed = storage.list(open_backup(storage, backup.name).object_name(""))
+    files = sorted((e for e in listed if e.name.endswith(_SUFFIX)), key=lambda e: -e.size)
+    try:
+        read_many(probe, (each for each in files if each.may_be_denied or each is files[0]))
+    except DeniedError as e:
+        return str(e).removeprefix(f"{storage.url}: ")
+    return ""
 
 
 def _describe_missing_files(storage: Storage, backup: BackupSummary) -> str:

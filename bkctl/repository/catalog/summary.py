@@ -36,6 +36,7 @@ from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS, UNREADABLE, Marks, read_marks
 from bkctl.repository.backup_dir.recovery_point import infer_recovery_point
 from bkctl.repository.backup_dir.report import MODES, KeyRange, Report, StoreSequence
+from bkctl.repository.backup_dir.report_confirmation import Confirmation
 from bkctl.repository.backup_dir.table_scope import TableScope
 from bkctl.repository.backupmeta.br_compat import detect_layout, is_own, least_br
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError, key_problem
@@ -144,6 +145,7 @@ class BackupFacts(Struct, frozen=True):
     - `key_check`: a fingerprint of the encryption key.
     - `br_tables`: the databases and tables of a backup taken by br.
     - `sequences`: the stores' RocksDB sequence numbers at the time of the backup.
+    - `confirmed`, `difference`, `ends_chain`: the result of the comparison with TiKV's checksums.
     """
 
     mode: str = ""
@@ -173,6 +175,9 @@ class BackupFacts(Struct, frozen=True):
     api_version: int | None = None
     br_tables: TableScope | None = None
     sequences: tuple[StoreSequence, ...] = ()
+    confirmed: float = 0.0
+    difference: str = ""
+    ends_chain: bool = False
 
     @property
     def tables(self) -> str:
@@ -262,6 +267,12 @@ class BackupSummary(Struct, frozen=True):
         return next((e.message for e in self.findings if e.kind is FindingKind.FILES), "")
 
     @property
+    def difference(self) -> str:
+        """What a check has found wrong with the data that this backup restores, or ""."""
+        recorded = (each.message for each in self.findings if each.is_difference)
+        return self.facts.difference or next(recorded, "")
+
+    @property
     def is_complete(self) -> bool:
         """Whether the backup is finished and its metadata is valid."""
         return self.state is BackupState.COMPLETE
@@ -314,6 +325,7 @@ class BackupSummary(Struct, frozen=True):
             facts.base,
             *facts.filter_rules,
             facts.key_check,
+            facts.difference,
             *facts.same_as,
         )
         windows = {window for window in (claim.window, facts.window) if window is not None}
@@ -620,6 +632,7 @@ def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | Non
     # A backup of several stores may happen to have files from only one of them.
     named = None if claim.is_of_several else meta.store_id
     base = (report.base if report else "") or claim.base
+    confirmation = (report and report.confirmation) or Confirmation()
     return BackupFacts(
         mode="raw" if meta.head.is_raw_kv else "txn",
         start_ts=meta.start_ts,
@@ -648,6 +661,9 @@ def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | Non
         api_version=meta.head.api_version,
         br_tables=meta.tables,
         sequences=report.store_sequences if report else (),
+        confirmed=confirmation.share,
+        difference=confirmation.difference,
+        ends_chain=confirmation.ends_chain,
     )
 
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from bkctl.keys import KeySet
 from bkctl.regions.keyspace import Keyspace, merge_keyspaces
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
+from bkctl.repository.backup_dir.report_confirmation import Confirmation
 from bkctl.repository.catalog import cache
 from bkctl.repository.catalog.chain_coverage import ChainLink, ChainSoFar
 from bkctl.repository.catalog.loaded_chain import load_chain
@@ -34,6 +35,7 @@ class BaseChain(Struct, frozen=True):
     - `complete_keys`, `through`: the keys that it restores, and their recovery points.
     - `last`: the last backup's key ranges, with its digests and the state of its stores.
     - `full_size`: the bytes of the SST files of its full backup.
+    - `confirmation`: how the last backup compared with TiKV's checksums, if it was compared.
     """
 
     backups: tuple[BackupRef, ...]
@@ -42,6 +44,7 @@ class BaseChain(Struct, frozen=True):
     keyspaces: tuple[Keyspace, ...]
     last: ChainLink
     full_size: int
+    confirmation: Confirmation | None = None
 
 
 def load_base_chain(storage: Storage, backups: Sequence[BackupSummary]) -> BaseChain:
@@ -62,7 +65,13 @@ def load_base_chain(storage: Storage, backups: Sequence[BackupSummary]) -> BaseC
         so_far = replace(so_far.with_link(found.keys), all_holes=())
         keyspaces = merge_keyspaces((keyspaces, found.keyspaces))
     assert so_far.last is not None
-    full_size = backups[0].facts.size
+    full_size, report = backups[0].facts.size, loaded.backups[0].report
     return BaseChain(
-        tuple(references), so_far.complete_keys, so_far.through, keyspaces, so_far.last, full_size
+        tuple(references),
+        so_far.complete_keys,
+        so_far.through,
+        keyspaces,
+        so_far.last,
+        full_size,
+        report.confirmation if report else None,
     )

@@ -147,16 +147,20 @@ class ChainFiles:
     def __init__(self, storage: Storage, backups: Sequence[BackupRef]) -> None:
         self._indexes = [FileIndex(storage, each) for each in backups]
 
+    def usable(self, keys: KeySet) -> Iterator[tuple[FileIndex, KeySet]]:
+        """Yield each backup with those of `keys` that a restore reads from it, newest first."""
+        for backup in reversed(self._indexes):
+            if not keys:
+                return
+            yield backup, keys
+            keys -= backup.index.in_full
+
     def newest_first(self, keys: KeySet, family: str = "") -> Iterator[ExcerptLayer]:
         """Yield each backup's files for raw user `keys`, for which the chain must be complete.
 
         Raise CorruptionError or StorageError if a backup's metadata is needed, and cannot be read.
         """
-        for number, backup in reversed(list(enumerate(self._indexes))):
-            if not keys:
-                return
-            span, index = KeyRange(keys.ranges[0].start_key, keys.ranges[-1].end_key), backup.index
-            if files := tuple(each for each in backup.files(span, family) if keys.meets(each.keys)):
-                name = backup.backup.name
-                yield ExcerptLayer(number, name, index.is_at_root, index.encoding, files, keys, {})
-            keys -= index.in_full.within(span)
+        for age, (backup, own) in enumerate(self.usable(keys)):
+            if files := tuple(e for e in backup.files(own.span, family) if own.meets(e.keys)):
+                number, name, index = len(self._indexes) - 1 - age, backup.backup.name, backup.index
+                yield ExcerptLayer(number, name, index.is_at_root, index.encoding, files, own, {})

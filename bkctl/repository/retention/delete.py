@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from bkctl.errors import RepositoryLockedError, StorageError, UsageError
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.chain import Chains
+from bkctl.repository.catalog.latest import concurrent_clusters
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.retention.object_lock import deletion_blocker
@@ -73,6 +74,7 @@ def plan_deletion(
         tuple(_decide(storage, backup, chosen[backup.name], now) for backup in to_delete),
         catalog.access_warnings,
         catalog.renamed,
+        concurrent_clusters(catalog.backups),
     )
 
 

@@ -21,7 +21,8 @@ without counting towards any rule: those that cannot be restored, partial backup
 and those that end in the future (a clock was wrong, and all later backups would appear older).
 
 The rules are applied once more among the backups that a restore accepts, so that a corrupt chain
-takes no place from an intact one. A finding never makes a backup expire earlier.
+takes no place from an intact one, and again among the chains in which no check has found wrong
+data. A finding never makes a backup expire earlier.
 """
 
 from __future__ import annotations
@@ -230,11 +231,18 @@ def _kept_as_intact(
     policy: RetentionPolicy,
     was_dropped: WasDropped,
 ) -> Iterator[tuple[BackupSummary, str, str]]:
-    """Yield the backups that the retention rules would keep if corrupt chains did not exist.
+    """Yield the backups that the retention rules would keep without corrupt or wrong chains.
 
     Each result is (backup, reason for keeping it, warning).
     """
     intact = [each for each in newest_first if not chains.problem(each)]
+    trusted = [each for each in intact if not chains.doubt(each)]
+    if 0 < len(trusted) < len(intact):
+        for backup, why in _kept_by_rules(trusted, policy):
+            yield backup, f"{why}, of the chains without a difference", ""
+    # If every chain has a difference, the backups before it are the best that there is.
+    if not trusted and (before := [each for each in intact if not chains.difference(each)]):
+        yield before[0], "the newest backup without a known difference", ""
     if 0 < len(intact) < len(newest_first):
         for backup, why in _kept_by_rules(intact, policy):
             yield backup, f"{why}, of the intact backups", ""

@@ -16,7 +16,7 @@ next prune finishes the deletion.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 
@@ -30,6 +30,7 @@ from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
 from bkctl.repository.backupmeta.names import META_NAME, PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.latest import concurrent_clusters
 from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog
 from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
@@ -79,12 +80,14 @@ class PrunePlan(Struct, frozen=True):
 
     `decisions` lists finished backups first, oldest first. `url` is the repository URL, in a form
     that is safe to display. `renamed` are the backups with findings under an earlier name.
+    `clusters` are the pairs of clusters that were backed up side by side.
     """
 
     url: str
     decisions: tuple[PruneDecision, ...]
     warnings: tuple[str, ...] = ()
     renamed: tuple[BackupSummary, ...] = ()
+    clusters: Collection[tuple[int, int]] = ()
 
     @property
     def removals(self) -> tuple[PruneDecision, ...]:
@@ -167,7 +170,13 @@ def plan_prune(
         f"cannot read the DDL history of {n}: {why}" for n, why in history.unreadable.items()
     )
     warnings = *unreadable, *catalog.access_warnings
-    return PrunePlan(catalog.url, (*backups, *others), warnings, catalog.renamed)
+    return PrunePlan(
+        catalog.url,
+        (*backups, *others),
+        warnings,
+        catalog.renamed,
+        concurrent_clusters(catalog.backups),
+    )
 
 
 class BackupRemoval(Struct, frozen=True):
@@ -326,6 +335,9 @@ def execute_plan(
     ignored after the last deletion. Raise StorageError if the storage fails; a later run can delete
     the rest.
     """
+    records = CheckRecords(storage)
+    with suppress(NoSpaceError):  # It is tried again after the deletions.
+        records.add_concurrent_clusters(plan.clusters)
     for decision in plan.removals:
         check()
         BackupDir(storage, decision.name).delete()
@@ -334,8 +346,8 @@ def execute_plan(
     interrupts.settle()
     check()
     storage.discard_staging("")
+    records.add_concurrent_clusters(plan.clusters)
     with suppress(DeniedError, NoSpaceError):
-        records = CheckRecords(storage)
         for backup in plan.renamed:
             records.update(backup.subject, (), former=backup.former_subjects)
         records.remove_obsolete(set(storage.list_folders()))

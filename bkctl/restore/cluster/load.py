@@ -118,7 +118,7 @@ def _load_on_host(host: HostContext, job: _LoadJob) -> Finding | None:
     fetcher = FileFetcher(host.storage, None, host.folder, verify=job.verify, cipher=job.cipher)
     for group in job.groups:
         heartbeat.beat()
-        ready = [validated(each) if job.verify else each for each in map(fetcher.fetch, group)]
+        ready = [validated(each, validates=job.verify) for each in map(fetcher.fetch, group)]
         if findings := [each.finding for each in ready if each.finding is not None]:
             return findings[0]
         _ingest(host.loader, ready)

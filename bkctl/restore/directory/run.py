@@ -160,5 +160,5 @@ def _hashes_by_inode(ready: Iterable[ReadyFile]) -> dict[int, bytes]:
     return {
         file.path.stat().st_ino: file.planned.file.sha256
         for file in ready
-        if file.path is not None and file.planned.window is None
+        if file.path is not None and file.how is not FetchMethod.REWRITTEN
     }

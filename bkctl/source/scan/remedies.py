@@ -122,7 +122,7 @@ class _Repair:
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         reading = self._rescan.reading
         self._rescan.reading = replace(reading, request=replace(reading.request, repairs=True))
-        return self._rescan(ranges_of(failed))
+        return replace(self._rescan(ranges_of(failed)), has_met_damage=True)
 
 
 class _LockWait:

@@ -85,7 +85,10 @@ class BlockRecords(Struct, frozen=True):
 
 
 def validate_sst(
-    reader: SstSource, name: str, advance: Callable[[int], None] = lambda size: None
+    reader: SstSource,
+    name: str,
+    advance: Callable[[int], None] = lambda size: None,
+    on_records: Callable[[BlockRecords], None] = lambda records: None,
 ) -> None:
     """Validate an entire SST file; raise CorruptionError with the offset of the first problem.
 
@@ -93,7 +96,7 @@ def validate_sst(
     the number of bytes read, and may raise to stop the check. Raise StorageError if the file cannot
     be read.
     """
-    SstCheck(SstReader(reader, name), FirstDamage(name), advance=advance).check()
+    SstCheck(SstReader(reader, name), FirstDamage(name), advance=advance).check(on_records)
 
 
 def check_outline(reader: SstSource, name: str) -> None:

@@ -30,11 +30,13 @@ def write_key_range(
     lower: bytes,
     upper: bytes,
     advance: Callable[[], None] = lambda: None,
+    convert: Callable[[bytes], bytes] | None = None,
 ) -> FinishedSst | None:
     """Copy the records with keys in `[lower, upper)` from an SST file to a new SST file at `path`.
 
     `reader` supplies the source file, and `name` is its name in errors. The bounds are keys in the
     form that RocksDB stores. `advance` is called periodically and may raise to stop the copy.
+    `convert` changes each value.
 
     Return None, and create no file, if the range has no records. Blocks before the range are not
     read, and memory is bounded. The source file's codec is kept if bkctl can write it, otherwise
@@ -53,7 +55,7 @@ def write_key_range(
             if key >= upper:
                 break
             keys.append(key)
-            values.append(value)
+            values.append(value if convert is None else convert(value))
             size += len(value)
             if len(keys) == _BATCH_RECORDS or size >= _BATCH_BYTES:
                 advance()

@@ -433,7 +433,13 @@ def _to_listing_page(items: Iterable[Any]) -> ListingPage:
             objects.append((item.name, None))
         else:
             modified = item.last_modified.timestamp()
-            stored = ObjectMetadata(item.size, modified, "", kept_until=kept_until(item))
+            stored = ObjectMetadata(
+                item.size,
+                modified,
+                "",
+                kept_until=kept_until(item),
+                is_archived=item.blob_tier == "Archive",
+            )
             objects.append((item.name, stored))
     return ListingPage(tuple(objects), tuple(prefixes))
 

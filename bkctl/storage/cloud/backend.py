@@ -429,7 +429,7 @@ class CloudStorage(Storage):
 
 
 def _info(name: str, stored: ObjectMetadata) -> ObjectInfo:
-    return ObjectInfo(name, stored.size, stored.modified, stored.kept_until)
+    return ObjectInfo(name, stored.size, stored.modified, stored.kept_until, stored.is_archived)
 
 
 def encode_crc32c(crc: int) -> str:
@@ -451,6 +451,7 @@ class ObjectMetadata(Struct, frozen=True):
     kept_until  the Unix time until which the object is protected from deletion, or 0 if it is
                 not protected
     lock        the object's own retention, without holds; only `head` sets it
+    is_archived whether its storage class is an archive; only a listing sets it
     """
 
     size: int
@@ -459,6 +460,7 @@ class ObjectMetadata(Struct, frozen=True):
     crc32c: int | None = None
     kept_until: float = 0.0
     lock: ObjectLock | None = None
+    is_archived: bool = False
 
 
 class CloudReader(RandomReader):

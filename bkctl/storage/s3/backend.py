@@ -63,7 +63,7 @@ from bkctl.storage.s3.failures import (
 )
 from bkctl.storage.s3.object_lock import check_bucket, kept_until
 from bkctl.storage.s3.upload import MIN_PART_SIZE, MultipartUpload
-from bkctl.storage.spec import StorageSpec
+from bkctl.storage.spec import ARCHIVE_CLASSES, StorageSpec
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
@@ -526,7 +526,11 @@ class S3Storage(CloudStorage):
 def _listed(entry: Mapping[str, Any]) -> ObjectMetadata | None:
     if "Size" not in entry or "LastModified" not in entry:
         return None
-    return ObjectMetadata(entry["Size"], entry["LastModified"].timestamp(), "")
+    modified, is_archived = (
+        entry["LastModified"].timestamp(),
+        entry.get("StorageClass") in ARCHIVE_CLASSES,
+    )
+    return ObjectMetadata(entry["Size"], modified, "", is_archived=is_archived)
 
 
 def _lock_mode(mode: str) -> Literal["COMPLIANCE", "GOVERNANCE"]:

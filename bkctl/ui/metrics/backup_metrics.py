@@ -91,6 +91,11 @@ FAMILIES = (
         "Peak size of the files that TiKV had deleted but the last run kept open, in bytes.",
     ),
     MetricFamily(
+        "last_run_confirmed_ratio",
+        Gauge,
+        "Share of the chain that TiKV's checksums confirmed in the last run, from 0 to 1.",
+    ),
+    MetricFamily(
         "last_success_timestamp_seconds", Gauge, _last_success("Completion time (Unix time)")
     ),
     MetricFamily("last_success_end_ts", Gauge, _last_success("End timestamp (TSO)")),
@@ -147,8 +152,8 @@ class RunMetrics(CommandMetrics):
         self._metrics["runs_total"].labels(report.status).inc()
         for state, count in asdict(report.ranges).items():
             self._metrics["last_run_ranges"].labels(state).set(count)
-        is_published = report.status == "ok"
-        self._set("last_run_status", int(is_published))
+        is_success = report.status == "ok" and not report.difference
+        self._set("last_run_status", int(is_success))
         self._set("last_run_exit_code", exit_code)
         self._set("last_run_timestamp_seconds", now)
         self._set("last_run_duration_seconds", report.seconds)
@@ -159,7 +164,10 @@ class RunMetrics(CommandMetrics):
         self._set("last_run_files", report.files)
         self._set("last_run_size_bytes", report.size)
         self._set("last_run_held_back_bytes", report.held_back_bytes)
-        if is_published:
+        self._set(
+            "last_run_confirmed_ratio", report.confirmation.share if report.confirmation else 0
+        )
+        if is_success:
             self._set("last_success_timestamp_seconds", now)
             self._set("last_success_end_ts", report.end_ts)
             through = report.end_ts if report.complete_through is None else report.complete_through

@@ -49,6 +49,11 @@ _OWN_FAMILIES = {
             Gauge,
             "Unix time of the last verification, in the chain that is furthest behind.",
         ),
+        MetricFamily(
+            "confirmed_ratio",
+            Gauge,
+            "Share that TiKV confirmed with the newest backup, in the chain where it is lowest.",
+        ),
         MetricFamily("log_timestamp_seconds", Gauge, "Unix time of the log backup's checkpoint."),
     ),
     "verify": (

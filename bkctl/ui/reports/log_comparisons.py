@@ -112,6 +112,12 @@ def comparison_lines(comparisons: Sequence[LogComparison]) -> Iterator[str]:
         return
     yield "what to do:"
     for found in wrong:
+        if found.later and found.is_undecided:
+            yield (
+                f"  either {found.later} or {found.base} plus this log is wrong for the tables "
+                "above; keep both, and take a full backup now"
+            )
+            continue
         yield (
             f"  do not rely on {found.base} plus this log for the tables above; for later times, "
             + (f"restore from {found.later}" if found.later else "take a new backup now")

@@ -11,7 +11,7 @@ from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding
 from bkctl.repository.catalog.health import ChainHealth, Condition, LogHealth, Problem, Verified
 from bkctl.ui.terminal import redaction
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration, format_share, format_size
 from bkctl.ui.terminal.output import Page
 from bkctl.ui.terminal.shell import shell_command
 
@@ -81,6 +81,7 @@ def _chain_document(status: RepositoryStatus, chain: ChainHealth) -> dict[str, o
         "age_seconds": None if chain.age is None else round(chain.age),
         "restore": {"backups": [each.name for each in chain.chain], "size": chain.size},
         "verified": _verified_document(chain.verified),
+        "confirmed": [{"name": e.name, "share": e.facts.confirmed} for e in chain.chain],
         "findings": [
             {"backup": e.backup or None, "current": e.is_current, **_finding_document(e.finding)}
             for e in chain.problems
@@ -115,6 +116,7 @@ def status_gauges(status: RepositoryStatus) -> dict[str, float]:
         "unhealthy_chains": sum(each.condition is not Condition.OK for each in active),
         "restorable_timestamp_seconds": min(ends, default=0),
         "verified_timestamp_seconds": min(checks, default=0),
+        "confirmed_ratio": min((each.newest.facts.confirmed for each in active), default=0),
         "log_timestamp_seconds": log_end_ms / 1000,
     }
 
@@ -179,6 +181,7 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
         )
         up_to = f", up to {chain.verified.name}" if chain.verified else ""
         yield "verified", _verified_text(chain.verified, status.now) + up_to
+        yield "confirmed", _confirmed_text([each.facts.confirmed for each in chain.chain])
     else:
         yield "restorable", "no complete backup"
     if status.log is not None:
@@ -207,6 +210,9 @@ def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
 
     name = chain.newest.name
     current = {each.finding.kind: each.backup for each in chain.problems if each.is_current}
+    if FindingKind.ACCESS in current and FindingKind.FILES not in current:
+        advice = "take a full backup; or make the files readable, and then check them"
+        return advice, command("verify", current[FindingKind.ACCESS])
     if chain.condition is Condition.DAMAGED:
         advice = "run the scheduled backup now, which avoids the damage; to see what is affected"
         return advice, command("verify", current.get(FindingKind.FILES, name))
@@ -247,6 +253,13 @@ def _verified_text(verified: Verified | None, now: float) -> str:
     if verified is None:
         return "never"
     return f"{format_duration(max(0, now - verified.at))} ago at level {verified.level}"
+
+
+def _confirmed_text(shares: list[float]) -> str:
+    if not any(shares):
+        return "nothing by TiKV's checksums"
+    newest = f", {format_share(shares[-1])} of the chain with the newest" if shares[1:] else ""
+    return f"by TiKV: {format_share(shares[0])} of the full backup{newest}"
 
 
 def _time(ts: int) -> str:

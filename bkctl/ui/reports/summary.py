@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bkctl.codec.tso import describe_ts
 from bkctl.repository.backup_dir.report import Report
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration, format_share, format_size
 from bkctl.ui.terminal.output import Page
 
 
@@ -37,6 +37,14 @@ def print_figures(page: Page, report: Report) -> None:
         f"  files   {format_count(report.files)}, {format_size(report.size)} ({report.codec}), "
         f"crc64xor {report.crc64xor:016x}"
     )
+    if (found := report.confirmation) is not None:
+        of = "the chain" if report.start_ts else "the backup"
+        facts = (
+            f"confirmed {format_share(found.share)} of {of} in {format_duration(found.seconds)}",
+            f"{format_share(found.not_compared)} not compared" if found.not_compared else "",
+            found.difference,
+        )
+        page.line(f"  TiKV    {'; '.join(filter(None, facts))}")
     if report.repository_bytes_read is not None:
         full = f" (the full backup has {format_size(report.cost.full_size)})" if report.cost else ""
         page.line(

@@ -44,3 +44,8 @@ def format_duration(seconds: float) -> str:
     if left < _DAY:
         return f"{left // _HOUR}h{left % _HOUR // _MINUTE:02d}m"
     return f"{left // _DAY}d{left % _DAY // _HOUR:02d}h"
+
+
+def format_share(share: float) -> str:
+    """Format a fraction as a percentage: `100%`, `16.72%`."""
+    return f"{share * 100:.4g}%"

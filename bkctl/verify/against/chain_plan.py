@@ -17,14 +17,19 @@ from msgspec.structs import replace
 
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import physical_ms
+from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.regions.keyspace import tidb_prefixes
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.file_stats import file_column_family, parse_origin
-from bkctl.repository.catalog.loaded_chain import LoadedBackup, load_chain
+from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.storage.base import Storage
+from bkctl.tidb.schema.comparable_keys import comparable_keys
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 from bkctl.verify.against.causes import DifferenceCause
 from bkctl.verify.against.segments import ChainPart, ComparedRange, Layer, UncertainCommits
 
@@ -37,11 +42,13 @@ class ComparedChain(Struct, frozen=True):
 
     The backups are ordered oldest first. `is_collected` says whether the GC safe point was later
     than the end of the chain after the store snapshots. It is None if that is unknown.
+    `comparable` are the keys that can be compared, or None if the chain lacks the schemas to tell.
     """
 
     backups: tuple[LoadedBackup, ...]
     coverage: ChainCoverage
     is_collected: bool | None = None
+    comparable: KeySet | None = None
 
     @property
     def decided_locks(self) -> Iterator[DecidedLock]:
@@ -60,19 +67,32 @@ def read_chain(
     """
     loaded = load_chain(storage, list(chain))
     loaded.check_key(cipher)
-    return ComparedChain(loaded.backups, loaded.coverage)
+    return ComparedChain(loaded.backups, loaded.coverage, comparable=_comparable(loaded, cipher))
+
+
+def _comparable(loaded: LoadedChain, cipher: Cipher | None) -> KeySet | None:
+    prefixes = [
+        each
+        for each in tidb_prefixes(loaded.keyspaces)
+        if loaded.coverage.complete_keys.has(KeyRange(each + SCHEMAS, each + SCHEMAS_END))
+    ]
+    if loaded.backups[-1].meta.is_raw_kv or not prefixes:
+        return None
+    try:
+        return comparable_keys(ChainReader(loaded, cipher).pairs, prefixes)
+    except CorruptionError:
+        return None  # The comparison of the meta keys reports the file.
 
 
 def is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | None:
     """Return whether TiKV's GC safe point has passed `end_ts`, the end of the backup.
 
-    `ask` fetches the safe point; if it returns None (unknown), so does this function. For a backup
-    too recent for GC to have reached, return False without calling `ask`.
+    `ask` fetches the safe point; if it returns None (unknown), so does this function, unless the
+    backup is too recent for GC to have reached.
     """
-    if physical_ms(end_ts) > time.time() * 1000 - _LEAST_GC_LIFE_MS:
-        return False
-    safe_point = ask()
-    return None if safe_point is None else safe_point > end_ts
+    if (safe_point := ask()) is not None:
+        return safe_point > end_ts
+    return False if physical_ms(end_ts) > time.time() * 1000 - _LEAST_GC_LIFE_MS else None
 
 
 class ChainPlan:
@@ -123,6 +143,7 @@ class ChainPlan:
             tuple(each for each in self._uncertain_commits if each.keys.within(keys)),
             chain.is_collected is not False,
             int(time.time()),
+            bool(chain.is_collected),
         )
         files = tuple(file for layer in layers for file in layer.files)
         return ComparedRange(keys.start_key, keys.end_key, files, part)

@@ -171,6 +171,9 @@ class CauseFinder:
             return DifferenceCause.UNKNOWN  # these key-value pairs have no timestamps
         known_ts = 0 if record is None else decode_ts(record[0][-TS_SIZE:])
         stored_ts, has_newer = self._newest_change(user_key)
+        if has_newer and self._chain.is_collected and record is None:
+            # A compaction can remove a delete that was replaced, before the put that it hides.
+            return DifferenceCause.CHANGED_SINCE
         if stored_ts > known_ts:
             return self._why_missed(found.raw_key, stored_ts)
         if stored_ts == known_ts:

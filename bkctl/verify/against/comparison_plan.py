@@ -175,6 +175,8 @@ def plan_comparison(
     report = description.report
     plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
     scope = backup_scope(backup_dir, meta, report)
+    if chain is not None and chain.comparable is not None:
+        scope &= chain.comparable
     for families in _family_groups(meta):
         windows = list(_windows(backup_dir, meta, families[0]))
         planned = _planned(stores, against, windows, report, plain)

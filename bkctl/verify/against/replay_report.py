@@ -64,6 +64,8 @@ class LogComparison(Struct, frozen=True):
       wrong.
     - `is_complete`: whether all key ranges could be read.
     - `names`: the table names, for displaying keys.
+    - `is_confirmed`: whether TiKV's checksums have confirmed all of the later backup.
+    - `is_doubted`: whether they differ from it.
     """
 
     base: str
@@ -76,6 +78,18 @@ class LogComparison(Struct, frozen=True):
     undecided: tuple[ReplayFinding, ...]
     is_complete: bool
     names: TableNames
+    is_confirmed: bool = False
+    is_doubted: bool = False
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the later backup may be the one that is wrong.
+
+        A commit that only the later backup has shows that the log or its base lacks it. A key that
+        only they have may be a delete that the log lacks, or a row that the later backup lacks.
+        """
+        is_unexplained = any(each.cause is Cause.UNKNOWN for each in self.findings)
+        return self.is_doubted or (is_unexplained and not self.is_confirmed)
 
     @property
     def differing_keys(self) -> int:

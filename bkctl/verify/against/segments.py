@@ -65,6 +65,7 @@ class ChainPart(Struct, frozen=True):
     - `doubts`: key and time ranges in which a backup may have missing or extra commits.
     - `may_be_collected`: the GC safe point may have passed the newest backup's end timestamp.
     - `seen_at`: when the store was read, in Unix seconds.
+    - `is_collected`: the GC safe point is known to have passed that timestamp.
     """
 
     layers: tuple[Layer, ...]
@@ -73,6 +74,7 @@ class ChainPart(Struct, frozen=True):
     doubts: tuple[UncertainCommits, ...]
     may_be_collected: bool
     seen_at: int
+    is_collected: bool = False
 
 
 class ComparedRange(Struct, frozen=True):

@@ -110,6 +110,8 @@ class JobResult(Struct, frozen=True):
     replayed: ReplayCounts | None = None
     log_damage: str = ""
     obstacle: str = ""
+    is_denied: bool = False
+    """Whether the `error` is that the storage refuses to read a file of the checked backup."""
 
 
 VerifyEvent = JobStarted | JobAdvanced | JobResult

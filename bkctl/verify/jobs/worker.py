@@ -13,6 +13,7 @@ from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.process import heartbeat
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.catalog.listing import open_backup
+from bkctl.storage.base import DeniedError
 from bkctl.storage.url import OpenedStorage
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
@@ -111,7 +112,10 @@ def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) ->
     except CancelledError:
         return
     except BkctlError as e:
-        result = JobResult(error=str(e) if e.kind == "other" else f"{e.kind}: {e}")
+        result = JobResult(
+            error=str(e) if e.kind == "other" else f"{e.kind}: {e}",
+            is_denied=isinstance(e, DeniedError) and isinstance(job, CheckJob),
+        )
     except (OSError, MemoryError) as e:
         result = JobResult(error=describe_failure(e))
     emit(result)

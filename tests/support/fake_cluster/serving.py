@@ -7,7 +7,7 @@ from itertools import islice
 
 import grpc
 
-from bkctl.codec.proto import errorpb_pb2, kvrpcpb_pb2
+from bkctl.codec.proto import coprocessor_pb2, errorpb_pb2, kvrpcpb_pb2
 from bkctl.codec.proto.tikvpb_pb2_grpc import TikvServicer
 from tests.support.fake_cluster.api import problem_with
 from tests.support.fake_cluster.calls import Calls
@@ -132,6 +132,36 @@ class TikvService(TikvServicer):
             return kvrpcpb_pb2.ScanResponse(region_error=error)
 
         return self._calls.answer("KvScan", request.context.region_id, context, work, refuse)
+
+    def Coprocessor(
+        self, request: coprocessor_pb2.Request, context: grpc.ServicerContext
+    ) -> coprocessor_pb2.Response:
+        """Answer a checksum request. As in TiKV, an empty end key makes a range empty."""
+
+        def work(_drawn: frozenset[Fault]) -> coprocessor_pb2.Response:
+            assert request.tp == 105
+            region = self._state.region_for(self._store, request.context)
+            self._state.checksum_requests.append(request)
+            read, found = Read(request.start_ts, frozenset(request.context.resolved_locks)), []
+            for keys in request.ranges:
+                start, end = self._state.bound(keys.start), self._state.bound(keys.end)
+                if problem := _beyond(region, start, end):
+                    return coprocessor_pb2.Response(other_error=problem)
+                try:
+                    found += rows(self._store.data, start, end, read)
+                except BrokenRecords as broken:
+                    self._state.findings.append(f"store {self._store.id} panics: {broken}")
+                    raise
+            if locked := next((row for row in found if row.lock), None):
+                return coprocessor_pb2.Response(locked=locked.lock.info(locked.raw_key))
+            total, kvs, size = checksum((row.raw_key, row.value) for row in found)
+            sums = coprocessor_pb2.ChecksumResponse(checksum=total, total_kvs=kvs, total_bytes=size)
+            return coprocessor_pb2.Response(data=sums.SerializeToString())
+
+        def refuse(error: errorpb_pb2.Error) -> coprocessor_pb2.Response:
+            return coprocessor_pb2.Response(region_error=error)
+
+        return self._calls.answer("Coprocessor", request.context.region_id, context, work, refuse)
 
     def KvScanLock(
         self, request: kvrpcpb_pb2.ScanLockRequest, context: grpc.ServicerContext

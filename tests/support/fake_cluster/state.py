@@ -82,6 +82,7 @@ class State:
         self.has_raft = has_raft
         self.cut_off: set[int] = set()
         self.asked_regions: list[int] = []
+        self.checksum_requests = []
         self._last_ts = 0
         for region in regions:
             self.record(region)

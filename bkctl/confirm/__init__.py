@@ -1,0 +1,1 @@
+"""Compare a backup with TiKV's own checksums. Nothing here shares code with a reader of stores."""

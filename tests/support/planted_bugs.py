@@ -1,0 +1,89 @@
+"""Bugs that make a backup wrong without any error, and a way to plant one in new processes."""
+
+from pathlib import Path
+
+import bkctl
+
+_BATCH = "                if scans_all_keys:\n                    batch"
+_DECIDES = "decides = (types == PUT) | (types == DELETE)"
+_ONCE = "globals().setdefault('hit', token := object()) is token"
+
+# For each bug: a file, some of its text, and the replacement.
+OF_FULL_BACKUPS = {
+    "range": (
+        "source/worker/txn_range.py",
+        "pending = files.finish()",
+        f"pending = files.finish() * (not (files.total_kvs > 100 and {_ONCE}))",
+    ),
+    "batch": (
+        "source/worker/txn_range.py",
+        _BATCH,
+        f"                if batch.first_key > b'zt' and {_ONCE}: continue\n{_BATCH}",
+    ),
+    "sst": (
+        "store/scan/table_cache.py",
+        "self._levels[family] = levels",
+        "self._levels[family] = levels\n"
+        "            if family == 'write': del levels[max(levels)][-1:]",
+    ),
+    "wal": (
+        "store/snapshot/wal_copies.py",
+        "if each.log_number > log.number}",
+        "if each.log_number > log.number or each.name == 'write'}",
+    ),
+    "lock records": ("mvcc/scan/visible_versions.py", _DECIDES, f"{_DECIDES} | (types == 76)"),
+    "revived rows": ("mvcc/scan/visible_versions.py", _DECIDES, "decides = types == PUT"),
+    "unplanned ranges": (
+        "source/scan/run.py",
+        "left = subtract_spans(read.ranges, finished)",
+        "left = subtract_spans(read.ranges[1::2], finished)",
+    ),
+    "shifted values": (
+        "source/worker/sst_pair_writer.py",
+        "self._default.write(entries.default_keys, long_values)",
+        "self._default.write(entries.default_keys, long_values.trimmed(1, 0))",
+    ),
+    "early timestamp": (
+        "source/worker/txn_range.py",
+        "self._task.start_ts, self._task.end_ts",
+        "self._task.start_ts, self._task.end_ts - (120_000 << 18)",
+    ),
+}
+OF_INCREMENTAL_BACKUPS = {
+    "deletes": (
+        "mvcc/scan/visible_versions.py",
+        "if self._deletes_after is not None:",
+        "if self._deletes_after is not None and not self._start_ts:",
+    ),
+    "unchanged": (
+        "mvcc/scan/changed_files.py",
+        "if self._identify(overlay) == earlier.overlay:",
+        "if True:",
+    ),
+    "changes replace the base": (
+        "backup/publish/report.py",
+        "taken_in_full(covered, result.in_full)",
+        "taken_in_full(covered, [each.keys for each in result.files])",
+    ),
+}
+BUGS = OF_FULL_BACKUPS | OF_INCREMENTAL_BACKUPS
+
+_HOOK = """
+from importlib.machinery import SourceFileLoader
+
+def get_code(self, name, usual=SourceFileLoader.get_code):
+    return compile({source!r}, self.path, "exec") if self.path == {path!r} else usual(self, name)
+
+SourceFileLoader.get_code = get_code
+"""
+
+
+def plant(bug: str, folder: Path) -> dict[str, str]:
+    """Return the environment variables that give a Python process and its children the bug."""
+    name, old, new = BUGS[bug]
+    path = Path(bkctl.__file__).parent / name
+    assert path.read_text().count(old) == 1, f"{name} no longer has the text of this bug"
+    folder.mkdir(parents=True, exist_ok=True)
+    hook = _HOOK.format(source=path.read_text().replace(old, new), path=str(path))
+    (folder / "sitecustomize.py").write_text(hook)
+    return {"PYTHONPATH": str(folder)}
