@@ -12,10 +12,11 @@ from bkctl.errors import ClusterError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.keyspace import tidb_prefixes
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.tidb.schema.comparable_keys import comparable_keys, schemas_in
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END, table_prefix
+from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END
 
 
 class ClusterSnapshot:
@@ -62,16 +63,17 @@ class ClusterSnapshot:
             keys &= keys_to_back_up(schemas_in(self._records, b""), tables)
         return keys
 
-    def table_names(self, keys: KeySet) -> Iterator[str]:
-        """Yield the names of the tables that may have any of `keys`."""
+    def tables_with(self, keys: KeySet) -> Iterator[tuple[str, KeySet]]:
+        """Yield the name of each table that may have any of `keys`, with those keys."""
         for prefix in self._prefixes:
             schemas = schemas_in(self._records, prefix)
             for table in schemas.all_tables():
-                bounds = ((table_prefix(e), table_prefix(e + 1)) for e in table.physical_ids)
-                if any(keys.meets(KeyRange(prefix + start, prefix + end)) for start, end in bounds):
-                    yield table.full_name
-            if schemas.databases and keys.meets(KeyRange(prefix + META, prefix + META_END)):
-                yield "TiDB's metadata"
+                if own := keys & keys_of_ids(table.physical_ids, keyspace=prefix):
+                    yield table.full_name, own
+            if schemas.databases and (
+                own := keys.within(KeyRange(prefix + META, prefix + META_END))
+            ):
+                yield "TiDB's metadata", own
 
     def _records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         stores = self._v1 if start.startswith(META) else self._stores

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from itertools import islice
 
 from bkctl.clients.checksum import Sums
 from bkctl.confirm.chain import DraftChain, Piece
@@ -15,7 +16,7 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.process import idle
 from bkctl.storage.base import NotFoundError
 
-_MOST_THREADS = 32
+_MOST_THREADS, _MOST_NAMES = 32, 12
 _IMPORTING = "an import is changing the data at the end timestamp"
 
 
@@ -34,6 +35,7 @@ class Comparison:
         self, chain: DraftChain, cluster: ClusterSnapshot, check: Callable[[], None]
     ) -> None:
         self._chain, self._cluster, self._check = chain, cluster, check
+        self._first_chain = chain
         self._threads = min(_MOST_THREADS, 2 * len(cluster.pd.stores()) or 1)
         self._answers: dict[Piece, Sums] = {}
         self.confirmed: dict[Piece, int] = {}
@@ -113,6 +115,26 @@ class Comparison:
                     self.confirmed[piece] = piece.weight
                 elif theirs != self._answers[piece] and self.different[piece] is not None:
                     self._excuse(piece)
+
+    def describe(self, pieces: Iterable[Piece]) -> str:
+        """Name the tables that have data in the pieces, those of users first, or else the keys."""
+        keys = KeySet.of(each for piece in pieces for each in piece.keys.ranges)
+        names: list[str] = []
+        with suppress(BkctlError):
+            tables = sorted(
+                self._cluster.tables_with(keys), key=lambda e: e[0].startswith("mysql.")
+            )
+            names += islice((name for name, own in tables if self._has_data(own)), _MOST_NAMES + 1)
+        more = " and other tables" if len(names) > _MOST_NAMES else ""
+        return ", ".join(names[:_MOST_NAMES]) + more or f"the keys {keys}"
+
+    def _has_data(self, keys: KeySet) -> bool:
+        try:
+            if any(any(self._first_chain.read(KeySet((each,)))) for each in keys.ranges):
+                return True
+            return self._cluster.checksums.of(keys).kvs > 0
+        except BkctlError:
+            return True
 
     def _excuse(self, piece: Piece) -> None:
         del self.different[piece]

@@ -47,7 +47,7 @@ _DOWNLOAD_SHARE, _LEAST_BYTES = 0.03, 256 << 10
 _SLICES = 8
 _REST = 1.0
 _LEAST_SECONDS, _MOST_SECONDS, _SLOWEST_RATE = 300, 4 * 3600, 5 << 20
-_MOST_RANGES, _MOST_NAMES = 64, 8
+_MOST_RANGES = 64
 
 
 class ConfirmRequest(Struct, frozen=True, kw_only=True):
@@ -219,7 +219,7 @@ class _Run:
             ends_chain = is_fault and bool(found.failed)
             result = replace(result, repaired=len(repaired), ends_chain=ends_chain)
             message = (
-                f"the backup differed from TiKV's checksums in {_name(repaired, cluster)}, and a "
+                f"the backup differed from TiKV's checksums in {found.describe(repaired)}, and a "
                 "second scan has corrected it"
             )
             request.notify(
@@ -230,7 +230,7 @@ class _Run:
             )
         if not found.different:
             return result
-        difference, where = "it differs from TiKV's checksums", _name(found.different, cluster)
+        difference, where = "it differs from TiKV's checksums", found.describe(found.different)
         if request.cipher is None:
             return replace(result, difference=f"{difference} in {where}")
         request.notify(f"the backup differs in {where}, which its unencrypted report does not name")
@@ -269,12 +269,3 @@ def _few_ranges(pieces: Iterable[Piece]) -> tuple[KeyRange, ...]:
     ranges = KeySet.of(each.keys.span for each in pieces).ranges
     step = len(ranges) // _MOST_RANGES + 1
     return tuple(KeySet(ranges[at : at + step]).span for at in range(0, len(ranges), step))
-
-
-def _name(pieces: Iterable[Piece], cluster: ClusterSnapshot) -> str:
-    """Name the tables of the pieces, those of users first, or else their keys."""
-    keys, names = KeySet.of(e for piece in pieces for e in piece.keys.ranges), list[str]()
-    with suppress(BkctlError):
-        names = sorted(cluster.table_names(keys), key=lambda e: (e.startswith("mysql."), e))
-    more = f" and {len(names) - _MOST_NAMES:,} more" if len(names) > _MOST_NAMES else ""
-    return ", ".join(names[:_MOST_NAMES]) + more or f"the keys {keys}"

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+from bkctl.regions.local_state import Flashback
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage
@@ -23,6 +24,7 @@ class OpenStore(Protocol):
     """
 
     is_log_ignored: bool
+    flashbacks: tuple[Flashback, ...]
     is_ttl_known: bool
     warnings: tuple[str, ...]
     ident: StoreIdent

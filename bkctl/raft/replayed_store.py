@@ -7,15 +7,16 @@ depends on when TiKV applied it, and on what survived a power failure.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
-from bkctl.errors import DamagedStoreError
+from bkctl.errors import CorruptionError, DamagedStoreError
 from bkctl.keys import NO_KEYS, KeySet
 from bkctl.raft.raft_apply.log_position import LOST_WAL
 from bkctl.raft.raft_apply.replayer import RaftReplayer, data_dir_of
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.raft_apply.stored_replicas import APPLY_END, APPLY_START, RAFT, was_applied
+from bkctl.regions.local_state import Flashback, find_flashbacks
 from bkctl.store.datadir.damage import ALL_DATA, region_data_keys
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.open_store import Source, SourceOptions
@@ -52,6 +53,7 @@ class RaftSource(Source):
             options = options.prover.prepare(given, lambda f: f(given, is_cancelled), is_cancelled)
         self._raft = RaftReplayer(options, is_led=is_led, is_cancelled=is_cancelled)
         self.replica_statuses: tuple[ReplicaStatus, ...] = ()
+        self.flashbacks: tuple[Flashback, ...] = ()
         self.is_log_ignored = options.raft_log is RaftLogMode.IGNORE
         super().__init__(options, is_cancelled, self._raft)
         self.warnings += tuple(self._raft.warnings)
@@ -84,6 +86,10 @@ class RaftSource(Source):
         if self._raft.place is None and not (self.is_log_ignored or self.replica_statuses):
             self._refuse_missing_log()
         self._check_removed_files()
+        flashbacks: list[Flashback] = []
+        with suppress(CorruptionError):  # Whatever needs the Region records reports that.
+            flashbacks += find_flashbacks(self.region_records()) if self._has_regions else ()
+        self.flashbacks = tuple(flashbacks)
         # A running store can compact its log between the snapshots of the KV store and of the log.
         if not self.is_live and any(
             each.needs_compacted and not each.trouble for each in self.replica_statuses

@@ -8,7 +8,7 @@ Source: kvproto, TiKV's components/keys. A store records its own Regions, but no
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 
 from msgspec import Struct
@@ -16,6 +16,7 @@ from msgspec import Struct
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.keys import KeyRange
 from bkctl.regions.region import ROLES, Peer, Region, RegionEpoch
 from bkctl.regions.region_map import SkippedRegion
 
@@ -84,6 +85,26 @@ def load_regions(records: Iterable[tuple[bytes, bytes]], store_id: int | None) -
         else:
             skipped.append(SkippedRegion(region_id, reason, (region.start_key, region.end_key)))
     return LocalRegions(regions, skipped)
+
+
+class Flashback(Struct, frozen=True):
+    """The encoded `keys` of a Region that a flashback is rewriting; `start_ts` is 0 if unknown."""
+
+    keys: KeyRange
+    start_ts: int
+
+
+def find_flashbacks(records: Iterable[tuple[bytes, bytes]]) -> Iterator[Flashback]:
+    """Yield the Regions that are in a flashback; raise CorruptionError for a corrupt record."""
+    for key, value in records:
+        # Parsing is slow, and such a record has the encoded field `is_in_flashback`.
+        if b"\x38\x01" in value and parse_region_state_key(key) is not None:
+            record = parse(raft_serverpb_pb2.RegionLocalState, value)
+            region = record.region
+            if region.is_in_flashback and record.state != raft_serverpb_pb2.Tombstone:
+                yield Flashback(
+                    KeyRange(region.start_key, region.end_key), region.flashback_start_ts
+                )
 
 
 def parse_region_record(region_id: int, value: bytes) -> tuple[PeerState, Region]:

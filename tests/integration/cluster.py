@@ -26,6 +26,7 @@ from tests.support.fake_cluster.certificates import make_certificates
 _PATIENCE = 600
 _POLL_INTERVAL = 0.2
 _PANIC = re.compile(rb"(?m)^(?:panic: |fatal error: |.*\[(?:FATAL|PANIC)\]|.* panicked at ).*")
+PANICS = "panic-when-unexpected-key-or-data = true"
 RUNNING: list[Cluster] = []
 """The clusters whose `with` block is open. Every test ends with a check of their servers."""
 

@@ -17,10 +17,11 @@ from itertools import count
 import pymysql
 import pytest
 
-from tests.integration.cluster import Cluster, Settings
+from tests.integration.cluster import PANICS, Cluster, Settings
 from tests.integration.faults import FAULTS, needs_firewall, watch
 from tests.integration.hosts import hosts_of
 from tests.integration.tools import assert_checksums, run_bkctl
+from tests.integration.workload import changing_schemas
 
 pytestmark = [pytest.mark.cluster, needs_firewall]
 
@@ -35,7 +36,7 @@ numbers, durations = count(), {}
 
 @pytest.fixture(scope="module")
 def cluster(release, tmp_path_factory):
-    settings = Settings(stores=3, pds=3, tls=True, own_groups=True)
+    settings = Settings(stores=3, pds=3, tls=True, own_groups=True, tikv=PANICS)
     with Cluster(tmp_path_factory.mktemp("faults"), release, settings) as cluster:
         cluster.start()
         with cluster.sql() as sql:
@@ -49,6 +50,8 @@ def cluster(release, tmp_path_factory):
             sql.run(f"SPLIT TABLE live.notes BETWEEN (0) AND ({KEYS}) REGIONS 10")
             query = "SELECT 1 FROM mysql.tidb WHERE variable_name = 'tikv_gc_safe_point'"
             cluster.wait_for("TiDB's first GC safe point", lambda: sql.run(query))
+            # After ten minutes, GC then removes old versions and dropped tables all the time.
+            sql.run("REPLACE INTO mysql.tidb VALUES ('tikv_gc_run_interval', '1m0s', '')")
         yield cluster
 
 
@@ -61,6 +64,12 @@ def topology(cluster):
 @pytest.fixture(scope="module")
 def repository(tmp_path_factory):
     return tmp_path_factory.mktemp("repository")
+
+
+@pytest.fixture(scope="module")
+def ddl(cluster):
+    with changing_schemas(cluster) as done:
+        yield done
 
 
 @contextmanager
@@ -122,6 +131,7 @@ def disturbed(cluster, kind, number, commands):
 
 def backup_commands(cluster, mode, topology, repository):
     how = "--storage", repository, "--incremental", "--full-every", "3m", "--priority", "normal"
+    how += "--confirm", "all"
     backup = partial(run_bkctl, "backup", *cluster.pd_options, *how, "--jobs", 1, "--json")
     return {
         "local": [partial(backup, *cluster.db_options)],
@@ -134,6 +144,7 @@ def backup_commands(cluster, mode, topology, repository):
 def assert_exact(cluster, backup, acknowledged):
     report = json.loads((backup / "report.json").read_text())
     print("NOTES", [each for each in report["notes"] if "Raft" in each or "flush" in each])
+    print("CONFIRMATION", json.dumps(report["confirmation"] | {"postponed": None}))
     with cluster.sql() as sql:
         truth = sql.truth(report["end_ts"], "live")
     assert_checksums(truth, backup.parent, backup.name)
@@ -143,7 +154,7 @@ def assert_exact(cluster, backup, acknowledged):
 
 
 @pytest.mark.parametrize("number", range(ROUNDS))
-def test_nightly_backup(cluster, topology, repository, number):
+def test_nightly_backup(cluster, topology, repository, ddl, number):
     mode, is_hit = MODES[number % len(MODES)], False
     commands = backup_commands(cluster, mode, topology, repository)
     while not is_hit:
@@ -152,6 +163,8 @@ def test_nightly_backup(cluster, topology, repository, number):
             results, is_hit = disturbed(cluster, mode, number, commands)
         # One fault leaves every Region a quorum, so a refusal would be needless.
         assert not any(each.returncode for each in results)
+        print("DDL", dict(ddl))
+        assert not any("warning: the backup differ" in each.stderr for each in results)
         (published,) = set(repository.glob("*/backupmeta")) - before
         assert_exact(cluster, published.parent, acknowledged)
 

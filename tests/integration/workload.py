@@ -5,6 +5,10 @@ from __future__ import annotations
 import json
 import random
 import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from itertools import count
 
 import pymysql
@@ -98,6 +102,43 @@ def change_schema(sql: Session) -> None:
     sql.run(f"CREATE TABLE shop.draft{n} (id INT PRIMARY KEY)")
     sql.run(f"INSERT INTO shop.draft{n} VALUES (1), (2)")
     sql.run(f"RENAME TABLE shop.draft{n} TO shop.final{n}")
+
+
+@contextmanager
+def changing_schemas(cluster: Cluster) -> Iterator[Counter[str]]:
+    """Import, index, truncate and drop tables all the time; yield the counts of the statements."""
+    stop, done, rows = threading.Event(), Counter(), cluster.home / "rows.csv"
+    rows.write_text("".join(f"{n},{n % 97},{n:0300}\n" for n in range(2000)))
+    statements = (
+        "CREATE TABLE {0} (id INT PRIMARY KEY, n INT, note TEXT)",
+        f"IMPORT INTO {{0}} FROM '{rows}' WITH thread = 1",
+        "ALTER TABLE {0} ADD INDEX n (n)",
+        "CREATE TABLE {0}p (id INT KEY, n INT, note TEXT) PARTITION BY HASH (id) PARTITIONS 2",
+        "INSERT INTO {0}p SELECT * FROM {0} WHERE id % 9 = 0",
+        "ALTER TABLE {0}p TRUNCATE PARTITION p0",
+        "ALTER TABLE {0}p ADD PARTITION PARTITIONS 1",
+        "ALTER TABLE {0} DROP INDEX n",
+        "TRUNCATE TABLE {0}",
+        "DROP TABLE IF EXISTS {0}, {0}p",
+    )
+
+    def run() -> None:
+        for number in count():
+            for statement in statements:
+                if stop.wait(2):
+                    return
+                # A fault can fail a statement, and TiDB 6.5 lacks some.
+                with suppress(pymysql.MySQLError), cluster.sql() as sql:
+                    sql.run(statement.format(f"test.t{number}"))
+                    done[" ".join(statement.split()[:5])[:35]] += 1
+
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(run)
+        try:
+            yield done
+        finally:
+            stop.set()
+        running.result()
 
 
 def assert_accepts_new_rows(sql: Session, database: str) -> None:

@@ -68,6 +68,8 @@ OF_INCREMENTAL_BACKUPS = {
 }
 BUGS = OF_FULL_BACKUPS | OF_INCREMENTAL_BACKUPS
 
+# Some of the changed code would not run for a small store.
+_AS_IF_LARGE = "_FILTERED_FROM = _MIN_DESCRIBED_BYTES = 0"
 _HOOK = """
 from importlib.machinery import SourceFileLoader
 
@@ -84,6 +86,6 @@ def plant(bug: str, folder: Path) -> dict[str, str]:
     path = Path(bkctl.__file__).parent / name
     assert path.read_text().count(old) == 1, f"{name} no longer has the text of this bug"
     folder.mkdir(parents=True, exist_ok=True)
-    hook = _HOOK.format(source=path.read_text().replace(old, new), path=str(path))
+    hook = _HOOK.format(source=path.read_text().replace(old, new) + _AS_IF_LARGE, path=str(path))
     (folder / "sitecustomize.py").write_text(hook)
     return {"PYTHONPATH": str(folder)}

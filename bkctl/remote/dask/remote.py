@@ -219,7 +219,7 @@ class RemoteSource:
         self.db_dir, self.blob_files = facts.db_dir, facts.blob_files
         self.is_live, self.is_encrypted = facts.is_live, facts.is_encrypted
         self.is_ttl_known, self.is_log_ignored = facts.is_ttl_known, facts.is_log_ignored
-        self.written_at = facts.written_at
+        self.written_at, self.flashbacks = facts.written_at, facts.flashbacks
         self.warnings = tuple(self.agent.prefix + each for each in facts.warnings)
 
     def follow(self, other: RemoteSource) -> None:

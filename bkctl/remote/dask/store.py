@@ -21,6 +21,7 @@ from bkctl.raft.raft_apply.replayer import RaftReplayer
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.salvaged_stores import Inspection, open_alone, require_region_records
+from bkctl.regions.local_state import Flashback
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.local_executor import check_store, has_store_files, list_undecided_keys
 from bkctl.source.worker.messages import RangeJob, ScanTask
@@ -47,6 +48,7 @@ class RemoteStoreFacts(Struct, frozen=True):
     is_encrypted: bool
     is_ttl_known: bool
     is_log_ignored: bool
+    flashbacks: tuple[Flashback, ...]
     has_regions: bool
     replica_statuses: tuple[ReplicaStatus, ...]
     live_files: tuple[LiveFile, ...]
@@ -179,6 +181,7 @@ class WorkerStore:
             is_encrypted=source.is_encrypted,
             is_ttl_known=source.is_ttl_known,
             is_log_ignored=source.is_log_ignored,
+            flashbacks=source.flashbacks,
             has_regions=source.has_region_records(),
             replica_statuses=source.replica_statuses,
             live_files=source.live_files(),

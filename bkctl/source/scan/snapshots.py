@@ -15,13 +15,15 @@ from bkctl.raft.regions import ClusterRegions
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange, Plan
+from bkctl.source.consumer import StoredRangeConsumer
 from bkctl.source.dispatch.coalesce_ranges import members_of
 from bkctl.source.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, RangeQueue
 from bkctl.source.dispatch.needed_files import NeededFiles
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.key_coverage import limited_to
 from bkctl.source.model.output import ScanOutput
-from bkctl.source.results import RunResult
+from bkctl.source.results import RangeFailure, RunResult
+from bkctl.source.scan.flashback import without_flashbacks
 from bkctl.source.worker.messages import ScanTask
 
 if TYPE_CHECKING:
@@ -147,6 +149,9 @@ def scan_once(
     size_of: Callable[[BackupRange], int] | None = None,
 ) -> RunResult:
     """Scan `ranges` in the open snapshots, without retrying those that fail."""
+    in_flashback: list[RangeFailure] = []
+    if not isinstance(task.consumer, StoredRangeConsumer):  # Locks do not block that either.
+        ranges, in_flashback = without_flashbacks(ranges, reading)
     # The ranges of a batch share a scan, which reads ahead before the first one is finished.
     batch_size = 1 if reading.split_factor > 1 else reading.request.batch_size
     # In salvage mode, failed ranges are read again from the same snapshots, in any store.
@@ -172,6 +177,7 @@ def scan_once(
     finally:
         context.listener.finished()
     needed.update()
+    result.failures += in_flashback
     result.held_back_bytes = sum(source.held_back_bytes() for source in reading.stores.sources)
     for number, failure in enumerate(result.failures):
         release = needed.release_of(failure.backup_range.store_index)

@@ -1,0 +1,54 @@
+"""The checksum client keeps its requests within what a running cluster tolerates."""
+
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from bkctl.clients.checksum import ASKABLE_KEYS, Checksums, Pacing, Sums
+from bkctl.clients.pd import PdClient
+from bkctl.clients.tikv import StoreClient
+from bkctl.errors import ClusterError
+from bkctl.keys import KeyRange, KeySet
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.reading import checksum
+
+pytestmark = pytest.mark.thorough
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Cluster(tmp_path, bounds=[b"%d" % n for n in range(1, 9)]) as cluster:
+        for n in range(100):
+            cluster.commit(b"%02d" % n, cluster.now(), cluster.now(), bytes(n * 5))
+        yield cluster
+
+
+def test_a_store_gets_one_request_at_a_time(cluster, monkeypatch):
+    usual, running, seen, lock = Checksums._send, Counter(), set(), threading.Lock()
+
+    def send(self, services, request, timeout):
+        with lock:
+            running[store_id := request.context.peer.store_id] += 1
+            seen.add(running[store_id])
+        answer = usual(self, services, request, timeout)
+        with lock:
+            running[store_id] -= 1
+        return answer
+
+    monkeypatch.setattr(Checksums, "_send", send)
+    with PdClient(cluster.pd_address) as pd, ThreadPoolExecutor(8) as pool:
+        client = Checksums(StoreClient(pd), cluster.now(), Pacing())
+        found = set(pool.map(client.of, [ASKABLE_KEYS] * 8))
+    assert (found, seen) == ({Sums(*checksum(cluster.contents().items()))}, {1})
+
+
+def test_a_store_rests_until_its_reads_are_within_the_limit(cluster):
+    keys = KeySet((KeyRange(b"5", b"6"),))
+    with PdClient(cluster.pd_address) as pd:
+        client = Checksums(StoreClient(pd), cluster.now(), Pacing(limit=1))
+        assert client.of(keys).kvs == 10
+        with pd.ending(), pytest.raises(ClusterError, match="stopping"):
+            client.of(keys)
+    assert len(cluster.state.checksum_requests) == 1
