@@ -82,8 +82,7 @@ class Watchdog:
         if self.limits_stalls and self._stalled >= STALL_SECONDS:
             return BkctlError(
                 f"the command made no progress for {STALL_SECONDS / 60:.3g} minutes{_cause()}; "
-                "check the mounts, the storage and the hosts. Finished work is kept for a new run "
-                "or --resume"
+                "check the mounts, the storage and the hosts, and run the command again"
             )
         return None
 

@@ -1,6 +1,6 @@
-"""Keep one Raft log from counting for several stores.
+"""Keep one Raft log or WAL from counting for several stores.
 
-Hosts often have their Raft logs at the same path outside the data directory. If the data
+Hosts often have their logs at the same path outside the data directory. If the data
 directories are gathered on one host, all of their configurations name that host's log.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -15,8 +16,9 @@ from msgspec.structs import replace
 from bkctl.errors import BkctlError, UsageError
 from bkctl.raft.raft_apply.replayer import data_dir_of
 from bkctl.raft.raft_log.locate import EnginePlace, find_raft_log
-from bkctl.store.datadir.layout import db_dir_of
+from bkctl.store.datadir.layout import db_dir_of, has_wal_files
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.tikv_config import read_tikv_config
 from bkctl.store.open_store import SourceOptions
 
 
@@ -24,8 +26,9 @@ def with_own_raft_logs(stores: Sequence[SourceOptions]) -> list[SourceOptions]:
     """Return the local `stores`, with those marked whose configuration names another one's log.
 
     A log belongs to the store that has it as `--raft-dir`. Raise UsageError unless that is exactly
-    one store, because the other logs may only have been left behind.
+    one store, because the other logs may only have been left behind. A shared WAL is refused too.
     """
+    _refuse_shared_wal(stores)
     users: dict[str, dict[str, bool]] = {}
     for store in stores:
         if store.raft_log is not RaftLogMode.IGNORE and (log := _log_of(store)):
@@ -41,6 +44,24 @@ def with_own_raft_logs(stores: Sequence[SourceOptions]) -> list[SourceOptions]:
             )
         lacking.update(path for path in is_owner if not is_owner[path])
     return [replace(e, lacks_raft_log=True) if _data_dir(e) in lacking else e for e in stores]
+
+
+def _refuse_shared_wal(stores: Sequence[SourceOptions]) -> None:
+    users: dict[str, set[str]] = {}
+    for store in stores:
+        with suppress(BkctlError, OSError):  # Opening the store reports the error, or warns.
+            db_dir, folder = db_dir_of(store.path), store.wal_dir
+            config = None if folder or has_wal_files(db_dir) else read_tikv_config(db_dir)
+            if config is not None and config.wal_dir:
+                folder = config.relocate(config.wal_dir)
+            if folder and has_wal_files(folder):
+                users.setdefault(os.path.realpath(folder), set()).add(_data_dir(store))
+    for path, own in users.items():
+        if len(own) > 1:
+            raise UsageError(
+                f"{path}: {len(own)} stores name this WAL directory, which belongs to only one; "
+                "specify each store's with --wal-dir STORE=DIR (an empty one if it is lost)"
+            )
 
 
 def _data_dir(store: SourceOptions) -> str:

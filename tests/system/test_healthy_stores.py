@@ -32,7 +32,26 @@ def test_titan_is_read_in_its_configured_directory(tmp_path):
     done, _ = back_up("txn-titan", "--db", store)
     assert (done.code, "titan.dirname" in done.stderr, "corrupt" in done.stderr) == (2, True, False)
     moved.rename(tmp_path / "blobs")
-    assert back_up("txn-titan", "--db", store)[1]
+    done, is_exact = back_up("txn-titan", "--db", store)
+    assert (is_exact, "assumes that its Titan directory" in done.stderr) == (True, True)
+
+
+def test_one_wal_counts_for_one_store(tmp_path):
+    stores, shared = unpack("txn-three", tmp_path), tmp_path / "wal-tikv1"
+    for store in stores:
+        configure(store, "wal-dir", shared)
+        (own := tmp_path / f"wal-{store.name}").mkdir()
+        for path in store.glob("db/*.log"):
+            shutil.move(path, own)
+        for path in store.glob("db/OPTIONS-*"):
+            path.write_text(
+                path.read_text().replace("[DBOptions]", f"[DBOptions]\nwal_dir={shared}")
+            )
+    done, _ = back_up("txn-three", "--db", tmp_path / "tikv?")
+    assert (done.code, "3 stores name this WAL directory" in done.stderr) == (2, True)
+    assert "assumes that its WAL" in back_up("txn-three", "--db", stores[0])[0].stderr
+    own = (f"--wal-dir={store}={tmp_path}/wal-{store.name}" for store in stores)
+    assert back_up("txn-three", "--db", tmp_path / "tikv?", *own)[1]
 
 
 def test_one_raft_log_counts_for_one_store(tmp_path):

@@ -203,9 +203,13 @@ class _TableRestore:
             self._warn(message)
         if not all(self._records[each.new_name].is_logged for each in self._tables.with_rows):
             warn_of_ingest_race(self._pd, self._warn)
-            services = fetch_gc_services(into.pd, into.tls)
-            for message in unlisted_subscriber_warnings(self._methods.subscribers, services):
-                self._warn(message)
+            try:
+                services = fetch_gc_services(into.pd, into.tls)
+            except UsageError as e:
+                self._warn(f"cannot check for subscribers that etcd does not list: {e}")
+            else:
+                for message in unlisted_subscriber_warnings(self._methods.subscribers, services):
+                    self._warn(message)
         self._route, self._hosts = choose_route(
             into, self._plan, self._stores, LAYOUT, self._fence, self._warn
         )

@@ -202,16 +202,36 @@ def _locate(
     if repairs is not None and options and "[DBOptions]" not in options:
         repairs.append(f"{db_dir / newest_options(db_dir)[1]}: the file is corrupt, and is ignored")
     titan_dir = _configured_titan_dir(db_dir, salvages=repairs is not None)
+    if titan_dir:
+        _warn_if_foreign(db_dir, titan_dir, "Titan directory", f"link it to {_TITAN} there", warn)
     rest = at_rest, options, tuple(repairs or ()), titan_dir
     recycles = _recycles(options)
     if wal_dir is None:
         configured = _configured_wal_dir(db_dir, options)
+        if configured and not has_wal_files(db_dir):
+            _warn_if_foreign(db_dir, configured, "WAL", "specify --wal-dir", warn)
         return StoreLayout(db_dir, db_dir, recycles, configured, False, *rest)
     if not is_dir(wal_dir):
         raise SourceError(
             f"{wal_dir}: no such directory; set --wal-dir to the directory of the write-ahead logs"
         )
     return StoreLayout(db_dir, wal_dir, recycles, None, True, *rest)
+
+
+def has_wal_files(folder: Path) -> bool:
+    """Return whether a directory exists, and has any of RocksDB's write-ahead logs."""
+    return any(re.fullmatch(r"\d+\.log", name) for name in names_if_any(folder))
+
+
+def _warn_if_foreign(
+    db_dir: Path, folder: Path, what: str, remedy: str, warn: Callable[[str], None]
+) -> None:
+    config = read_tikv_config(db_dir, [])
+    if config is not None and config.is_foreign(folder):
+        warn(
+            f"{db_dir}: the store has been moved, and bkctl assumes that its {what} is still "
+            f"{folder}; if that is another store's, {remedy}"
+        )
 
 
 def _is_data_directory(path: Path) -> bool:
@@ -276,9 +296,7 @@ def _configured_wal_dir(db_dir: Path, options: str) -> Path | None:
         # now hold the original or another store, whose WAL does not belong to these SST files.
         return None if configured.samefile(db_dir) or _is_database(configured) else configured
     # RocksDB always keeps a current WAL file, and after a move its OPTIONS still name the old path.
-    if configured.name == db_dir.name or any(
-        re.fullmatch(r"\d+\.log", n) for n in list_names(db_dir)
-    ):
+    if configured.name == db_dir.name or has_wal_files(db_dir):
         return None
     raise SourceError(
         f"{db_dir}: the store's write-ahead logs are kept in {configured}, which does not exist; "

@@ -44,6 +44,7 @@ class TikvConfig(Struct, frozen=True):
     - `address`: the address that TiKV registers in PD (`server.advertise-addr`).
     - `has_titan`, `titan_dir`: `rocksdb.titan.enabled` and `rocksdb.titan.dirname`.
     - `raft_engine_dir`, `spill_dir`, `raftdb_dir`, `raftdb_wal_dir`: the places of the Raft log.
+    - `wal_dir`: `rocksdb.wal-dir`.
     """
 
     path: Path
@@ -66,6 +67,7 @@ class TikvConfig(Struct, frozen=True):
     spill_dir: str = ""
     raftdb_dir: str = ""
     raftdb_wal_dir: str = ""
+    wal_dir: str = ""
 
     def relocate(self, configured: str) -> Path:
         """Return a configured path, adjusted if it is in the data directory and that has moved."""
@@ -156,6 +158,7 @@ def _parse(path: Path) -> TikvConfig:
         _text(_table(document, "raft-engine"), "spill-dir"),
         _text(_table(document, "raftstore"), "raftdb-path"),
         _text(_table(document, "raftdb"), "wal-dir"),
+        _text(_table(document, "rocksdb"), "wal-dir"),
     )
 
 

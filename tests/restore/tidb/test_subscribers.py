@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from bkctl.clients.transaction import Transaction
-from bkctl.errors import ClusterError
+from bkctl.errors import ClusterError, UsageError
 from bkctl.restore.tidb import complete_tables, load_methods
 from bkctl.restore.tidb import load as insert
 from tests.restore.tidb import test_run
@@ -244,3 +244,12 @@ def test_a_safe_point_without_a_listed_task_is_a_warning(site):
     site.assert_exact(done := site.restore())
     assert "lists no log backup task" in done.stderr
     assert "lists no TiCDC" not in done.stderr
+
+
+def test_unknown_safe_points_do_not_prevent_a_restore(site, monkeypatch):
+    def refuse(*args):
+        raise UsageError("PD answered with 500")
+
+    monkeypatch.setattr("bkctl.restore.tidb.run.fetch_gc_services", refuse)
+    site.assert_exact(done := site.restore())
+    assert "cannot check for subscribers" in done.stderr
