@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.publish.report import with_statistics
+from bkctl.backup.publish.report import make_meta, with_statistics
 from bkctl.backup.state import BackupSetup
 from bkctl.errors import BkctlError
 from bkctl.keys import NO_KEYS, KeySet
@@ -15,6 +15,7 @@ from bkctl.process.events import Listener, OperationCounts, Routine
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.chain_coverage import taken_in_full
+from bkctl.source.gc_check import check_snapshot_safe_point
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.planned import scan_plan
 from bkctl.source.recovery_point import with_recovery_points
@@ -57,7 +58,7 @@ class SecondScan(Struct):
             contents=tuple(sorted(contents, key=lambda each: each.keys.start_key)),
             repairs=tuple(dict.fromkeys((*report.repairs, *second.repairs))),
         )
-        return with_statistics(report, first), first.files, keys
+        return with_statistics(report, first), make_meta(self.setup, first).files, keys
 
     def _scan(self, keys: KeySet) -> RunResult:
         """Save `keys` in full. Raise BkctlError unless the result has every write to them."""
@@ -65,6 +66,7 @@ class SecondScan(Struct):
 
         def plan(source: StoreSource) -> tuple[BackupSetup, ReadPlan]:
             found = source.check(scope)
+            check_snapshot_safe_point(self.setup, source.stores)
             base = replace(self.setup.base, covered_keys=NO_KEYS, sums=())
             setup = replace(self.setup, stores=source.stores, scope=scope, base=base)
             return setup, source.plan(setup, found)

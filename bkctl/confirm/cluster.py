@@ -18,6 +18,8 @@ from bkctl.tidb.schema.comparable_keys import comparable_keys, schemas_in
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END
 
+GC_PASSED = "GC has passed the end timestamp"
+
 
 class ClusterSnapshot:
     """A running cluster as of the end of a backup. Its methods raise ClusterError.
@@ -39,7 +41,7 @@ class ClusterSnapshot:
             raise ClusterError("PD belongs to another cluster")
         if report.end_ts > pd.tso():
             raise ClusterError("the end timestamp is in the future")
-        self.pd, self._ts = pd, report.end_ts
+        self.pd, self._ts, self._check = pd, report.end_ts, check
         self._prefixes: Sequence[bytes] = tidb_prefixes(report.keyspaces)
         self._stores = StoreClient(pd, API_V2 if api_version == API_V2 else 0, is_background=True)
         # Even in an API V2 cluster, keys outside the keyspaces are scanned with API V1.
@@ -47,12 +49,12 @@ class ClusterSnapshot:
         self.checksums = Checksums(
             self._stores, self._ts, pacing, resolves_locks=resolves_locks, check=check
         )
-        self.check_gc()
+        if self.has_gc_passed():
+            raise ClusterError(GC_PASSED)
 
-    def check_gc(self) -> None:
-        """Raise ClusterError if GC has passed the timestamp, so that TiKV's answers are wrong."""
-        if self.pd.gc_safe_point() > self._ts:
-            raise ClusterError("GC has passed the end timestamp")
+    def has_gc_passed(self) -> bool:
+        """Return whether GC has passed the timestamp, so that TiKV's answers can be wrong."""
+        return self.pd.gc_safe_point() > self._ts
 
     def comparable(self, tables: TableFilter | None) -> KeySet:
         """Return the keys that can be compared in a backup of these `tables`, or of all."""
@@ -77,4 +79,6 @@ class ClusterSnapshot:
 
     def _records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         stores = self._v1 if start.startswith(META) else self._stores
-        return pairs_of(pages_at(stores, self._ts, start, end))
+        for pair in pairs_of(pages_at(stores, self._ts, start, end)):
+            self._check()
+            yield pair

@@ -10,8 +10,8 @@ from itertools import islice
 
 from bkctl.clients.checksum import Sums
 from bkctl.confirm.chain import DraftChain, Piece
-from bkctl.confirm.cluster import ClusterSnapshot
-from bkctl.errors import BkctlError, CorruptionError
+from bkctl.confirm.cluster import GC_PASSED, ClusterSnapshot
+from bkctl.errors import BkctlError, ClusterError, CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process import idle
 from bkctl.storage.base import NotFoundError
@@ -98,6 +98,18 @@ class Comparison:
                     # Totals that were right the first time have hidden a fault of the files.
                     has_lied = piece in self.different and piece.totals == self._answers[piece]
                     self._judge(piece, [] if has_lied else list(chain.pieces(piece.keys)))
+
+    def require_valid(self) -> None:
+        """Withdraw the differences and raise ClusterError, if GC is known to be a possible cause.
+
+        An application other than TiDB can ignore the service safe point.
+        """
+        has_passed = False
+        with suppress(ClusterError):
+            has_passed = self._cluster.has_gc_passed()
+        if has_passed:
+            self.different.clear()
+            raise ClusterError(GC_PASSED)
 
     def lacks_keys(self, piece: Piece) -> bool:
         """Return whether TiKV has more keys in a piece that differs, as it has after an import."""

@@ -46,8 +46,10 @@ _DOWNLOAD_SHARE, _LEAST_BYTES = 0.03, 256 << 10
 # The download is spread over at least this many pieces, if they are large.
 _SLICES = 8
 _REST = 1.0
-_LEAST_SECONDS, _MOST_SECONDS, _SLOWEST_RATE = 300, 4 * 3600, 5 << 20
+_LEAST_SECONDS, _MOST_SECONDS, _SLOWEST_RATE = 300, 2 * 3600, 5 << 20
+_PLANNING_SECONDS = 900
 _MOST_RANGES = 64
+_DIFFERS = "it differs from TiKV's checksums"
 
 
 class ConfirmRequest(Struct, frozen=True, kw_only=True):
@@ -89,9 +91,9 @@ def confirm(draft: Draft, request: ConfirmRequest) -> Confirmation:
         with request.connect() as pd, pd.ending_if(request.is_cancelled):
             found = run.compare(pd)
     except BkctlError as e:
-        found = not_compared(request.base, str(e))
+        found = run.cut_short(str(e))
     except (OSError, MemoryError) as e:
-        found = not_compared(request.base, describe_failure(e))
+        found = run.cut_short(describe_failure(e))
     return replace(
         found, bytes_read=run.bytes_read, seconds=round(time.monotonic() - started_at, 3)
     )
@@ -111,11 +113,18 @@ class _Run:
         self._storage = MetricsStorage(request.storage, self._metrics)
         self._seed = turn_of(str(draft.report.end_ts).encode())
         self._last_moment = time.monotonic() + _MOST_SECONDS
-        self._allow_time(())
+        self._deadline = min(self._last_moment, time.monotonic() + _PLANNING_SECONDS)
+        self._lost_hold = ""
+        self._found: Comparison | None = None
 
     @property
     def bytes_read(self) -> int:
         return sum(each.bytes_received for each in self._metrics.snapshot())
+
+    def cut_short(self, reason: str) -> Confirmation:
+        """Return the result after an error, which must not hide a difference that was seen."""
+        difference = _DIFFERS if self._found and self._found.different else ""
+        return replace(not_compared(self._request.base, reason), difference=difference)
 
     def compare(self, pd: PdClient) -> Confirmation:
         request, report = self._request, self._draft.report
@@ -132,7 +141,11 @@ class _Run:
         if not keys:
             return Confirmation(share=1.0)
         chain = self._chain_of(self._draft)
-        pieces, found = list(chain.pieces(keys)), Comparison(chain, cluster, self._check)
+        pieces = []
+        for piece in chain.pieces(keys):
+            self._check()
+            pieces.append(piece)
+        found = self._found = Comparison(chain, cluster, self._check)
         lagging = _lagging_keys(report)
         for piece in (each for each in pieces if each.keys & lagging):
             found.failed[piece] = (
@@ -198,7 +211,7 @@ class _Run:
     ) -> Confirmation:
         """Try to remove the differences, and return `result` with what became of them."""
         request, has_import = self._request, self._request.was_importing
-        self._require_valid(cluster)
+        found.require_valid()
         with suppress(ClusterError):
             has_import = has_import or is_importing(cluster.pd)
         is_fault = not (has_import and all(map(found.lacks_keys, found.different)))
@@ -214,7 +227,7 @@ class _Run:
         if second is not None:
             found.compare_again(self._chain_of(second[0]), second[1])
         found.excuse_imports(assumes_import=has_import and second is None)
-        self._require_valid(cluster)
+        found.require_valid()
         if second is not None and (repaired := [e for e in suspects if e in found.confirmed]):
             ends_chain = is_fault and bool(found.failed)
             result = replace(result, repaired=len(repaired), ends_chain=ends_chain)
@@ -230,16 +243,11 @@ class _Run:
             )
         if not found.different:
             return result
-        difference, where = "it differs from TiKV's checksums", found.describe(found.different)
+        where = found.describe(found.different)
         if request.cipher is None:
-            return replace(result, difference=f"{difference} in {where}")
+            return replace(result, difference=f"{_DIFFERS} in {where}")
         request.notify(f"the backup differs in {where}, which its unencrypted report does not name")
-        return replace(result, difference=difference)
-
-    def _require_valid(self, cluster: ClusterSnapshot) -> None:
-        """Raise ClusterError if GC may be the cause of a difference."""
-        self._request.check_gc()
-        cluster.check_gc()
+        return replace(result, difference=_DIFFERS)
 
     def _chain_of(self, draft: Draft) -> DraftChain:
         return DraftChain(self._storage, draft, self._request.base, self._request.cipher)
@@ -255,7 +263,13 @@ class _Run:
             raise ClusterError("the command was interrupted")
         if time.monotonic() > self._deadline:
             raise ClusterError("the comparison has reached its time limit")
-        self._request.check_gc()
+        if self._lost_hold:  # Asking an absent PD again would take as long for each piece.
+            raise ClusterError(self._lost_hold)
+        try:
+            self._request.check_gc()
+        except ClusterError as e:
+            self._lost_hold = str(e)
+            raise
 
 
 def _lagging_keys(report: Report) -> KeySet:

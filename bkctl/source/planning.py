@@ -25,7 +25,6 @@ from bkctl.source.plan.build_plan import (
 )
 from bkctl.source.plan.damaged_store import digest_of_keys
 from bkctl.source.plan.replica_checks import chosen_notes
-from bkctl.source.plan.tidb_safe_point import latest_pairs, stored_safe_point
 
 __all__ = [
     "UNCHANGED",
@@ -42,12 +41,10 @@ __all__ = [
     "describe_repairs",
     "describe_stopped_stores",
     "digest_of_keys",
-    "latest_pairs",
     "limited_to",
     "may_have_schemas",
     "may_have_schemas_in",
     "plan_changes",
     "plan_regions",
     "since_base",
-    "stored_safe_point",
 ]

@@ -15,10 +15,11 @@ from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import chain_samples, sample_objects
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.source.gc_check import latest_pairs, stored_safe_point
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.request import SourceRequest
-from bkctl.source.planning import describe_repairs, latest_pairs, stored_safe_point
+from bkctl.source.planning import describe_repairs
 from bkctl.source.replica_comparison import compare_replicas
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.source.workers import LocalExecutor, backup_workers

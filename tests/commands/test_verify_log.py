@@ -197,3 +197,13 @@ def test_the_reason_for_refusing_a_base_is_shown(own_chain: Path, tmp_path: Path
     path.write_text(json.dumps(report))
     code, found = verify(own_chain, "--log", log)
     assert (code, "but the log covers only" in found["notices"][-1]) == (0, True)
+
+
+@pytest.mark.parametrize(("lacks", "is_undecided"), [(3, True), (4, False)])
+def test_the_later_backup_is_advised_only_with_evidence(repo, tmp_path, lacks, is_undecided):
+    said = bkctl(
+        "verify", "--storage", repo, "--log", log_of(tmp_path / "log", lacks=(lacks,))
+    ).stdout
+    assert ("keep both" in said, "restore from later" in said) == (is_undecided, not is_undecided)
+    assert bkctl("prune", "--storage", repo, "--keep-last", 1).code == 0
+    assert (repo / "base").exists() == is_undecided

@@ -77,7 +77,7 @@ def test_a_comparison_with_the_stores_replaces_only_its_own_finding(records, cou
     own = [OpenFinding(FindingKind.STORE, "it differs from the stores (keys: 3)", 99.0)] * bool(
         count
     )
-    found = result(differences=SimpleNamespace(total=count))
+    found = result(differences=SimpleNamespace(total=count, since=None))
     assert after(records, [ROWS, STORE], found) == ([ROWS, *own], {"sha256": 99.0})
 
 
@@ -111,7 +111,9 @@ def test_a_comparison_with_a_log_is_recorded_under_the_later_backup(
 ):
     records.update("backup-old-00", [LOG])
     known = replace(FULL, findings=(LOG,), former_subjects=("backup-old-00",))
-    compared = SimpleNamespace(later=later, base="base", findings=findings, is_complete=is_complete)
+    compared = SimpleNamespace(
+        later=later, base="base", findings=findings, is_complete=is_complete, is_undecided=False
+    )
     record_comparisons(records, Catalog.of("", [known]), result(log_comparisons=(compared,)))
     left = [each for own in records.all_findings().values() for each in own]
     assert [(each.kind, each.message) for each in left] == [(LOG.kind, e) for e in expected]

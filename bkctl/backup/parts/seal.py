@@ -541,7 +541,7 @@ class _Sealing:
             storage = self._folder.storage
             report = self._confirmer.confirmed(
                 report,
-                files,
+                meta.files,
                 storage,
                 window,
                 meta.api_version,

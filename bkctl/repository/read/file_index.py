@@ -29,7 +29,7 @@ from bkctl.repository.read.backup_reader import Encoding
 from bkctl.repository.read.chain_excerpt import ExcerptLayer
 from bkctl.storage.base import Storage
 
-_BLOCK_FILES = 64
+_BLOCK_FILES, _BLOCKS_AT_ONCE = 64, 16
 
 
 class BackupRef(Struct, frozen=True, array_like=True):
@@ -63,8 +63,9 @@ class FileIndex:
             cache.entry_name(backup.name, kind) for kind in ("index", "files")
         )
         self._index: _Index | None = None
-        # The bytes of `files` that are in memory: the last block, or all if they cannot be stored.
-        self._held_offset, self._held = 0, b""
+        # By column family, the offset and the bytes of `files` that are in memory: the blocks that
+        # were read last, or all if they cannot be stored.
+        self._held: dict[str, tuple[int, bytes]] = {}
         self._was_rebuilt = False
 
     @property
@@ -83,7 +84,7 @@ class FileIndex:
                 starts = blocks.first_keys
                 stop = bisect_left(starts, keys.end_key) if keys.end_key else len(starts)
                 for number in range(max(0, bisect_right(starts, keys.start_key) - 1), stop):
-                    yield from (e for e in self._block(name, number) if wanted.meets(e.keys))
+                    yield from (e for e in self._block(name, number, stop) if wanted.meets(e.keys))
 
     def build(self, loaded: LoadedChain) -> _Index:
         """Build the index from a chain of only this backup, and store it in the cache."""
@@ -106,12 +107,12 @@ class FileIndex:
         is_at_root = not backup.backup_dir.object_name("")
         encoding = Encoding.of(backup.meta, backup.meta.end_version)
         self._index = _Index(is_at_root, encoding, loaded.links[0].in_full, families)
-        self._held_offset, self._held = 0, bytes(data)
+        self._held = dict.fromkeys(families, (0, stored := bytes(data)))
         # A second rebuild means that the cache accepts writes, but cannot be read.
         may_store = bool(key) and not self._was_rebuilt
-        if may_store and cache.write_object(self._storage, self._files_name, self._held):
+        if may_store and cache.write_object(self._storage, self._files_name, stored):
             cache.write_entry(self._storage, self._index_name, key, self._index)
-            self._held = b""
+            self._held = {}
         return self._index
 
     def _rebuild(self) -> _Index:
@@ -122,14 +123,20 @@ class FileIndex:
         self._was_rebuilt = True
         return index
 
-    def _block(self, family: str, number: int) -> list[BackupFile]:
+    def _block(self, family: str, number: int, stop: int) -> list[BackupFile]:
+        """Return the files of a block, and read ahead in the blocks before `stop`."""
         for _ in range(3):
-            start, end = self.index.families[family].offsets[number : number + 2]
-            if not self._held_offset <= start < end <= self._held_offset + len(self._held):
-                self._held_offset, self._held = start, b""
+            offsets = self.index.families[family].offsets
+            start, end = offsets[number : number + 2]
+            offset, held = self._held.get(family, (0, b""))
+            if not offset <= start < end <= offset + len(held):
+                offset, held = start, b""
                 with suppress(StorageError), self._storage.open(self._files_name) as reader:
-                    self._held = reader.read_at(start, end - start)
-            entry = self._held[start - self._held_offset : end - self._held_offset]
+                    held = reader.read_at(
+                        start, offsets[min(stop, number + _BLOCKS_AT_ONCE)] - start
+                    )
+                self._held[family] = offset, held
+            entry = held[start - offset : end - offset]
             if files := cache.decode_entry(
                 entry, self._block_key(family, number), list[BackupFile]
             ):

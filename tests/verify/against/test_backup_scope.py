@@ -59,7 +59,11 @@ def test_keys_that_are_missing_within_the_scope_differ(one_process, tmp_path, ag
     outcome = bkctl("verify", "--storage", tmp_path / "repo", *against)
     found = outcome.document["differences"]
     assert (outcome.code, found["total"]) == (5, len(keys))
-    assert found["first"][0] == {"key": keys[0].hex().upper(), "what": "missing in the backup"}
+    assert found["first"][0] == {
+        "key": keys[0].hex().upper(),
+        "what": "missing in the backup",
+        "cause": "missed",
+    }
 
 
 @pytest.mark.thorough
