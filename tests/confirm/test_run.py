@@ -236,3 +236,34 @@ def test_a_corrupt_base_file_is_recorded_and_its_keys_are_saved_again(shop):
 def test_an_unclear_share_is_refused(shop, text):
     done = beside(*shop.backup_words(f"--confirm={text}"))
     assert (done.returncode, "--confirm" in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("options", [(), KEY])
+def test_a_chain_stays_exact_through_random_second_scans(shop, monkeypatch, options):
+    cluster, rng, usual, late = shop.cluster, shop.rng, serving.checksum, []
+    small = "from bkctl.confirm import chain\nchain._MOST_CHANGES = 1"
+
+    def checksum(pairs):
+        """Change the past after the snapshot, as an import and a range deletion do."""
+        while late:
+            key = row_key(rng.choice(shop.ids), number(rng.randrange(300)) + b"late")
+            cluster.commit(key, ts := late.pop(), ts, rng.randbytes(rng.choice((5, 400))))
+            gone = versioned(
+                rng.choice([e for e in cluster.contents() if e > BOUNDS[0] and e != key]), 0
+            )
+            data = cluster.state.stores[1].data
+            data.write([Change("write", e, None) for e, _ in data.scan("write", gone[:-8], gone)])
+        return usual(pairs)
+
+    monkeypatch.setattr(serving, "checksum", checksum)
+    for is_changed in (True, False, True, True, False, False):
+        shop.change()
+        shop.ids.append(shop.create_table("test", f"t{len(shop.ids)}")["id"])
+        late += [cluster.now()] * is_changed
+        found, _ = night(shop, *options, "--confirm", "all", "--sst-max-size", "2KiB", patch=small)
+        assert (found["share"], bool(found["repaired"])) == (1, is_changed)
+        assert shop.is_saved(*options)
+        shop.flush()
+    assert shop.run("verify", "--level", "deep", "--jobs", 1, *options).code == 0
+    assert shop.run("merge", "--jobs", 1, *options).code == 0
+    assert shop.is_saved(*options)
