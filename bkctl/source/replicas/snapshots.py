@@ -17,7 +17,7 @@ from msgspec import Struct, field, msgpack
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, LowSpaceError, ReaderLostError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.regions.plan import BackupRange, make_plan
 from bkctl.source.dispatch.coalesce_ranges import as_one, join, members_of
 from bkctl.source.dispatch.split_ranges import Sizes
@@ -33,7 +33,7 @@ from bkctl.source.replicas.replica_sets import ReplicaSet, with_same_stores
 from bkctl.source.replicas.voting import VoteCollector, differing_spans
 from bkctl.source.scan.snapshots import build_task, scan_once
 from bkctl.store.datadir.store_ident import API_V2
-from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.schema.comparable_keys import comparable_keys
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, part_of
 
 if TYPE_CHECKING:
@@ -46,8 +46,6 @@ _T = TypeVar("_T")
 _RANGES_AT_A_TIME, _SPANS_AT_A_TIME = 64, 8
 
 _KEYSPACE_PREFIX = 4
-_Indexes = dict[int, frozenset[int]]
-"""The index IDs of each table and partition, by its ID."""
 
 
 class DroppedTables:
@@ -60,7 +58,7 @@ class DroppedTables:
     def __init__(self, sources: Sequence[OpenStore], ts: int, covered: KeySet) -> None:
         self._sources, self._ts, self._covered = sources, ts, covered
         self._prefix_size = _KEYSPACE_PREFIX if sources[0].ident.api_version == API_V2 else 0
-        self._by_keyspace: dict[bytes, _Indexes] = {}
+        self._by_keyspace: dict[bytes, KeySet] = {}
 
     def has(self, raw_key: bytes) -> bool:
         """Return whether a key is a row of a dropped table, or an entry of a dropped index."""
@@ -69,11 +67,7 @@ class DroppedTables:
             return False
         if prefix not in self._by_keyspace:
             self._by_keyspace[prefix] = self._read(prefix)
-        if not (tables := self._by_keyspace[prefix]):
-            return False
-        if (indexes := tables.get(part.table_id)) is None:
-            return True
-        return part.index_id is not None and part.index_id not in indexes
+        return raw_key not in self._by_keyspace[prefix]
 
     def has_all(self, keys: KeyRange) -> bool:
         """Return whether a range lies within the rows or one index of a dropped table."""
@@ -81,21 +75,13 @@ class DroppedTables:
         is_one_keyspace = keys.end_key.startswith(keys.start_key[: self._prefix_size])
         return is_one_keyspace and part_of(start) == part_of(end) and self.has(keys.start_key)
 
-    def _read(self, prefix: bytes) -> _Indexes:
+    def _read(self, prefix: bytes) -> KeySet:
         if not self._covered.has(KeyRange(prefix + SCHEMAS, prefix + SCHEMAS_END)):
-            return {}
-        found: _Indexes = {}
+            return ALL_KEYS
         try:
-            for table in SchemaReader(partial(self._pairs, prefix)).all_tables():
-                indexes = frozenset(index.id for index in table.indexes)
-                found |= dict.fromkeys((table.id, *table.physical_ids), indexes)
+            return comparable_keys(partial(latest_pairs, self._sources, ts=self._ts), [prefix])
         except CorruptionError:
-            return {}  # Any table may be the one that cannot be read, so every difference counts.
-        return found
-
-    def _pairs(self, prefix: bytes, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        for key, value in latest_pairs(self._sources, prefix + start, prefix + end, self._ts):
-            yield key[len(prefix) :], value
+            return ALL_KEYS  # Any table may be the unreadable one, so every difference counts.
 
 
 class RangeComparison(Struct, frozen=True):
