@@ -8,11 +8,13 @@ from contextlib import suppress
 import pymysql
 import pytest
 
+from bkctl.clients.etcd import is_importing
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto import kvrpcpb_pb2 as kv
 from tests.integration.cluster import PANICS, Cluster, Settings
+from tests.integration.faults import watch
 from tests.integration.hosts import hosts_of
 from tests.integration.maintenance import compact
 from tests.integration.tools import assert_checksums, bkctl, run_bkctl
@@ -99,6 +101,46 @@ def test_a_backup_during_a_flashback_has_none_of_the_undone_rows(cluster, tmp_pa
         bkctl("backup", *cluster.db_options, *cluster.pd_options, *how)
         flashback.result()
     assert_exact(cluster, tmp_path)
+
+
+AFTER_THE_IMPORT = """
+import os, time
+from bkctl.confirm import run
+
+def confirm(*args, usual=run.confirm):
+    while not os.path.exists({flag!r}):
+        time.sleep(0.2)
+    return usual(*args)
+
+run.confirm = confirm
+"""
+
+
+def test_an_import_that_ends_after_the_snapshots_raises_no_alarm(release, tmp_path):
+    if release.version < (7, 5):
+        pytest.skip("needs IMPORT INTO")
+    rows, flag = tmp_path / "rows.csv", tmp_path / "imported"
+    rows.write_text("".join(f"{n},{n:0300}\n" for n in range(10_000)))
+    with Cluster(tmp_path / "cluster", release, Settings(tikv=PANICS)) as own:
+        own.start()
+
+        def back_up(name, *options):
+            how = "--storage", tmp_path / name, "--priority", "normal", "--json", *options
+            patch = AFTER_THE_IMPORT.format(flag=str(flag))
+            return run_bkctl("backup", *own.db_options, *own.pd_options, *how, patch=patch)
+
+        with own.sql() as sql, PdClient(own.pd) as pd, ThreadPoolExecutor() as pool:
+            sql.run("CREATE TABLE test.imported (id INT PRIMARY KEY, note TEXT)")
+            slowly = "WITH thread = 1, max_write_speed = '80KiB'"
+            running = pool.submit(sql.run, f"IMPORT INTO test.imported FROM '{rows}' {slowly}")
+            running.add_done_callback(lambda _: flag.touch())
+            own.wait_for("the import", lambda: running.done() or is_importing(pd))
+            watch(own, 5)  # The import takes its timestamp.
+            runs = pool.submit(back_up, "whole"), pool.submit(back_up, "part", "--part")
+            running.result()
+            whole, part = (json.loads(each.result().stdout)["confirmation"] for each in runs)
+    assert (whole["share"], whole["repaired"], "import" in part["reason"]) == (1, 1, True)
+    assert not any("warning" in each.result().stderr for each in runs)
 
 
 def commit(stores, key, value):
