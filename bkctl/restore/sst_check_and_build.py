@@ -255,9 +255,10 @@ def _check(file: FetchedFile, advance: Callable[[int], None]) -> CheckOutcome | 
             if file.validates:
                 validate_sst(reader, file.shown_name, advance, lambda read: look_at(read.values))
             else:
-                for _, values in record_columns(SstReader(reader, file.shown_name)):
-                    advance(0)
-                    look_at(values)
+                with contextlib.suppress(CorruptionError):  # The user has turned that check off.
+                    for _, values in record_columns(SstReader(reader, file.shown_name)):
+                        advance(0)
+                        look_at(values)
         if is_fenced:
             clear_fences(file.path, file.shown_name, lambda: advance(0))
             return CheckOutcome(file)

@@ -154,9 +154,12 @@ def test_the_comparison_has_a_time_limit(shop):
 
 def test_a_signal_ends_the_comparison_but_not_the_backup(shop):
     patch = """
-import os, signal
+import signal
+# The fork server may have been started with the signal blocked or ignored.
+signal.pthread_sigmask(signal.SIG_SETMASK, ())
+signal.signal(signal.SIGTERM, signal.SIG_DFL)
 usual = run._Run._compare_share
-run._Run._compare_share = lambda *args: os.kill(os.getpid(), signal.SIGTERM) or usual(*args)
+run._Run._compare_share = lambda *args: signal.raise_signal(signal.SIGTERM) or usual(*args)
 """
     assert "interrupted" in night(shop, patch=patch)[0]["reason"]
     assert shop.is_saved()

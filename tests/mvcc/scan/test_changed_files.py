@@ -1,6 +1,7 @@
 """Test the proof from small SST files against a model of RocksDB and of an MVCC reader."""
 
 import random
+import re
 from collections import Counter
 from itertools import count
 from typing import NamedTuple
@@ -143,7 +144,10 @@ def test_accepted_changes_always_bring_the_chain_to_the_stores_state():
             outcomes["accepted" if found else "lost list" if store.lacks_list else "refused"] += 1
             state = found.state if found else store.record_after_scan()
             if found:
-                by_bytes = {(e.key, e.ts, e.stored): e for e in overlay}
+                by_bytes = {
+                    (e.key, e.ts, re.sub(rb"(?s)RF.{8}", b"RF" + bytes(8), e.stored)): e
+                    for e in overlay
+                }
                 for key, stored in zip(*(e.tolist() for e in found.changes or ()), strict=True):
                     record = by_bytes[(*split_versioned(key), stored)]
                     chain[record.key] = shown(record) if record.kind == "P" else None

@@ -338,7 +338,7 @@ def test_without_verification_a_file_that_cannot_be_ingested_is_still_reported(
     assert not list(tmp_path.glob("db*"))
 
 
-def test_without_verifying_files_are_not_read(tmp_path: Path) -> None:
+def test_without_verifying_a_corrupt_file_is_accepted(tmp_path: Path) -> None:
     full(tmp_path / "repo")
     damage_flip(max((tmp_path / "repo" / "b").glob("*.sst")))
     assert (

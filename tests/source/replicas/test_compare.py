@@ -203,6 +203,8 @@ def test_verify_uses_all_stores_and_an_incremental_backup_corrects_the_chain(tmp
     verify = "verify", "--storage", tmp_path / "repo", "--against", tmp_path / "tikv*", "--json"
     found = bkctl(*verify, "--jobs", 1)
     assert (found.code, found.document["differences"]["total"]) == (5, 3)
+    (finding,) = tmp_path.glob("repo/.bkctl-checks/backup-a-*.findings")
+    finding.unlink()  # It would make the next backup a full one.
     options = "--incremental", "--compare-replicas", "--end-ts", 200
     assert backup(stores, tmp_path, "b", *options).code == 0
     found = bkctl(*verify, "--jobs", 1)

@@ -148,7 +148,7 @@ class TikvService(TikvServicer):
                 if problem := _beyond(region, start, end):
                     return coprocessor_pb2.Response(other_error=problem)
                 try:
-                    found += rows(self._store.data, start, end, read)
+                    found += rows(self._state.current_data(region), start, end, read)
                 except BrokenRecords as broken:
                     self._state.findings.append(f"store {self._store.id} panics: {broken}")
                     raise

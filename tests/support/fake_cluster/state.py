@@ -151,6 +151,16 @@ class State:
             if peer.store_id not in self.cut_off:
                 self.stores[peer.store_id].data.write(changes)
 
+    def current_data(self, region: Region) -> StoreData:
+        """Return the leader's data, or if it was `cut_off`, that of the peer that would lead."""
+
+        def applied(data: StoreData) -> int:
+            record = data.get("raft", apply_record(region.id, 0).key) or b""
+            return raft_serverpb_pb2.RaftApplyState.FromString(record).applied_index
+
+        peers = region.leader, *region.voters
+        return max((self.stores[each.store_id].data for each in peers), key=applied)
+
     def change(self, region: Region, drawn: frozenset[Fault]) -> None:
         """Split, merge or move a Region as the faults in `drawn` require, if possible."""
         if drawn & {Fault.SPLIT, Fault.LATE_SPLIT}:
