@@ -125,7 +125,13 @@ def test_a_real_cluster(tmp_path: Path) -> None:
     for given in some(stores, stores[::2], soak=(stores[:2],)):
         done = real(repository, given, "--region-map", "store")
         assert (done.code, done.document["status"]) == (0, "ok"), done.document
-        assert done.document["differences"] == {"total": 0, "first": []}
+        since = {"changed": 0, "gone": 0, "expired": 0}
+        assert done.document["differences"] == {
+            "total": 0,
+            "first": [],
+            "causes": {},
+            "since": since,
+        }
     assert real(repository, [tmp_path / "tikv*"]).code == 0
     # The third alone cannot tell, and lacks acknowledged writes.
     done = real(repository, stores[2:], "--region-map", "store")

@@ -47,7 +47,8 @@ def entry_of(record):
     is_long = record.kind == "P" and record.value is None
     default_key = versioned_key(record.key, record.start_ts) if is_long else None
     short = record.value or b"" if record.kind == "P" else b""
-    return versioned_key(record.key, record.ts), record.stored, short, default_key
+    cleared = record.stored[:-8] + bytes(8) if record.fence else record.stored
+    return versioned_key(record.key, record.ts), cleared, short, default_key
 
 
 def random_records(dice):
