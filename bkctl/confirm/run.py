@@ -45,7 +45,8 @@ _UNCHANGED_SHARE = 1 / 6
 _DOWNLOAD_SHARE, _LEAST_BYTES = 0.03, 256 << 10
 # The download is spread over at least this many pieces, if they are large.
 _SLICES = 8
-_REST = 1.0
+# A store rests this many times as long as it has worked, for the sake of the applications' latency.
+_REST = 3.0
 _LEAST_SECONDS, _MOST_SECONDS, _SLOWEST_RATE = 300, 2 * 3600, 5 << 20
 _PLANNING_SECONDS = 900
 _MOST_RANGES = 64
