@@ -273,7 +273,9 @@ class Cluster:
         """Return TLS settings, under a program's keys for the CA, certificate, key and names."""
         if self.tls is None:
             return ""
-        values = str(self.tls.ca), str(self.tls.cert), str(self.tls.key), ["tidb", "stand-in"]
+        # An older PD does not start with several names.
+        names = ["tidb", "stand-in"] if self.release.version >= (8, 5) else ["stand-in"]
+        values = str(self.tls.ca), str(self.tls.cert), str(self.tls.key), names
         return "\n".join(f"{table}{k} = {json.dumps(v)}" for k, v in zip(keys, values, strict=True))
 
     def _pd_config(self, name: str) -> str:
