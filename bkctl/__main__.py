@@ -24,7 +24,7 @@ def main() -> None:
     os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")
     # Arrow's allocator would keep its own freed memory, in addition to that of NumPy's heap.
     os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
-    # gRPC's fork handlers write to stderr, and no forked worker uses gRPC.
+    # gRPC's fork handlers write to stderr, and workers that use it are forked before its first use.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # Imports create 80,000 objects and no garbage, so collecting during them is wasted time.
     gc.set_threshold(200_000)

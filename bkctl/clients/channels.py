@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from bkctl.errors import missing_library
@@ -28,17 +28,25 @@ _OPTIONS = (
 class Channels:
     """A thread-safe set of gRPC channels, each opened on first use."""
 
-    def __init__(self, tls: Tls | None = None) -> None:
-        """Create an empty set of gRPC channels that use the TLS settings `tls`.
+    has_opened_any = False
+    """Whether this process has used gRPC, after which a forked process cannot use it."""
 
-        Raise UsageError if gRPC is not installed or a TLS file cannot be read.
-        """
+    @staticmethod
+    def load_library() -> None:
+        """Import gRPC, which starts no thread. Raise UsageError if it is not installed."""
         # bkctl's own errors report what the gRPC core would log to stderr.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         try:
             import grpc  # noqa: F401
         except ImportError:
             raise missing_library("connecting to PD and TiKV", "grpcio>=1.76") from None
+
+    def __init__(self, tls: Tls | None = None) -> None:
+        """Create an empty set of gRPC channels that use the TLS settings `tls`.
+
+        Raise UsageError if gRPC is not installed or a TLS file cannot be read.
+        """
+        self.load_library()
         self._tls = tls
         self._pem = tls.read() if tls else (None, None, None)
         self._open: dict[str, grpc.Channel] = {}
@@ -54,6 +62,7 @@ class Channels:
         with self._lock:
             channel = self._open.get(address)
             if channel is None:
+                Channels.has_opened_any = True
                 is_secure, target = self._target(address)
                 channel = (
                     grpc.secure_channel(target, grpc.ssl_channel_credentials(*self._pem), _OPTIONS)
@@ -62,6 +71,17 @@ class Channels:
                 )
                 self._open[address] = channel
             return channel
+
+    def answers(self, address: str, seconds: float) -> bool:
+        """Return whether a gRPC server at `address` answers a health check within `seconds`."""
+        import grpc
+
+        check: Any = self.to(address).unary_unary("/grpc.health.v1.Health/Check")
+        try:
+            check(b"", timeout=seconds)
+        except grpc.RpcError as e:
+            return isinstance(e, grpc.Call) and e.code().name in ("UNIMPLEMENTED", "NOT_FOUND")
+        return True
 
     def tls_problem(self, address: str, seconds: float) -> str | None:
         """Try a TLS handshake with a server that did not respond, and describe why it fails.

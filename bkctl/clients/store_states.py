@@ -9,13 +9,17 @@ A store is Disconnected after 20 seconds without a heartbeat, and Down after max
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import closing
 
 import msgspec
 from msgspec import Struct
 
+from bkctl.clients.channels import Channels
 from bkctl.clients.pd_server import ask_pd
 from bkctl.errors import UsageError
 from bkctl.security import Tls
+
+_ANSWER_SECONDS = 2.0
 
 
 class _Label(Struct):
@@ -66,16 +70,22 @@ def fetch_store_states(urls: str, tls: Tls | None) -> StoreStates:
 
 
 def describe_stores(urls: str, tls: Tls | None, states: Collection[str]) -> list[str]:
-    """Describe each store that has replicas and is in one of `states`; [] if PD does not answer."""
+    """Describe each store that has replicas, is in one of `states`, and does not answer.
+
+    After a start, PD calls a store down until its first heartbeat. Return [] if PD does not answer.
+    """
     try:
         listed = ask_pd(urls, "/pd/api/v1/stores", _entries, tls)
     except UsageError:
         return []
-    return [
-        f"store {each.store.id} at {each.store.address} is {each.store.state_name}"
-        for each in listed
-        if each.store.state_name in states and each.status.region_count
-    ]
+    with closing(Channels(tls)) as channels:
+        return [
+            f"store {each.store.id} at {each.store.address} is {each.store.state_name}"
+            for each in listed
+            if each.store.state_name in states
+            and each.status.region_count
+            and not channels.answers(each.store.address, _ANSWER_SECONDS)
+        ]
 
 
 def _entries(document: object) -> tuple[_ListedStore, ...]:

@@ -122,7 +122,7 @@ class DraftChain:
     def read(self, keys: KeySet) -> Iterator[tuple[Sums, bytes]]:
         """Read `keys` in batches; yield the sums of each, and the key at which the next starts."""
         excerpt = ChainExcerpt(keys.span, self._layers(KeySet((keys.span,))), self._cipher)
-        for batch in excerpt.batches(self._storage):
+        for batch in excerpt.batches(self._storage, reads_all=False):
             found = batch.keys.tolist()
             end = found[-1] + b"\0"
             has_all = keys.has(KeyRange(found[0], end))

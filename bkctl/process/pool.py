@@ -29,11 +29,11 @@ from msgspec import Struct
 
 from bkctl.errors import WorkerDiedError
 from bkctl.process import phases, processes, progress
+from bkctl.process.capacity import cores
 from bkctl.process.heartbeat import SILENT_SECONDS
 from bkctl.process.idle import checked_in_pauses
 from bkctl.process.processes import describe_exit
 from bkctl.process.shared import shared
-from bkctl.process.shortage import cores
 from bkctl.process.worker import EVENT, FREE, READY, Worker, WorkerTarget
 
 MAX_IDLE_WORKERS = 10
@@ -114,6 +114,7 @@ class WorkerPool:
         clock: Callable[[], float] = time.monotonic,
         *,
         preload: str = "",
+        may_fork: bool = True,
     ) -> None:
         """Create an empty pool. `adjust_with` sets its size, and workers start as jobs need them.
 
@@ -127,7 +128,7 @@ class WorkerPool:
         self._workers: list[Worker] = []
         self._queue: deque[Any] = deque()
         self._failed_starts = 0
-        self._may_fork, self._is_hanging = True, False
+        self._may_fork, self._is_hanging = may_fork, False
         self.size = 0
         self._last_active = clock()
 

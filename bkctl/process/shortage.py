@@ -180,10 +180,3 @@ def _memory_limit() -> str:
             if limit != resource.RLIM_INFINITY:
                 return f" (ulimit -{option} is {limit >> 20} MiB)"
     return ""
-
-
-def cores() -> int:
-    """Return the number of CPU cores that this process may use."""
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0)) or 1
-    return os.cpu_count() or 1

@@ -41,15 +41,18 @@ _JOB_BYTES = 8 << 20
 _JOB_SECONDS = 0.05
 PRELOAD = "bkctl.sst.check.validation"
 
+OnRecords = Callable[[ByteStrings, ByteStrings], None]
 
-class SstValidator:
-    """Validates SST files in worker processes; use it as a context manager.
+
+class ValidatingStoreBuilder:
+    """A context manager that validates fetched SST files, and builds a RocksDB store from them.
 
     It also clears their GC fences, even if the settings turn verification off.
     """
 
     def __init__(self, fetching: FetchSettings) -> None:
         """Start the worker processes now, because forking is safe only before threads exist."""
+        self._builder = StoreBuilder()
         self._checks = WorkerPool(run_check, preload=PRELOAD)
         self._validates = fetching.verify
         self._checks.start_ahead(fetching.jobs)
@@ -59,6 +62,7 @@ class SstValidator:
 
     def __exit__(self, *error: object) -> None:
         self._checks.terminate()
+        self._builder.__exit__(*error)
 
     def validate_files(
         self, fetched: Iterable[ReadyFile], on_done: Callable[[int], None]
@@ -103,18 +107,6 @@ class SstValidator:
             else:
                 for file in event.job.files:
                     on_done(ready[file.number].planned.file.size)
-
-
-class ValidatingStoreBuilder(SstValidator):
-    """Validates fetched SST files, and builds a RocksDB store from them in a subprocess."""
-
-    def __init__(self, fetching: FetchSettings) -> None:
-        self._builder = StoreBuilder()
-        super().__init__(fetching)
-
-    def __exit__(self, *error: object) -> None:
-        super().__exit__(*error)
-        self._builder.__exit__(*error)
 
     def build(self, ready: Sequence[ReadyFile], db_dir: Path) -> tuple[Finding, ...]:
         """Create a RocksDB store in `db_dir`, and ingest the SST files, oldest backup first.
@@ -162,7 +154,7 @@ def _batches(ready: Sequence[ReadyFile]) -> Iterator[tuple[str, list[NamedFile]]
     """
 
     def place(file: ReadyFile) -> tuple[str, str]:
-        return file.planned.shown_name.split("/", 1)[0], file.planned.family
+        return file.planned.backup, file.planned.family
 
     for (_, family), files in groupby(ready, place):
         yield (
@@ -219,10 +211,16 @@ def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], boo
                 emit(outcome)
 
 
-def validated(ready: ReadyFile, *, validates: bool) -> ReadyFile:
-    """Do as `SstValidator` does for one SST file in this process, and return the file."""
-    file = _to_check(ready, 0, validates=validates)
-    outcome = None if file is None else _check(file, lambda size: None)
+def validated(ready: ReadyFile, on_records: OnRecords, *, validates: bool) -> ReadyFile:
+    """Validate an SST file in this process, clear its GC fences, and return the file.
+
+    `on_records` receives all its records, unless the result has a finding.
+    """
+    if ready.path is None:
+        return ready
+    planned = ready.planned
+    file = FetchedFile(0, planned.shown_name, ready.path, validates, planned.has_write_records)
+    outcome = _check(file, lambda size: heartbeat.beat(), on_records)
     return ready if outcome is None else _with_outcome(ready, outcome)
 
 
@@ -242,23 +240,30 @@ def _with_outcome(ready: ReadyFile, outcome: CheckOutcome) -> ReadyFile:
     return replace(ready, how=FetchMethod.REWRITTEN)
 
 
-def _check(file: FetchedFile, advance: Callable[[int], None]) -> CheckOutcome | None:
+def _check(
+    file: FetchedFile, advance: Callable[[int], None], on_records: OnRecords | None = None
+) -> CheckOutcome | None:
     heartbeat.note(file.shown_name)
     is_fenced = False
 
-    def look_at(values: ByteStrings) -> None:
+    def look_at(keys: ByteStrings, values: ByteStrings) -> None:
         nonlocal is_fenced
         is_fenced = is_fenced or (file.has_write_records and has_fences(values))
+        if on_records is not None and len(keys):
+            on_records(keys, values)
 
     try:
         with FileReader(file.path) as reader:
             if file.validates:
-                validate_sst(reader, file.shown_name, advance, lambda read: look_at(read.values))
+                validate_sst(reader, file.shown_name, advance, lambda e: look_at(e.keys, e.values))
             else:
-                with contextlib.suppress(CorruptionError):  # The user has turned that check off.
-                    for _, values in record_columns(SstReader(reader, file.shown_name)):
+                # The user has turned the check off, so damage matters only to `on_records`.
+                with (
+                    contextlib.nullcontext() if on_records else contextlib.suppress(CorruptionError)
+                ):
+                    for keys, values in record_columns(SstReader(reader, file.shown_name)):
                         advance(0)
-                        look_at(values)
+                        look_at(keys, values)
         if is_fenced:
             clear_fences(file.path, file.shown_name, lambda: advance(0))
             return CheckOutcome(file)

@@ -161,6 +161,7 @@ def _is_file_valid(backup_dir: BackupDir, file: BackupFile) -> bool:
             if not file.sha256:  # files of exported rows have no digest
                 return True
             digest = hashlib.sha256()
+            reader.expect(0, reader.size)
             for offset in range(0, reader.size, _READ_CHUNK):
                 digest.update(reader.read_at(offset, _READ_CHUNK))
             return digest.digest() == file.sha256

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 TEMPORARY_PREFIX = ".bkctl-tmp-"
 STAGING_FOLDER = ".bkctl-staging"
 MAX_NAME_BYTES = 1024
+REQUEST_BYTES = 4 << 20
+"""The size of the requests in which a large object is downloaded."""
 
 _HICCUP_SECONDS = 0.01
 _CALLS_AT_A_TIME = 8
@@ -227,6 +229,30 @@ def folder_parts(prefix: str) -> tuple[str, ...]:
     return tuple(folder.split("/"))
 
 
+def end_to_fetch(size: int, whole: int = REQUEST_BYTES) -> int:
+    """Return how many last bytes to fetch when an SST file of `size` bytes is opened.
+
+    That is a file of up to `whole` bytes, or else its index (about 1/400), properties and footer.
+    """
+    return size if 0 < size <= whole else min(max(64 << 10, size // 256), REQUEST_BYTES)
+
+
+def open_whole(
+    open_end: Callable[[str, int, int], RandomReader],
+    name: str,
+    size: int,
+    *,
+    is_throttled: bool = False,
+) -> RandomReader:
+    """Open an object of about `size` bytes with `open_end`, to read all of it in order.
+
+    If the reads are throttled, nothing is downloaded ahead of them.
+    """
+    reader = open_end(name, 1 if is_throttled else end_to_fetch(size), size)
+    reader.expect(0, 0 if is_throttled else reader.size)
+    return reader
+
+
 def map_concurrently(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
     """Call `call` on each argument, eight at a time in threads, and return the results in order.
 
@@ -292,6 +318,15 @@ class RandomReader(ABC):
         Never allocates more than the object's size, however large `length` is. Raises ValueError
         for a negative argument, and StorageError if the read fails.
         """
+
+    def expect(self, start: int, stop: int) -> None:  # noqa: B027 - only a download can run ahead
+        """Announce that the bytes `[start, stop)` will be read in order.
+
+        A cloud storage downloads them ahead, and no longer guesses from the reads themselves.
+        """
+
+    def release(self) -> None:  # noqa: B027 - as for `expect`
+        """Free the bytes that were downloaded ahead. The reader stays usable."""
 
     def _available(self, offset: int, length: int) -> int:
         """Return how many of `length` bytes at `offset` exist; raise ValueError if negative."""
@@ -383,6 +418,14 @@ class Storage(ABC):
         """
         del length, size
         return self.open(name)
+
+    def report_downloads(self, on_download: Callable[[int], None]) -> bool:
+        """Have the size of each download of a reader reported, whether or not it is used.
+
+        Return False if this storage's readers fetch exactly what is read, and report nothing.
+        """
+        del on_download
+        return False
 
     @abstractmethod
     def write(self, name: str, data: bytes) -> None:

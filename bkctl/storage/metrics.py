@@ -45,6 +45,10 @@ class Metrics:
             counts, self._counts = self._counts, {}
         return tuple(counts[operation] for operation in sorted(counts))
 
+    def count_download(self, size: int) -> None:
+        """Count the bytes that a reader has downloaded."""
+        self.add([OperationCounts("read_at", 0, 0, 0, 0, size)])
+
     def count_retry(self, operation: str, error: StorageError) -> None:
         """Count one retry. The signature matches RetryStorage's `on_retry` callback."""
         del error
@@ -59,6 +63,7 @@ class MetricsStorage(WrappedStorage):
     ) -> None:
         super().__init__(inner)
         self._metrics, self._clock = metrics, clock
+        self._reports_downloads = inner.report_downloads(metrics.count_download)
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
         """Run the storage call `attempt`, and record its duration and outcome under `operation`.
@@ -67,7 +72,9 @@ class MetricsStorage(WrappedStorage):
         """
         with self._counted(operation, sent, calls) as received:
             result = attempt()
-            if isinstance(result, bytes):
+            if isinstance(result, bytes) and not (
+                operation == "read_at" and self._reports_downloads
+            ):
                 received.append(len(result))
         return result
 

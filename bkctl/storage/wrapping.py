@@ -64,6 +64,9 @@ class WrappedStorage(Storage):
         opened = self.call("open", lambda: self._inner.open_end(name, length, size))
         return _WrappedReader(self, opened)
 
+    def report_downloads(self, on_download: Callable[[int], None]) -> bool:
+        return self._inner.report_downloads(on_download)
+
     def write(self, name: str, data: bytes) -> None:
         self.call("write", lambda: self._inner.write(name, data), sent=len(data))
 
@@ -123,6 +126,12 @@ class _WrappedReader(RandomReader):
 
     def read_at(self, offset: int, length: int) -> bytes:
         return self._storage.call("read_at", lambda: self._inner.read_at(offset, length))
+
+    def expect(self, start: int, stop: int) -> None:
+        self._inner.expect(start, stop)
+
+    def release(self) -> None:
+        self._inner.release()
 
     def close(self) -> None:
         self._inner.close()

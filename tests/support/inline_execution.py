@@ -157,8 +157,10 @@ class _Pool:
         self._queue.clear()
         if worker := sys.modules.get("bkctl.source.worker.main"):
             worker._opened.close()
-        if slices := sys.modules.get("bkctl.restore.tidb.rewrite_worker"):
-            slices._storage = slices.OpenedStorage()
+        if jobs := sys.modules.get("bkctl.restore.cluster.host_worker"):
+            jobs._storage = jobs.OpenedStorage()
+            jobs._connect.cache_clear()
+            jobs._throttle.cache_clear()
 
     def terminate(self) -> None:
         self.close()

@@ -9,7 +9,10 @@ from bkctl.mvcc.scan.changed_scan import ChainRead
 from bkctl.repository.backup_dir.report import Cost
 from bkctl.source.results import RunResult
 
-_REWRITTEN = "GC or a dropped table has removed old versions from the store's large SST files"
+_REWRITTEN = (
+    "the store has rewritten its large SST files without some old versions, as it does after GC, "
+    "a dropped table or Region moves"
+)
 _CAUSES = {
     ChainRead.REWRITTEN: (
         f"{_REWRITTEN}, so only the chain shows which keys are gone. To avoid that, hold GC "
@@ -20,8 +23,12 @@ _CAUSES = {
         "check that bkctl may write there, and that no cleanup or lifecycle rule applies to it"
     ),
     ChainRead.NO_DIGEST: (
-        "the base backup has no digests for these key ranges, as after an upgrade or many Region "
-        "moves. This backup has recorded them, so nothing needs to be done"
+        "the base backup has no digests for these key ranges, as after an upgrade, much growth "
+        "or many Region moves. This backup has recorded them, so nothing needs to be done"
+    ),
+    ChainRead.MOVED: (
+        "Regions have moved, so these key ranges were read from other stores than last time. This "
+        "backup has recorded the new stores' files, so nothing needs to be done"
     ),
     ChainRead.IMPORT: (
         "an import or a moved replica may have replaced long values, which had to be compared. "

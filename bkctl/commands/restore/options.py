@@ -95,7 +95,8 @@ class Fetching(OptionGroup, frozen=True):
             metavar="N",
             min=1,
             help=(
-                "Number of files to download and verify in parallel. Default: 4. With --topology, "
+                "Number of files to restore in parallel. Default: one per CPU core into an empty "
+                "cluster, and otherwise up to 4. With --topology, "
                 "it applies to each store, and the default is a quarter of the host's cores. A "
                 "value above 4 per CPU core is lowered to that limit."
             ),
@@ -116,7 +117,7 @@ class Fetching(OptionGroup, frozen=True):
         from bkctl.maintain.fetch.download import DEFAULT_JOBS, FetchSettings
 
         jobs, rate_limit = bounded_jobs(self.jobs, DEFAULT_JOBS), parse_rate_limit(self.rate_limit)
-        return FetchSettings(not self.no_verify, jobs, rate_limit, self.work_dir)
+        return FetchSettings(not self.no_verify, jobs, rate_limit, self.work_dir, self.jobs is None)
 
 
 class RestoreOptions(OptionGroup, frozen=True):

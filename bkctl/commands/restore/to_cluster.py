@@ -28,9 +28,9 @@ from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
+    from bkctl.clients.checksum import Sums
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.cluster.run import ClusterResult
-    from bkctl.restore.cluster.verify import Sums
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.security import Tls
     from bkctl.verify.files.file import Finding
@@ -91,7 +91,7 @@ class IntoCluster(OptionGroup, frozen=True):
         bool,
         option(
             "--verify",
-            help="With --pd, read the restored data back and compare it with the backup.",
+            help="With --pd, compare the checksums of the restored data with the backup's.",
         ),
     ] = False
     disable_ttl: Annotated[
@@ -271,7 +271,7 @@ def _document(
 
 
 def _sums(sums: Sums) -> dict[str, int]:
-    return {"kvs": sums.pairs, "bytes": sums.size, "crc64xor": sums.crc64xor}
+    return {"kvs": sums.kvs, "bytes": sums.size, "crc64xor": sums.crc64xor}
 
 
 def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_run: bool) -> None:
@@ -313,8 +313,8 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
     for each in result.differences:
         start, end = each.keys.start_key.hex().upper(), each.keys.end_key.hex().upper()
         lines.append(
-            f"keys [{start}, {end}): the cluster has {each.found.pairs:,} key-value pairs with "
-            f"{each.found.size:,} bytes, but the backup has {each.expected.pairs:,} with "
+            f"keys [{start}, {end}): the cluster has {each.found.kvs:,} key-value pairs with "
+            f"{each.found.size:,} bytes, but the backup has {each.expected.kvs:,} with "
             f"{each.expected.size:,} bytes"
         )
     for line in page.limited(lines, _MAX_SHOWN):

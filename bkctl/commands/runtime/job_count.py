@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from bkctl.commands.framework.declare import notify
+from bkctl.process.capacity import cores
 from bkctl.process.events import Listener, Listeners, Routine
-from bkctl.process.shortage import cores
 
 MAX_DEFAULT_JOBS = 8
 JOBS_PER_CORE = 4

@@ -32,6 +32,7 @@ from bkctl.storage.base import (
     Storage,
     UnreadableFileError,
     map_concurrently,
+    open_whole,
 )
 from bkctl.verify.files.file import Finding
 from bkctl.verify.files.metadata import CheckedMetadata, check_metadata
@@ -60,6 +61,7 @@ class CopyContext(Struct, frozen=True):
     take: Callable[[int], None]
     report_bytes: Callable[[int], None]
     is_cancelled: Callable[[], bool]
+    is_throttled: bool = False
 
 
 class BackupCopy:
@@ -169,7 +171,7 @@ class BackupCopy:
         if size is None or not file.sha256 or size != (file.size or size):
             return False
         digest = hashlib.sha256()
-        with self._target_dir.open_file(file.name) as reader:
+        with open_whole(self._target_dir.open_file, file.name, size) as reader:
             for _ in self._read_chunks(reader, digest):
                 pass
         return digest.digest() == file.sha256
@@ -180,7 +182,12 @@ class BackupCopy:
         Return a description of what is wrong with the file, or an empty string on success.
         """
         try:
-            with self._source_dir.open_file(file.name) as reader:
+            with open_whole(
+                self._source_dir.open_file,
+                file.name,
+                file.size,
+                is_throttled=self._context.is_throttled,
+            ) as reader:
                 digest, size = hashlib.sha256(), reader.size
                 with open(path, "wb", opener=_private) as local:
                     for data in self._read_chunks(reader, digest, self._context.take):

@@ -18,7 +18,7 @@ from msgspec import Struct
 from bkctl.errors import UsageError
 from bkctl.maintain.copy.backup import BackupCopy, CopyContext
 from bkctl.maintain.copy.log_backup import LogCopy
-from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, make_copy_plan
+from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, is_repository, make_copy_plan
 from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -116,7 +116,8 @@ def copy(
     """
     started_at = time.monotonic()
     with open_storage(request.source) as source, open_storage(request.target) as target:
-        make_copy_plan(request, source, target)  # validate first: locking creates the target
+        if not is_repository(target):
+            make_copy_plan(request, source, target)  # validate first: locking creates the target
         with repository_lock(
             target, "copy", notify=notify, wait=request.wait_lock, is_cancelled=is_cancelled
         ) as lock:
@@ -148,7 +149,7 @@ class _Copier:
             rate = self._request.rate_limit
             bucket = rate and TokenBucket(RateLimit(rate, folder / "rate"))
             take = bucket.take if bucket else lambda nbytes: None
-            context = CopyContext(folder, take, count.add, is_cancelled)
+            context = CopyContext(folder, take, count.add, is_cancelled, is_throttled=bool(rate))
             for backup in plan.backups:
                 done[backup.name] = _existing_result(plan, backup) or self._copy(
                     backup, context, done

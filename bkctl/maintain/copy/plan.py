@@ -103,7 +103,12 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         if not (name in unreadable and _has_meta(target, name))
     )
 
+    copies = read_catalog(target) if is_repository(target) else Catalog.of(target.url, ())
+    hashes = {each.name: each.facts.sha256 for each in copies.backups if each.is_complete}
+
     def is_in_target(backup: BackupSummary) -> bool:
+        if backup.is_complete and hashes.get(backup.name) == backup.facts.sha256:
+            return True
         try:
             return _is_in_target(source, target, backup.name)
         except (DeniedError, ReadError) as e:
@@ -119,7 +124,7 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         for backup, exists in zip(chosen, in_target, strict=True)
         if exists and backup.state is not BackupState.LOG
     ]
-    damaged = _damage_in_target(target, {each.name for each in present}, warnings.append)
+    damaged = _damage_in_target(target, copies, {each.name for each in present}, warnings.append)
     bases = [(backup.name, catalog.chains.base_of(backup)) for backup in chosen]
     known = tuple((name, base.name) for name, base in bases if base is not None)
     return CopyPlan(
@@ -132,13 +137,20 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
     )
 
 
+def is_repository(target: Storage) -> bool:
+    """Return whether the target has any directories, and is not itself a backup."""
+    try:
+        return bool(target.list_folders()) and target.stat(META_NAME) is None
+    except NotFoundError:
+        return False
+
+
 def _damage_in_target(
-    target: Storage, names: Collection[str], warn: Callable[[str], None]
+    target: Storage, catalog: Catalog, names: Collection[str], warn: Callable[[str], None]
 ) -> dict[str, str]:
     """Return a message, by name, for each of these copies whose files are known to be corrupt."""
     if not names:
         return {}
-    catalog = read_catalog(target)
     if catalog.checks_error:
         warn(f"the findings of earlier checks of the target are unknown: {catalog.checks_error}")
     checked = RestoreChecks(target, catalog).with_files(

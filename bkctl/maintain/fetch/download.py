@@ -39,7 +39,13 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.write.range_filter import write_key_range
-from bkctl.storage.base import NotFoundError, RandomReader, Storage, UnreadableFileError
+from bkctl.storage.base import (
+    NotFoundError,
+    RandomReader,
+    Storage,
+    UnreadableFileError,
+    end_to_fetch,
+)
 from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
@@ -59,19 +65,21 @@ class FetchSettings(Struct, frozen=True):
     - `jobs`: the number of files to transfer concurrently.
     - `rate_limit`: the maximum bytes per second in total, regardless of the number of replicas.
     - `work_dir`: the directory for temporary files, such as repaired copies of corrupt files.
+    - `has_default_jobs`: the user has not chosen `jobs`, so a restore into a cluster chooses.
     """
 
     verify: bool = True
     jobs: int = DEFAULT_JOBS
     rate_limit: int | None = None
     work_dir: Path | None = None
+    has_default_jobs: bool = False
 
 
 class PlannedFile(Struct, frozen=True):
     """A backup file that a restore or merge must fetch, and which of its keys are needed.
 
     - `number`: the file's position in the list of files to fetch.
-    - `shown_name`: the file's name in messages.
+    - `backup`: the name of its backup.
     - `object_name`: the file's name in the storage.
     - `part`: the range of user keys that is needed, or None if the entire file is needed.
     - `window`: the same range as `part`, encoded as RocksDB keys `[lower, upper)`.
@@ -80,7 +88,7 @@ class PlannedFile(Struct, frozen=True):
     """
 
     number: int
-    shown_name: str
+    backup: str
     object_name: str
     file: BackupFile
     family: str
@@ -88,6 +96,11 @@ class PlannedFile(Struct, frozen=True):
     part: KeyRange | None = None
     repaired: Replacement | None = None
     has_write_records: bool = False
+
+    @property
+    def shown_name(self) -> str:
+        """The file's name in messages."""
+        return f"{self.backup}/{self.file.name}"
 
     @property
     def keys(self) -> KeyRange:
@@ -113,7 +126,7 @@ def plan_parts(
         parts.append(
             PlannedFile(
                 number + len(parts),
-                f"{backup_dir.name}/{file.name}",
+                backup_dir.name,
                 backup_dir.object_name(file.name),
                 file,
                 file_column_family(file),
@@ -174,7 +187,7 @@ class FileFetcher:
     ) -> None:
         self._cipher = cipher
         self._local_files = local_files
-        self._take = take
+        self._take, self._is_throttled = take, rate is not None
         # Use small chunks at low rates, to avoid bursts.
         self._chunk = _CHUNK if rate is None else max(_MIN_CHUNK, min(_CHUNK, rate // 8))
         self._storage = storage
@@ -248,7 +261,8 @@ class FileFetcher:
             return FetchMethod.LINKED
         if self._local_files is not None and self._take_kept(self._local_files, file, path):
             return FetchMethod.KEPT
-        with self._storage.open(planned.object_name) as reader:
+        end = 1 if self._is_throttled else end_to_fetch(file.size)
+        with self._storage.open_end(planned.object_name, end, file.size) as reader:
             _check_size(file, reader.size)
             self._fetch_from(reader, planned, path)
         return FetchMethod.FETCHED
@@ -363,6 +377,7 @@ class FileFetcher:
                 self._check_stopping()
                 digest.update(crypt(data))
                 resume_offset += len(data)
+            reader.expect(resume_offset, resume_offset if self._is_throttled else reader.size)
             for offset in range(resume_offset, reader.size, self._chunk):
                 self._check_stopping()
                 self._take(min(self._chunk, reader.size - offset))
@@ -373,6 +388,7 @@ class FileFetcher:
         return digest.digest()
 
     def _check_stopping(self) -> None:
+        heartbeat.alive()
         if self._stopping.is_set():
             raise CancelledError(0)
 

@@ -109,9 +109,9 @@ class MvccPropertiesCollector:
         firsts = np.flatnonzero(is_new)
         self._counts["rows"] += len(firsts)
         before = int(firsts[0]) if len(firsts) else len(is_new)
-        versions = [self._last_key_versions + before, *np.diff(firsts, append=len(is_new)).tolist()]
-        self._max_row_versions = max(self._max_row_versions, *versions)
-        self._last_key_versions = versions[-1]
+        versions = np.append(self._last_key_versions + before, np.diff(firsts, append=len(is_new)))
+        self._max_row_versions = max(self._max_row_versions, int(versions.max()))
+        self._last_key_versions = int(versions[-1])
 
     def _widen(self, name: str, timestamps: U64) -> None:
         if len(timestamps):

@@ -75,6 +75,7 @@ class ChainRead(Enum):
     NO_LIST = auto()
     NO_DIGEST = auto()
     IMPORT = auto()
+    MOVED = auto()
 
 
 class Recorder(Struct):

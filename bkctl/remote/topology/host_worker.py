@@ -21,8 +21,8 @@ from typing import Any
 from msgspec import json
 
 from bkctl.errors import BkctlError
+from bkctl.process.capacity import cores
 from bkctl.process.folders import PrivateFolder
-from bkctl.process.shortage import cores
 from bkctl.remote.topology import protocol
 from bkctl.remote.topology.protocol import LOOPBACK, Greeting, WorkerSettings
 

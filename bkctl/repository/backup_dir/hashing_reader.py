@@ -35,6 +35,7 @@ class HashingReader(RandomReader):
 
     def digest(self) -> bytes:
         """Read the rest of the file and return its SHA-256."""
+        self._reader.expect(self._hashed, self.size)
         while data := self.read_at(self._hashed, _CHUNK):
             del data  # free the chunk before reading the next one
             heartbeat.beat()

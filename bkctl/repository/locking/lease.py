@@ -103,6 +103,11 @@ class RepositoryLock:
         self._renewed = 0.0
         self._lost: LockLostError | None = None
 
+    @property
+    def token(self) -> str:
+        """The random value that identifies this run in the lock."""
+        return self._holder.token
+
     def acquire(self) -> None:
         """Acquire the repository lock, taking it over from a dead holder if necessary.
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
@@ -20,7 +21,7 @@ from bkctl.codec.batch_join import aligned
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
-from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
 from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -31,13 +32,12 @@ from bkctl.repository.read.file_batches import Records, decode_pairs
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
-from bkctl.storage.base import NotFoundError
+from bkctl.storage.base import NotFoundError, end_to_fetch, read_many
 from bkctl.store.datadir.store_ident import expired_by, has_plain_keys
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-_LEAST_END, _MOST_END = 64 << 10, 4 << 20
 # The uncompressed size of one backup's batch, and of the batches of all backups of a chain.
 _BATCH_BYTES, _CHAIN_BYTES = 1 << 20, 8 << 20
 
@@ -81,12 +81,20 @@ class Encoding(Struct, frozen=True):
 
 
 def open_versions(
-    backup_dir: BackupDir, files: Iterable[BackupFile], encoding: Encoding, cipher: Cipher | None
+    backup_dir: BackupDir,
+    files: Iterable[BackupFile],
+    encoding: Encoding,
+    cipher: Cipher | None,
+    *,
+    reads_all: bool = False,
 ) -> VersionReader:
-    """Return a reader of a backup's `files`; raise UsageError for RawKV data of several CFs."""
+    """Return a reader of a backup's `files`; raise UsageError for RawKV data of several CFs.
+
+    `reads_all` promises that no scan is abandoned early, so its range can be downloaded ahead.
+    """
     named = [each if each.cf else replace(each, cf=file_column_family(each)) for each in files]
     if not encoding.is_raw_kv:
-        return BackupSnapshot(backup_dir, named, cipher)
+        return BackupSnapshot(backup_dir, named, cipher, reads_all=reads_all)
     if len(families := {each.cf for each in named}) > 1:
         raise UsageError(
             f"{backup_dir.where} cannot be read: it has RawKV data of several column families "
@@ -115,22 +123,38 @@ class _SortedFiles:
             if not file_end or start < file_end:
                 yield file
 
-    def open(self, file: BackupFile, opened: contextlib.ExitStack) -> SstReader:
-        """Open a backup's SST file until the exit stack `opened` is closed."""
-        # Prefetch the index (about 1/400 of the file), the properties and the footer.
-        end = min(max(_LEAST_END, file.size // 256), _MOST_END)
+    def open(
+        self,
+        file: BackupFile,
+        opened: contextlib.ExitStack,
+        whole: int = 0,
+        bounds: tuple[bytes, bytes] | None = None,
+    ) -> SstReader:
+        """Open a backup's SST file until the exit stack `opened` is closed.
+
+        A file of up to `whole` bytes is fetched at once, and the data keys `bounds` ahead.
+        """
+        end = end_to_fetch(file.size, whole)
         stored = opened.enter_context(self._backup_dir.open_file(file.name, end, file.size))
-        return SstReader(plain_reader(stored, file, self._cipher), file.name)
+        sst = SstReader(plain_reader(stored, file, self._cipher), file.name)
+        if bounds is not None and end < stored.size:
+            stored.expect(*sst.extent(*bounds))
+        return sst
 
 
 class BackupSnapshot:
     """Reads the key-value pairs of a transactional backup, which need not be published yet."""
 
     def __init__(
-        self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None = None
+        self,
+        backup_dir: BackupDir,
+        files: Iterable[BackupFile],
+        cipher: Cipher | None = None,
+        *,
+        reads_all: bool = False,
     ) -> None:
         """Prepare to read a backup, given all its SST `files`; `cipher` decrypts encrypted ones."""
-        files = list(files)
+        files, self._reads_all = list(files), reads_all
         writes = (file for file in files if file.cf == "write")
         self._writes = _SortedFiles(backup_dir, writes, cipher)
         self._defaults = {file.start_key: file for file in files if file.cf == "default"}
@@ -174,7 +198,12 @@ class BackupSnapshot:
         with contextlib.ExitStack() as opened:
 
             def records(of: BackupFile, first: bytes) -> Records:
-                return record_columns(self._writes.open(of, opened), first, plain_bytes)
+                if not self._reads_all:
+                    return record_columns(self._writes.open(of, opened), first, plain_bytes)
+                whole = plain_bytes if KeySet((KeyRange(start, end),)).has(of.keys) else 0
+                bounds = first, DATA_PREFIX + encode(end) if end else DATA_END
+                sst = self._writes.open(of, opened, whole, bounds)
+                return record_columns(sst, first, plain_bytes, bounds[1])
 
             writes = records(file, DATA_PREFIX + encode(start))
             yield from decode_pairs(writes, end, lambda key: records(self._default_of(file), key))
@@ -308,12 +337,18 @@ def merge_chain(
                 if len(newest):
                     yield replace(newest, backups=np.full(len(newest), number))
 
-    for step in aligned([read(number, *layer) for number, layer in enumerate(layers)]):
+    # Each backup's first batch takes several requests, which need not wait for the other backups'.
+    streams = (read(number, *layer) for number, layer in enumerate(layers))
+    for step in aligned(read_many(_started, streams)):
         # The oldest backup is usually by far the largest, so it is merged last.
         merged, *older = reversed(step.values())
         for batch in older:
             merged = batch.overlaid(merged)
         yield merged
+
+
+def _started(batches: Iterator[PairBatch]) -> Iterator[PairBatch]:
+    return chain(iter(list(islice(batches, 1))), batches)
 
 
 def version_in_chain(

@@ -51,9 +51,13 @@ class ExcerptLayer(Struct, frozen=True):
         stored = (RootBackupDir if self.is_at_root else BackupDir)(storage, self.name)
         return RepairedDir(stored, self.replacements)
 
-    def open(self, storage: Storage, cipher: Cipher | None) -> VersionReader:
+    def open(
+        self, storage: Storage, cipher: Cipher | None, *, reads_all: bool = False
+    ) -> VersionReader:
         """Return a reader of the puts and deletes in these SST files of the backup."""
-        return open_versions(self.directory(storage), self.files, self.encoding, cipher)
+        return open_versions(
+            self.directory(storage), self.files, self.encoding, cipher, reads_all=reads_all
+        )
 
 
 class ChainExcerpt(Struct, frozen=True):
@@ -68,12 +72,16 @@ class ChainExcerpt(Struct, frozen=True):
         """The size of each entire SST file, by backup name and file name."""
         return {(own.name, file.name): file.size for own in self.layers for file in own.files}
 
-    def batches(self, storage: Storage) -> Iterator[PairBatch]:
+    def batches(self, storage: Storage, *, reads_all: bool = True) -> Iterator[PairBatch]:
         """Yield this key range's key-value pairs as of the end of the backup chain, in batches.
 
-        Raise DamagedBackupError if a file is corrupt.
+        If the caller `reads_all` of them, they are downloaded ahead. Raise DamagedBackupError if a
+        file is corrupt.
         """
-        layers = [(layer.open(storage, self.cipher), layer.usable) for layer in self.layers]
+        layers = [
+            (layer.open(storage, self.cipher, reads_all=reads_all), layer.usable)
+            for layer in self.layers
+        ]
         try:
             yield from batches_of_chain(layers, self.keys.start_key, self.keys.end_key)
         except NotFoundError as e:

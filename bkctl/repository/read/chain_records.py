@@ -34,17 +34,23 @@ from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer
-from bkctl.sst.format.file_reader import CachedReader, FileReader
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.storage.base import REQUEST_BYTES, end_to_fetch, read_many
 from bkctl.store.datadir.snapshot_files import SnapshotFiles
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.scan.merging_scan import SCAN_CHUNK, MergedScan
-from bkctl.store.scan.table_cache import SortedRun, Tables
+from bkctl.store.scan.table_cache import SortedRun, SstTable, Tables
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.storage.base import RandomReader, Storage
 
 _FIRST_KEY = attrgetter("smallest_key")
+# A file is fetched entirely if a scan needs all of it, or if it is about as cheap as its index.
+_SMALL_FILE = 512 << 10
+# The files that are fetched entirely, one for each backup, share this much memory.
+_WHOLE_FILES_BYTES = 8 << 20
+_MOST_AT_ONCE = 256
 
 
 class _BackupLevel(Struct, frozen=True):
@@ -72,15 +78,22 @@ class ChainRecords:
     """
 
     def __init__(
-        self, storage: Storage, family: str, *, is_plain: bool, checks_hashes: bool = False
+        self,
+        storage: Storage,
+        family: str,
+        *,
+        is_plain: bool,
+        checks_hashes: bool = False,
+        seeks: bool = False,
     ) -> None:
         """Prepare to read from `storage`. With `checks_hashes`, files are hashed as they are read.
 
-        `is_plain` says that the keys have no encoding or timestamp.
+        `is_plain` says that the keys have no encoding or timestamp. Unless the caller `seeks`, and
+        so abandons its scans early, the blocks of a scan's entire range are downloaded ahead.
         """
         self._storage, self._family, self._is_plain = storage, family, is_plain
         self._stored = _StoredFiles(checks_hashes=checks_hashes)
-        self._tables = _ChainTables(family, self._stored)
+        self._tables = _ChainTables(family, self._stored, seeks=seeks)
         self._excerpts: Sequence[ChainExcerpt] = ()
         self._levels: list[list[_BackupLevel]] = []
 
@@ -183,7 +196,8 @@ class ChainScan:
             if self._scan is None:
                 if not self._pieces:
                     return None
-                lower, upper, self._tables.levels = self._pieces.pop()
+                lower, upper, levels = self._pieces.pop()
+                self._tables.begin(lower, upper, levels)
                 self._scan = MergedScan(
                     self._tables,
                     self._tables.family,
@@ -230,10 +244,43 @@ class _File(LiveFile, frozen=True):
 class _ChainTables(Tables):
     """Presents the backups `levels` as one RocksDB store, for bkctl's store scanner to read."""
 
-    def __init__(self, family: str, stored: _StoredFiles) -> None:
+    def __init__(self, family: str, stored: _StoredFiles, *, seeks: bool) -> None:
         super().__init__(Path(), stored)
-        self.family = family
+        self.family, self._stored, self._seeks = family, stored, seeks
         self.levels: Sequence[_BackupLevel] = ()
+        self._bounds = b"", b""
+        self._announced: set[str] = set()
+        self._current: dict[int, str] = {}
+
+    def begin(self, lower: bytes, upper: bytes, levels: Sequence[_BackupLevel]) -> None:
+        """Start a scan of `levels`, whose first files are downloaded at the same time."""
+        self.levels, self._bounds, self._announced = levels, (lower, upper), set()
+        if not self._seeks:
+            first = [run.files[0] for run in self.runs(self.family, lower, upper)]
+            read_many(self._connect, first[:_MOST_AT_ONCE])
+            for file in first[:_MOST_AT_ONCE]:
+                self.open(file)
+
+    def _connect(self, file: LiveFile) -> None:
+        is_inside = self._bounds[0] <= file.smallest_key and file.largest_key <= self._bounds[1]
+        whole = REQUEST_BYTES if is_inside or self._stored.checks_hashes else _SMALL_FILE
+        self._stored.connect(file.name, min(whole, _WHOLE_FILES_BYTES // len(self.levels)))
+
+    def open(self, file: LiveFile) -> SstTable:
+        if self._seeks or file.name in self._announced:
+            return super().open(file)
+        self._announced.add(file.name)
+        if (earlier := self._current.get(file.level, file.name)) != file.name:
+            self._stored.release(earlier)
+        self._current[file.level] = file.name
+        self._connect(file)
+        table = super().open(file)
+        self._stored.connect(file.name).expect(*table.extent(*self._bounds))
+        return table
+
+    def close(self) -> None:
+        super().close()
+        self._stored.disconnect()
 
     def runs(self, family: str, lower: bytes, upper: bytes) -> list[SortedRun]:
         return [run for level in self.levels if (run := level.run(lower, upper)).files]
@@ -254,23 +301,45 @@ class _StoredFiles(SnapshotFiles):
     """Opens the SST files of a backup chain by names of the form `backup/file`."""
 
     def __init__(self, *, checks_hashes: bool) -> None:
-        self._checks_hashes = checks_hashes
+        self.checks_hashes = checks_hashes
+        self._readers: dict[str, RandomReader] = {}
         self._entries: dict[str, _FileLocation] = {}
         self._hashing: dict[str, HashingReader] = {}
         self._is_valid: dict[str, bool] = {}
 
     def select(self, entries: dict[str, _FileLocation]) -> None:
         """Replace the set of files that can be opened with `entries`, which is keyed by name."""
+        for name in self._readers.keys() - entries.keys():
+            self._readers[name].release()
         self._entries = entries
         self._is_valid = {name: each for name, each in self._is_valid.items() if name in entries}
 
+    def connect(self, name: str, whole: int = 0) -> RandomReader:
+        """Return a file's reader. A new one fetches a file of up to `whole` bytes entirely."""
+        if name not in self._readers:
+            self._readers[name] = self._open_stored(name, whole)
+        return self._readers[name]
+
+    def release(self, name: str) -> None:
+        """Free the downloaded bytes of a file that the scan has left, after hashing them."""
+        if name in self._hashing and name in self._entries:
+            self._has_valid_hash(name)
+        if name in self._readers:
+            self._readers[name].release()
+
+    def disconnect(self) -> None:
+        """Close the readers that a failed scan has not used."""
+        while self._readers:
+            self._readers.popitem()[1].close()
+
     def open(self, name: str) -> FileReader:
-        stored = source = self._open_stored(name)
-        if self._checks_hashes and name not in self._is_valid:
+        stored = source = self.connect(name)
+        if self.checks_hashes and name not in self._is_valid:
             source = self._hashing[name] = HashingReader(stored)
 
         def close() -> None:
             self._hashing.pop(name, None)
+            self._readers.pop(name, None)
             stored.close()
 
         entry = self._entries[name]
@@ -278,22 +347,23 @@ class _StoredFiles(SnapshotFiles):
 
     def check_hash(self, name: str) -> None:
         """Raise CorruptionError if a file's SHA-256 differs from that in backupmeta."""
+        if not self._has_valid_hash(name):
+            raise CorruptionError(f"{name}: the file's SHA-256 does not match backupmeta")
+
+    def _has_valid_hash(self, name: str) -> bool:
         if name not in self._is_valid:
             self._is_valid[name] = self._entries[name].file.sha256 in (b"", self._digest(name))
-        if not self._is_valid[name]:
-            raise CorruptionError(f"{name}: the file's SHA-256 does not match backupmeta")
+        return self._is_valid[name]
 
     def _digest(self, name: str) -> bytes:
         if (hashing := self._hashing.pop(name, None)) is not None:
             return hashing.digest()
-        with self._open_stored(name) as stored:
+        with self._open_stored(name, REQUEST_BYTES) as stored:
             return HashingReader(stored).digest()
 
-    def _open_stored(self, name: str) -> RandomReader:
+    def _open_stored(self, name: str, whole: int) -> RandomReader:
         backup_dir, file = self._entries[name].backup_dir, self._entries[name].file
-        # One request opens and reads a small file.
-        end = file.size if file.size <= CachedReader.TAIL else 0
-        stored = backup_dir.open_file(file.name, end, file.size)
+        stored = backup_dir.open_file(file.name, end_to_fetch(file.size, whole), file.size)
         if file.size not in (0, stored.size):
             stored.close()
             raise CorruptionError(

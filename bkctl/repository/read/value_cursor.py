@@ -33,8 +33,8 @@ class ChainValues:
         self._chain = chain
         whole = [Excerpts(load_chain(storage, chain.backups), chain.cipher).of(*ALL_KEYS.ranges)]
         is_plain = has_plain_keys(chain.newest[1].is_raw_kv, chain.newest[1].api_version)
-        self._writes = ChainRecords(storage, "write", is_plain=is_plain)
-        self._values = ChainRecords(storage, "default", is_plain=is_plain)
+        self._writes = ChainRecords(storage, "write", is_plain=is_plain, seeks=True)
+        self._values = ChainRecords(storage, "default", is_plain=is_plain, seeks=True)
         self._writes.select(whole)
         self._values.select(whole)
 

@@ -30,7 +30,7 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.process.folders import state_directory
 from bkctl.repository.locking.lock import LockLostError, RepositoryLock, repository_lock
 from bkctl.restore.cluster.advice import selection_of
-from bkctl.restore.cluster.checkpoint_lock import checkpoint_lock
+from bkctl.restore.cluster.checkpoint_lock import LockPermit, checkpoint_lock
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import NotFoundError, Storage
@@ -97,6 +97,7 @@ class Checkpoint(Generic[_State]):
     failure of the storage is passed to it instead of being raised.
 
     `lease` is the lease in PD under which hosts may be writing, or 0. It is stored with the state.
+    `permit` does for a local worker what `guard` does for this process.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class Checkpoint(Generic[_State]):
         self.is_kept = not storage.discards
         self.state: _State | None = None
         self.lease = 0
+        self.permit = LockPermit()
 
     def read(self, kind: type[_State]) -> bool:
         """Load `state`, of type `kind`, if it is stored; return False if it cannot be parsed."""
@@ -286,6 +288,8 @@ def open_checkpoint(
         checkpoint = Checkpoint[_State](
             storage, name, subject, lock, warn_once if is_optional else None
         )
+        if lock is not None and checkpoint.is_kept:
+            checkpoint.permit = LockPermit(spec, lock.of.name, lock.token, is_optional)
         if not checkpoint.read(kind):
             problem = (
                 f"{storage.url}: cannot read the restore checkpoint {name}: it is corrupt, or from "

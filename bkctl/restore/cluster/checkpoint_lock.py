@@ -10,22 +10,65 @@ reboot. The kernel releases a `flock` at once.
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from bkctl.errors import RepositoryLockedError, UsageError
+from msgspec import Struct
+
+from bkctl.errors import RepositoryLockedError, StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.reads import retried
 from bkctl.repository.locking.lease import ADVICE
-from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
+from bkctl.repository.locking.lock import (
+    Lockable,
+    LockLostError,
+    RepositoryLock,
+    Timing,
+    repository_lock,
+)
 from bkctl.repository.locking.owner import parse_holder, this_process
 from bkctl.storage.base import ChangedError, NotFoundError, Storage
 from bkctl.storage.durable import make_directories
+from bkctl.storage.url import OpenedStorage, StorageSpec
 
 _MAX_LOCK_BYTES = 64 << 10
+_storage = OpenedStorage()
+
+
+class LockPermit(Struct, frozen=True):
+    """Lets a local worker write while the lock `name` has its run's `token`.
+
+    `place` is None without a checkpoint. If that `is_optional`, its storage may fail.
+    """
+
+    place: StorageSpec | None = None
+    name: str = ""
+    token: str = ""
+    is_optional: bool = False
+
+    def __call__(self, pd: object) -> float:
+        """Return an infinite deadline for a write, or raise StorageError if the lock is lost."""
+        if self.place is None:
+            return math.inf
+        try:
+            seen = _storage.get(self.place).read(self.name, _MAX_LOCK_BYTES)
+        except NotFoundError:
+            seen = b""
+        except StorageError:
+            if not self.is_optional:
+                raise
+            return math.inf
+        # On a full disk, a lock consists of zeros, and only the main process knows its own.
+        if not seen or (any(seen) and parse_holder(seen).token != self.token):
+            raise LockLostError(
+                f"{self.place.display}: the lock of this restore's checkpoint was removed or taken "
+                "over, so this run has stopped loading data"
+            )
+        return math.inf
 
 
 @contextmanager

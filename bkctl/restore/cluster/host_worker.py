@@ -1,4 +1,4 @@
-"""Runs a restore's jobs in the worker processes on the cluster's hosts.
+"""Runs a restore's jobs in worker processes, on this machine or on the cluster's hosts.
 
 A process keeps its connections to the storage and the cluster from one job to the next.
 """
@@ -19,10 +19,9 @@ from bkctl.process import heartbeat
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.shortage import describe_failure
 from bkctl.remote.dask.messages import Refused
-from bkctl.restore.cluster.fencing import writable_until
-from bkctl.restore.cluster.ingest import Loader, loader_for
+from bkctl.restore.cluster.ingest import Loader, loader_for, throttle
 from bkctl.restore.cluster.preflight import Layout
-from bkctl.security import SentTls
+from bkctl.security import Tls
 from bkctl.storage.base import Storage
 from bkctl.storage.url import OpenedStorage, StorageSpec
 
@@ -30,38 +29,43 @@ from bkctl.storage.url import OpenedStorage, StorageSpec
 class Target(Struct, frozen=True):
     """How a host reaches the cluster that is restored into.
 
-    - `pd`: the addresses that PD's members advertise.
+    - `pd`: the addresses of PD.
     - `rate_limit`: this host's share of the limit, in bytes per second.
     - `deadline`: how many seconds to retry a Region that rejects data.
     """
 
     pd: str
     cluster_id: int
-    tls: SentTls | None
+    tls: Tls | None
     layout: Layout
     rate_limit: int | None
     deadline: float
 
 
 class HostContext(Struct, frozen=True):
-    """A job's connections on its host, and an empty `folder` that is removed after the job."""
+    """A job's connections on its host, and an empty `folder` that is removed after the job.
+
+    `local_root` is the storage's directory, if it has one.
+    """
 
     storage: Storage
+    local_root: Path | None
     loader: Loader
     folder: Path
 
 
 class HostJob(Struct, frozen=True):
-    """A job that calls `work(host, argument)` in a worker on one of the cluster's hosts.
+    """A job that calls `work(host, argument)` in a worker.
 
-    The worker pool adapts `storage` to that host, and sets `work_dir`.
+    A pool of remote workers adapts `storage` to the host, and sets `work_dir`.
 
-    The job can ingest data only until its `lease` in PD expires.
+    Before each ingestion, `permit` returns the monotonic time until which the job may write, or
+    raises an error.
     """
 
     storage: StorageSpec
     target: Target
-    lease: int
+    permit: Callable[[PdClient], float]
     work: Callable[[HostContext, Any], Any]
     argument: Any
     work_dir: Path | None = None
@@ -75,8 +79,12 @@ def run_host_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], 
     try:
         # Requests to the storage and to the cluster have their own time limits.
         with PrivateFolder("bkctl-job-", job.work_dir) as folder, heartbeat.waiting():
-            loader = _loader(job.target, job.lease, job.work_dir)
-            emit(job.work(HostContext(_storage.get(job.storage), loader, folder), job.argument))
+            target, stores = job.target, _connect(job.target)
+            take, guard = _throttle(target, job.work_dir), partial(job.permit, stores.pd)
+            loader = loader_for(stores, target.layout, take, target.deadline, guard)
+            root = Path(job.storage.path) if job.storage.scheme == "local" else None
+            host = HostContext(_storage.get(job.storage), root, loader, folder)
+            emit(job.work(host, job.argument))
     except BkctlError as e:
         emit(Refused.of(e))
     except (OSError, MemoryError) as e:
@@ -89,10 +97,8 @@ def check_target(target: Target) -> None:
 
 
 @lru_cache(maxsize=1)
-def _loader(target: Target, lease: int, work_dir: Path) -> Loader:
-    stores = _connect(target)
-    guard = partial(writable_until, stores.pd, lease)
-    return loader_for(stores, target.layout, work_dir, target.rate_limit, target.deadline, guard)
+def _throttle(target: Target, work_dir: Path) -> Callable[[int], None] | None:
+    return throttle(_connect(target), work_dir, target.rate_limit)
 
 
 @lru_cache(maxsize=1)

@@ -6,8 +6,8 @@ host with a replica if possible, so that one of the uploads does not cross the n
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from bkctl.clients.tikv import StoreClient
@@ -17,7 +17,7 @@ from bkctl.process.pool import Emitted, JobLost
 from bkctl.remote.dask.messages import Refused
 from bkctl.remote.read_place import ReadPlace
 from bkctl.remote.topology.backup_hosts import chain_samples
-from bkctl.restore.cluster.fencing import Fence
+from bkctl.restore.cluster.fencing import Fence, writable_until
 from bkctl.restore.cluster.host_worker import (
     HostContext,
     HostJob,
@@ -34,8 +34,6 @@ from bkctl.source.workers import StoreJob
 if TYPE_CHECKING:
     from bkctl.remote.dask.host_pool import HostPool
 
-# Items share a job until it has this many bytes or items, because each job has a fixed cost.
-_JOB_BYTES, _JOB_ITEMS = 512 << 10, 64
 _A = TypeVar("_A")
 _R = TypeVar("_R")
 
@@ -67,12 +65,9 @@ class HostWork:
     def run(
         self, work: Callable[[HostContext, _A], _R], jobs: Iterable[tuple[bytes, _A]]
     ) -> Generator[tuple[_A, _R], None, None]:
-        """Call a picklable function on the hosts, and yield each argument with its result.
+        """Run jobs as `Workers.run` describes, each on a host with a replica if possible.
 
-        Each job is (raw user key, argument), and runs on a host with a replica of that key if
-        possible. Results come in any order. An error of a job is raised. If the iteration ends
-        early, the hosts' workers are stopped. Otherwise, no job can write afterwards, even on a
-        host that was lost.
+        If the iteration is completed, no job can write afterwards, even on a host that was lost.
         """
         lost_before = self._pool.lost_jobs
         with self._fence.leased() as lease:
@@ -87,7 +82,7 @@ class HostWork:
         addresses = {store.id: store.address for store in self._stores.pd.stores()}
 
         def submit(job: tuple[bytes, _A]) -> None:
-            own = HostJob(storage, target, lease, work, job[1])
+            own = HostJob(storage, target, partial(writable_until, lease=lease), work, job[1])
             peers = self._stores.region_of(job[0]).peers
             near = [addresses[each.store_id] for each in peers if each.store_id in addresses]
             pool.submit(StoreJob(0, "", run_host_job, own), near)
@@ -144,19 +139,3 @@ def choose_route(
     pool.close()
     warn(f"the data passes through this machine, because {reason}")
     return ReadPlace(reason=reason), None
-
-
-def in_jobs(items: Sequence[_A], size_of: Callable[[_A], int]) -> Iterator[Sequence[_A]]:
-    """Group `items`, which are in key order, into jobs of limited size, and yield them shuffled.
-
-    Adjacent Regions can be on the same stores, so jobs in key order would leave the others idle.
-    """
-    starts, size = [0], 0
-    for end, item in enumerate(items, 1):
-        size += size_of(item)
-        if size >= _JOB_BYTES or end - starts[-1] >= _JOB_ITEMS or end == len(items):
-            starts.append(end)
-            size = 0
-    order = list(range(len(starts) - 1))
-    random.Random(0).shuffle(order)
-    return (items[starts[number] : starts[number + 1]] for number in order)

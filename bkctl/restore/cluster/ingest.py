@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -13,11 +13,11 @@ from bkctl.clients.importing import Guard, Importer, SstPart, unguarded
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import StoreClient
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
+from bkctl.process import heartbeat
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, TikvProperties
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
-from bkctl.sst.read.record_batches import record_columns
 from bkctl.sst.write.add_properties import FileTail, is_extensible, tail_with_properties
 from bkctl.sst.write.range_filter import write_key_range
 from bkctl.storage.limit import RateLimit, TokenBucket
@@ -27,14 +27,11 @@ from bkctl.verify.files.file import WRITE
 class _Source:
     """An open SST file. `next_key` is its first key that is not ingested yet, or empty."""
 
-    def __init__(
-        self, file: RecordFile, reader: FileReader, name: str, *, has_properties: bool
-    ) -> None:
-        self.file, self.reader, self.name, self.has_properties = file, reader, name, has_properties
+    def __init__(self, file: RecordFile, reader: FileReader, name: str) -> None:
+        self.file, self.reader, self.name = file, reader, name
         self.sst = SstReader(reader, name)
         self.next_key = self.first_key = _first_key(self.sst, None)
         self.last_key = _last_key(self.sst)
-        self.whole: SstPart | None = None
 
 
 class Loader(Struct, frozen=True):
@@ -54,16 +51,15 @@ class Loader(Struct, frozen=True):
     def load_all(self, files: Sequence[RecordFile], backup_name: str = "") -> None:
         """Ingest the files of one key range together, Region by Region, and delete them.
 
-        Files from a backup have a `backup_name`, and get TiKV's table properties in the upload. A
-        file that spans several Regions is split into temporary files in its directory. Raise
-        ClusterError if a Region keeps rejecting its records; those ingested before then stay.
+        `backup_name` names them in messages. A file that spans several Regions is split into
+        temporary files in its directory. Raise ClusterError if a Region keeps rejecting its
+        records; those ingested before then stay.
         """
         name = backup_name or files[-1].path.name
         with ExitStack() as stack:
             readers = [stack.enter_context(FileReader(file.path)) for file in files]
             sources = [
-                _Source(file, reader, name, has_properties=not backup_name)
-                for file, reader in zip(files, readers, strict=True)
+                _Source(file, reader, name) for file, reader in zip(files, readers, strict=True)
             ]
             deadline = self.stores.pd.deadline(self.seconds)
             while sources := [each for each in sources if each.next_key]:
@@ -89,29 +85,23 @@ class Loader(Struct, frozen=True):
         If the records must be copied to a temporary file, closing `cuts` deletes that file.
         """
         path, family, key = source.file.path, source.file.family, source.next_key
-        if key != source.first_key or source.last_key >= end or not is_extensible(source.sst):
-            path = path.with_name(f"{path.name}.cut")
-            cut = cuts.enter_context(_cut(source.reader, source.name, path, key, end))
-            return self._part(path, cut, family)
-        if source.has_properties:
-            ends = self._region_key(key), self._region_key(source.last_key)
-            return SstPart(path, FileTail(source.reader.size, b""), family, *ends)
-        source.whole = source.whole or self._part(path, source.sst, family)
-        return source.whole
+        sst, last_key, properties = source.sst, source.last_key, source.file.properties
+        if key != source.first_key or last_key >= end or not is_extensible(sst):
+            path, found = path.with_name(f"{path.name}.cut"), self.properties_for(family)
+            cuts.callback(path.unlink, missing_ok=True)
+            write_key_range(
+                source.reader, source.name, path, key, end, heartbeat.beat, on_records=found.add
+            )
+            sst = SstReader(cuts.enter_context(FileReader(path)), source.name)
+            last_key, properties = _last_key(sst), found.finish()
+        ending = FileTail(source.reader.size, b"")
+        if properties is not None:
+            ending = tail_with_properties(sst, properties)
+        return SstPart(path, ending, family, self._region_key(key), self._region_key(last_key))
 
-    def _part(self, path: Path, sst: SstReader, family: str) -> SstPart:
-        """Return the upload to send to TiKV for an SST file whose keys are all in one Region.
-
-        The upload is the file plus the RocksDB table properties that TiKV needs to estimate the
-        Region's size.
-        """
-        properties = TikvProperties(has_versions=family == WRITE and not self.has_plain_keys)
-        first = last = b""
-        for keys, values in record_columns(sst):
-            first, last = first or keys[0], keys[len(keys) - 1]
-            properties.add(keys, values)
-        ends = self._region_key(first), self._region_key(last)
-        return SstPart(path, tail_with_properties(sst, properties.finish()), family, *ends)
+    def properties_for(self, family: str) -> TikvProperties:
+        """Return a collector of the table properties that TiKV needs in a column family."""
+        return TikvProperties(has_versions=family == WRITE and not self.has_plain_keys)
 
     def _region_key(self, data_key: bytes) -> bytes:
         """Return a data key without its `z` prefix and timestamp, as used in Region boundaries."""
@@ -121,38 +111,24 @@ class Loader(Struct, frozen=True):
 def loader_for(
     stores: StoreClient,
     layout: Layout,
-    folder: Path,
-    rate: int | None,
+    take: Callable[[int], None] | None,
     seconds: float,
     guard: Guard = unguarded,
 ) -> Loader:
-    """Return a `Loader` that uploads up to `rate` bytes per second, and retries for `seconds`.
-
-    All loaders with the same `folder` share the rate. It must exist for as long as they are used.
-    """
-    importer = Importer(stores, layout.api_version, throttle(stores, folder, rate), guard)
+    """Return a `Loader` whose uploads `take` throttles, and that retries for `seconds`."""
+    importer = Importer(stores, layout.api_version, take, guard)
     return Loader(stores, importer, layout.has_plain_keys, seconds)
 
 
 def throttle(stores: StoreClient, folder: Path, rate: int | None) -> Callable[[int], None] | None:
-    """Return a function that waits until some bytes may be sent, or None if there is no `rate`."""
+    """Return a function that waits until some bytes may be sent, or None if there is no `rate`.
+
+    All callers with the same `folder` share the rate. It must exist for as long as they send.
+    """
     if not rate:
         return None
     bucket = TokenBucket(RateLimit(rate, folder / "rate"))
     return partial(bucket.take, is_cancelled=lambda: stores.pd.is_ending)
-
-
-@contextmanager
-def _cut(
-    reader: FileReader, name: str, path: Path, lower: bytes, upper: bytes
-) -> Iterator[SstReader]:
-    """Write the records in `[lower, upper)` to a temporary SST file, and yield a reader for it."""
-    write_key_range(reader, name, path, lower, upper)
-    try:
-        with FileReader(path) as part:
-            yield SstReader(part, name)
-    finally:
-        path.unlink(missing_ok=True)
 
 
 def _first_key(sst: SstReader, start: bytes | None) -> bytes:

@@ -10,7 +10,7 @@ TiKV's TxnSstWriter (components/sst_importer/src/sst_writer.rs).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import numpy as np
@@ -40,11 +40,13 @@ Change = tuple[bytes, "bytes | None"]
 class RecordFile(Struct, frozen=True):
     """A temporary SST file with records of one column family, ready to be ingested into TiKV.
 
-    The code that ingests the file must delete it afterwards.
+    The code that ingests the file must delete it afterwards. `properties` are TiKV's table
+    properties, if they must be added in the upload.
     """
 
     path: Path
     family: str
+    properties: Mapping[str, bytes] | None = None
 
 
 class TikvProperties:

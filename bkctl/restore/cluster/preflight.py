@@ -244,22 +244,22 @@ def _not_empty(has_existing_data: str) -> UsageError:
 def choose_split_keys(plan: RestorePlan, region_size: int) -> list[bytes]:
     """Return raw user keys at which to split Regions, about `region_size` bytes apart.
 
-    The split keys are file boundaries of the oldest backup in the chain, which has most of the
-    data.
+    The split keys are file boundaries of the oldest backup in the chain, so that its files need not
+    be cut. Where later backups add a Region's worth of data, their boundaries are used too.
     """
     oldest = plan.chain[0].name
-    files = sorted(
-        (planned for planned in plan.files if planned.shown_name.startswith(f"{oldest}/")),
-        key=lambda planned: planned.keys.start_key,
-    )
     borders: list[bytes] = []
-    size = 0
-    for planned in files:
-        start = planned.keys.start_key
-        if start and (size >= region_size or not borders) and start not in borders[-1:]:
+    size, added, is_first = 0, 0, True
+    for planned in sorted(plan.files, key=lambda each: each.keys.start_key):
+        start, own = planned.keys.start_key, planned.file.total_bytes or planned.file.size
+        is_old = planned.backup == oldest
+        is_due = (size >= region_size or is_first) if is_old else added >= region_size
+        if start and is_due and start not in borders[-1:]:
             borders.append(start)
-            size = 0
-        size += planned.file.total_bytes or planned.file.size
+            added = 0
+            if is_old:
+                size, is_first = 0, False
+        size, added = (size + own, added) if is_old else (size, added + own)
     return borders
 
 

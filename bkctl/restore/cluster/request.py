@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from bkctl.clients.importing import Guard, unguarded
 from bkctl.clients.tikv import StoreClient
-from bkctl.restore.cluster.ingest import Loader, loader_for
+from bkctl.restore.cluster.ingest import Loader, loader_for, throttle
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.plan import RestoreRequest
 from bkctl.security import Tls
@@ -30,7 +30,7 @@ class ClusterRequest(Struct, frozen=True):
     - `into_nonempty`: restore even if the cluster already has data in the key ranges.
     - `resume`: continue an interrupted restore.
     - `checkpoint_storage`: where its progress is recorded, or None for the default directory.
-    - `read_back`: afterwards, read the data from the cluster and compare it with the backup.
+    - `read_back`: afterwards, compare the cluster's data with the backup.
     - `region_size`: the approximate size in bytes to which Regions are split.
     - `deadline`: how many seconds to retry a Region that rejects data.
     - `disable_ttl`: restore TiDB's tables with TTL_ENABLE='OFF'.
@@ -53,5 +53,5 @@ class ClusterRequest(Struct, frozen=True):
         self, stores: StoreClient, layout: Layout, folder: Path, guard: Guard = unguarded
     ) -> Loader:
         """Return a loader for this machine, with the restore's rate limit and retry deadline."""
-        rate = self.what.fetching.rate_limit
-        return loader_for(stores, layout, folder, rate, self.deadline, guard)
+        take = throttle(stores, folder, self.what.fetching.rate_limit)
+        return loader_for(stores, layout, take, self.deadline, guard)

@@ -6,7 +6,7 @@
 3. settings  resource groups and placement rules are created in PD, so that Regions are placed
              correctly from the start
 4. split     split Regions at the backup's file boundaries, and scatter them across the stores
-5. load      ingest the backups' files, through this machine or the cluster's hosts
+5. load      ingest the backups' files, in workers on this machine or on the cluster's hosts
 6. TTL       with `disable_ttl`: TTL is turned off in the restored schemas
 7. read back with `read_back`: compare the cluster's data with the backup
 8. repair    if keys are lost: delete the index entries of lost rows, and list what is left to SQL
@@ -36,18 +36,18 @@ from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
+from bkctl.process.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import Numbers, open_file_checkpoint
 from bkctl.restore.cluster.fencing import Fence
-from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.keyspaces import check_keyspaces
-from bkctl.restore.cluster.load import in_groups, load_here, load_on_hosts
+from bkctl.restore.cluster.load import in_groups, load_files
 from bkctl.restore.cluster.other_applications import warn_of_other_application
 from bkctl.restore.cluster.pd_settings import (
     SettingsReport,
@@ -71,8 +71,8 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import RangeDifference, ReadBack
+from bkctl.restore.cluster.workers import LocalWork, Workers, local_pool
 from bkctl.restore.plan import RestorePlan, planning
-from bkctl.restore.sst_check_and_build import SstValidator
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.verify.files.file import Finding
@@ -148,13 +148,13 @@ def restore_into_cluster(
     started_at = time.monotonic()
     # Fork the workers before any gRPC channel or thread exists.
     with ExitStack() as stack:
-        validator = stack.enter_context(SstValidator(request.what.fetching))
+        pool = stack.enter_context(local_pool(request))
         storage, plan = stack.enter_context(planning(request.what))
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
         run = _ClusterRestore(request, plan, storage, stack, warn)
         run.prepare(warn)
-        return run.restore(validator, advance, started_at)
+        return run.restore(pool, advance, started_at)
 
 
 class _ClusterRestore:
@@ -169,7 +169,7 @@ class _ClusterRestore:
         warn: Warn | None,
     ) -> None:
         """Connect to the cluster, and open the checkpoint. `warn` is None for a dry run."""
-        self._request, self._plan, self._storage = request, plan, storage
+        self._request, self._plan = request, plan
         self._pd = pd = stack.enter_context(PdClient(request.pd, request.tls))
         self._warn: Warn = warn or (lambda message: None)
         self._layout = Layout.of(plan, storage)
@@ -279,11 +279,13 @@ class _ClusterRestore:
                 ) from None
             raise
 
-    def restore(
-        self, validator: SstValidator, advance: Advance, started_at: float
-    ) -> ClusterResult:
+    def restore(self, pool: WorkerPool, advance: Advance, started_at: float) -> ClusterResult:
         """Take all steps that change the cluster, and return the outcome."""
-        settings, findings = self._ingest(validator, advance)
+        permit = self._checkpoint.permit
+        workers = self._hosts or LocalWork(
+            self._request, pool, self._pd.cluster_id, self._layout, permit, self._is_in_use
+        )
+        settings, findings = self._ingest(workers, advance)
         for message in (*self._bypassed, *self._queued_jobs):
             self._warn(message)
         result = self.result(started_at, findings)
@@ -294,7 +296,7 @@ class _ClusterRestore:
             self._settings.disable_ttl(self._layout)
         result = replace(result, settings=settings)
         if self._request.read_back:
-            result = self._read_back(result)
+            result = self._read_back(workers, result)
             if result.differences:
                 return result
         if self._repair is not None:
@@ -308,18 +310,18 @@ class _ClusterRestore:
         return replace(result, seconds=round(time.monotonic() - started_at, 3))
 
     def _ingest(
-        self, validator: SstValidator, advance: Advance
+        self, workers: Workers, advance: Advance
     ) -> tuple[SettingsReport | None, tuple[Finding, ...]]:
         """Restore PD's settings, split the Regions, and load the files; say how to resume."""
-        request, work_dir = self._request, self._request.what.fetching.work_dir
+        request = self._request
         self._fence.expire("the earlier run's workers")
         if not request.resume:
             self._ingested, self._taken_up = Numbers(), 0
             self._checkpoint.begin(self._ingested)
         try:
             settings = self.restore_settings(dry_run=False)
-            with PrivateFolder(_TEMPORARY, work_dir) as folder, self._prepare_regions():
-                findings = self._load(folder, validator, advance)
+            with self._prepare_regions():
+                findings = self._load(workers, advance)
             self._checkpoint.flush()
         except BaseException as e:
             warn_of_stopped_stores(request.pd, request.tls, self._warn, e)
@@ -364,11 +366,10 @@ class _ClusterRestore:
         split_and_scatter(stores, self._borders, self._warn)
         return undisturbed(stores, request, windows, self._warn, is_in_use=self._is_in_use)
 
-    def _load(self, folder: Path, validator: SstValidator, advance: Advance) -> tuple[Finding, ...]:
+    def _load(self, workers: Workers, advance: Advance) -> tuple[Finding, ...]:
         """Fetch, validate and ingest the SST files that the checkpoint does not list yet.
 
-        Stop at the first batch that has corrupt files, and return the findings about them. Return
-        an empty tuple on success.
+        Stop at the first corrupt file, and return its finding. Return an empty tuple on success.
         """
         counter = FileCounter(len(self._plan.files), self._plan.size, advance)
         todo = []
@@ -384,23 +385,17 @@ class _ClusterRestore:
                 self._ingested.add(planned.number)
             counter.add(planned.file.size)
 
-        what = self._request.what
-        if self._hosts is not None:
-            return load_on_hosts(todo, on_loaded, what, self._hosts)
-        here = HostContext(self._storage, self._loader(folder), folder)
-        return load_here(todo, on_loaded, what, here, validator)
+        return load_files(todo, on_loaded, self._request.what, workers)
 
-    def _read_back(self, result: ClusterResult) -> ClusterResult:
-        """Read the restored data from the cluster and compare it with the backup.
+    def _read_back(self, workers: Workers, result: ClusterResult) -> ClusterResult:
+        """Compare the restored data in the cluster with the backup.
 
         Return a copy of `result` with the differing key ranges and the number of key-value pairs
         read.
         """
         read_back = ReadBack(self._request.what, self._plan, self._layout, self._pd)
-        hosts, pairs, differences = self._hosts, 0, list[RangeDifference]()
-        for found, difference in (
-            read_back.on_hosts(hosts) if hosts else read_back.here(self._storage)
-        ):
+        pairs, differences = 0, list[RangeDifference]()
+        for found, difference in read_back.run(workers):
             pairs += found
             differences += [difference] if difference is not None else []
         differences.sort(key=lambda each: each.keys.start_key)

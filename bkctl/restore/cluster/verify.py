@@ -1,22 +1,29 @@
-"""Reads restored data back from the cluster and compares it with the backup.
+"""Compares the restored data in the cluster with the backup.
 
 For each key range it computes the totals that backupmeta records: the number of key-value pairs,
 their size, and the XOR of their CRC-64s (of user key and value). The totals in backupmeta are used
 where only the full backup has files for a range. Everywhere else the backups are read again: the
 totals of an incremental backup include its delete records, and RawKV pairs may have expired.
+
+TiKV computes its totals itself, from the pairs that a scan would return. The pairs are read back
+instead if it refuses, for RawKV, and from files that were not verified, because a malformed key
+can crash TiKV in that request.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import pairwise
 
 from msgspec import Struct
 
+from bkctl.clients.checksum import ASKABLE_KEYS, Checksums, Pacing, Sums
 from bkctl.clients.pd import PdClient
+from bkctl.clients.tikv import API_V2, StoreClient
 from bkctl.codec.tso import physical_ms
-from bkctl.keys import KeyRange
+from bkctl.errors import ClusterError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import TS_SIZE
@@ -25,29 +32,18 @@ from bkctl.process import heartbeat
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.pair_batches import PairBatch, unexpired
 from bkctl.restore.cluster.host_worker import HostContext
-from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.preflight import Layout, Reader
+from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestorePlan, RestoreRequest
 from bkctl.storage.base import Storage
 
-_RANGES_AT_ONCE = 256
 
-
-class Sums(Struct):
-    """The number, total size in bytes and XORed CRC-64 of a set of key-value pairs."""
-
-    pairs: int = 0
-    size: int = 0
-    crc64xor: int = 0
-
-    @classmethod
-    def of(cls, batches: Iterable[PairBatch]) -> Sums:
-        """Return the totals of non-empty batches of key-value pairs."""
-        totals = Accounting()
-        for batch in batches:
-            heartbeat.beat()
-            totals.add_entries(encode_data_keys(batch.keys, 0).trimmed(1, TS_SIZE), batch.values)
-        return cls(totals.total_kvs, totals.total_bytes, totals.crc64xor)
+def _sums_of(batches: Iterable[PairBatch]) -> Sums:
+    totals = Accounting()
+    for batch in batches:
+        heartbeat.beat()
+        totals.add_entries(encode_data_keys(batch.keys, 0).trimmed(1, TS_SIZE), batch.values)
+    return Sums(totals.crc64xor, totals.total_kvs, totals.total_bytes)
 
 
 class RangeDifference(Struct, frozen=True):
@@ -109,16 +105,30 @@ class _Comparison(Struct, frozen=True):
     layout: Layout
     ts: int
     now: int
+    asks_tikv: bool = False
 
     def run(self, pd: PdClient, storage: Storage) -> Compared:
         keys, expected = self.keys, self.expected
-        found = Sums.of(Reader(self.layout, pd, self.ts).batches(keys.start_key, keys.end_key))
+        found = self._in_cluster(pd)
         if isinstance(expected, ChainExcerpt):
-            expected = Sums.of(unexpired(expected.batches(storage), self.now))
-        return found.pairs, None if found == expected else RangeDifference(keys, expected, found)
+            expected = _sums_of(unexpired(expected.batches(storage), self.now))
+        return found.kvs, None if found == expected else RangeDifference(keys, expected, found)
+
+    def _in_cluster(self, pd: PdClient) -> Sums:
+        layout, rest, found = self.layout, KeySet((self.keys,)), Sums()
+        if self.asks_tikv:
+            asked = rest & ASKABLE_KEYS & KeySet.of(keys for _, keys in layout.modes)
+            version = API_V2 if layout.api_version == API_V2 else 0
+            stores = StoreClient(pd, version, is_background=True)
+            with suppress(ClusterError):
+                found = Checksums(stores, self.ts, Pacing(), check=heartbeat.beat).of(asked)
+                rest -= asked
+        for keys in rest.ranges:
+            found += _sums_of(Reader(layout, pd, self.ts).batches(keys.start_key, keys.end_key))
+        return found
 
 
-def _compare_on_host(host: HostContext, comparisons: Sequence[_Comparison]) -> list[Compared]:
+def _compare(host: HostContext, comparisons: Sequence[_Comparison]) -> list[Compared]:
     return [each.run(host.loader.stores.pd, host.storage) for each in comparisons]
 
 
@@ -128,24 +138,15 @@ class ReadBack:
     def __init__(
         self, what: RestoreRequest, plan: RestorePlan, layout: Layout, pd: PdClient
     ) -> None:
-        self._layout, self._pd, self._jobs, now = layout, pd, what.fetching.jobs, pd.tso()
+        self._layout, now = layout, pd.tso()
+        self._asks_tikv = what.fetching.verify and not layout.is_raw
         self._ts, self._now = plan.end_ts or now, physical_ms(now) // 1000
         self._excerpts = Excerpts(plan.loaded, what.backup.cipher)
         self._full_backups = {each.name for each in plan.chain if not each.facts.start_ts}
         self._ranges = list(split_at_file_boundaries(plan.files))
 
-    def here(self, storage: Storage) -> Iterator[Compared]:
-        """Compare the restored ranges with the backup on this machine.
-
-        Yield (number of key-value pairs read, difference or None) for each range.
-        """
-        with self._pd.threads(self._jobs, "read") as threads:
-            for first in range(0, len(self._ranges), _RANGES_AT_ONCE):
-                some = map(self._comparison, self._ranges[first : first + _RANGES_AT_ONCE])
-                yield from threads.map(lambda each: each.run(self._pd, storage), some)
-
-    def on_hosts(self, hosts: HostWork) -> Iterator[Compared]:
-        """Compare the restored ranges with the backup on the cluster's hosts.
+    def run(self, workers: Workers) -> Iterator[Compared]:
+        """Compare the restored ranges with the backup in the workers.
 
         Yield (number of key-value pairs read, difference or None) for each range, in any order.
         """
@@ -153,13 +154,14 @@ class ReadBack:
             (some[0].keys.start_key, [*map(self._comparison, some)])
             for some in in_jobs(self._ranges, lambda own: sum(each.file.size for each in own.files))
         )
-        with closing(hosts.run(_compare_on_host, jobs)) as results:
+        with closing(workers.run(_compare, jobs)) as results:
             for _, compared in results:
                 yield from compared
 
     def _comparison(self, segment: RestoredRange) -> _Comparison:
         expected = self._totals_from_backupmeta(segment) or self._excerpts.of(segment.keys)
-        return _Comparison(segment.keys, expected, self._layout, self._ts, self._now)
+        asks = self._asks_tikv and all(each.repaired is None for each in segment.files)
+        return _Comparison(segment.keys, expected, self._layout, self._ts, self._now, asks)
 
     def _totals_from_backupmeta(self, segment: RestoredRange) -> Sums | None:
         """Return a key range's expected key count, size and checksum, taken from backupmeta.
@@ -168,7 +170,7 @@ class ReadBack:
         because only part of a file was restored, several backups overlap, or keys may have expired.
         """
         sums = Sums()
-        backups = {each.shown_name.split("/", 1)[0] for each in segment.files}
+        backups = {each.backup for each in segment.files}
         is_exact = all(
             each.window is None and each.repaired is None and each.keys == segment.keys
             for each in segment.files
@@ -177,7 +179,5 @@ class ReadBack:
         if len(backups) != 1 or not backups <= self._full_backups or not is_exact or may_expire:
             return None
         for planned in segment.files:
-            sums.pairs += planned.file.total_kvs
-            sums.size += planned.file.total_bytes
-            sums.crc64xor ^= planned.file.crc64xor
-        return sums if sums.crc64xor or not sums.pairs else None
+            sums += Sums(planned.file.crc64xor, planned.file.total_kvs, planned.file.total_bytes)
+        return sums if sums.crc64xor or not sums.kvs else None

@@ -8,7 +8,7 @@ A table that TiDB cannot create as it was is left out, and the other tables are 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import UsageError
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.tidb.load import LAYOUT
-from bkctl.restore.tidb.select_tables import ChosenTable, databases_of
+from bkctl.restore.tidb.select_tables import SYSTEM_DATABASES, ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import create_database, create_statement, default_statements, quoted
@@ -291,6 +291,13 @@ def _temporary_name(name: TableName, stamp: int, number: int) -> TableName:
 def folded(name: TableName) -> TableName:
     """Return a name in lower case, as TiDB compares it."""
     return name[0].lower(), name[1].lower()
+
+
+def has_other_tables(pd: PdClient, ids: Collection[int]) -> bool:
+    """Return whether the cluster has a user's table besides those with these IDs."""
+    schemas = SchemaReader(Reader(LAYOUT, pd, pd.tso()).pairs)
+    needed = Needed(lambda each: each.name.lower() not in SYSTEM_DATABASES)
+    return any(each.id not in ids for each in schemas.all_tables(needed, keep_unreadable=True))
 
 
 def read_tables(pd: PdClient, names: Iterable[TableName]) -> dict[TableName, Table]:

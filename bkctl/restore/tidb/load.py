@@ -29,15 +29,13 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.restore.cluster.hosts import HostWork, in_jobs
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.ingest import throttle
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.tidb.rewrite_worker import (
-    LocalSlice,
-    RewritePool,
     Slice,
     SliceTotals,
     load_slices,
@@ -133,14 +131,14 @@ _Span = tuple[PartToLoad, KeyRange]
 class TableLoader(Struct, frozen=True):
     """Loads backed-up rows and index entries into the new tables, under their new IDs.
 
-    `workers` run on the cluster's hosts or on this machine. Before this machine writes, it calls
+    `workers` run on the cluster's hosts or on this machine. Before this process writes, it calls
     `guard`, which raises an error if another run has taken over the restore.
     """
 
     into: ClusterRequest
     plan: RestorePlan
     stores: StoreClient
-    workers: HostWork | RewritePool
+    workers: Workers
     guard: Guard
     warn: Callable[[str], None]
     advance: Advance
@@ -180,9 +178,6 @@ class TableLoader(Struct, frozen=True):
         if not (spans := [span for span in spans if not span[0].is_logged]):
             return
         with undisturbed(self.stores, into, windows, self.warn, is_in_use=True):
-            if isinstance(self.workers, RewritePool):
-                self._load_here(self.workers, map(slice_of, spans), on_loaded)
-                return
             jobs = (
                 (some[0][0].part.moved(some[0][1].start_key), [*map(slice_of, some)])
                 for some in in_jobs(
@@ -206,17 +201,6 @@ class TableLoader(Struct, frozen=True):
             )
             for each in slices:
                 on_loaded(each, move_slice(each, storage, partial(inserter.insert, each.name)))
-
-    def _load_here(self, pool: RewritePool, slices: Iterator[Slice], on_loaded: OnLoaded) -> None:
-        into, pd = self.into, self.stores.pd
-        with PrivateFolder("bkctl-restore-", into.what.fetching.work_dir) as folder:
-            jobs = (
-                LocalSlice(each, into.what.backup.storage, pd.tso(), folder / f"{number:06d}")
-                for number, each in enumerate(slices)
-            )
-            loader = into.loader(self.stores, LAYOUT, folder, self.guard)
-            with pd.threads(into.what.fetching.jobs, "load") as threads:
-                pool.move(jobs, threads, loader.load_all, on_loaded)
 
 
 def _reporting(on_loaded: OnLoaded, wanted: Iterable[ChainExcerpt], advance: Advance) -> OnLoaded:

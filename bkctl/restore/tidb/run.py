@@ -28,6 +28,7 @@ from bkctl.clients.transaction import Transaction
 from bkctl.errors import UsageError
 from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
+from bkctl.process.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
 from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
@@ -35,10 +36,11 @@ from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.preflight import check_layout, choose_split_keys, warn_of_ingest_race
 from bkctl.restore.cluster.subscribers import find_subscribers, unlisted_subscriber_warnings
+from bkctl.restore.cluster.workers import LocalWork, local_pool
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
 from bkctl.restore.tidb.complete_tables import TableCompleter, set_statistics
-from bkctl.restore.tidb.create_tables import NewTables, folded, read_tables
+from bkctl.restore.tidb.create_tables import NewTables, folded, has_other_tables, read_tables
 from bkctl.restore.tidb.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.load_methods import LoadMethods
 from bkctl.restore.tidb.model import Orphans, RestoredTable, TablesRequest, TablesResult
@@ -59,7 +61,6 @@ from bkctl.restore.tidb.references import (
     references_to_live_parents,
 )
 from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_objects, load_remaining
-from bkctl.restore.tidb.rewrite_worker import RewritePool
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.tidb.rewrite.compare_created import differences, losses
@@ -99,13 +100,13 @@ def restore_tables(
     started_at = time.monotonic()
     # Fork the workers before any connection or thread exists.
     with ExitStack() as stack:
-        rewriters = stack.enter_context(RewritePool(request.into.what.fetching.jobs))
+        pool = stack.enter_context(local_pool(request.into))
         _, plan = stack.enter_context(planning(request.into.what))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
         run = _TableRestore(request, plan, stack, warn)
         run.check()
-        run.restore(rewriters, advance)
+        run.restore(pool, advance)
         return run.result(started_at)
 
 
@@ -289,14 +290,18 @@ class _TableRestore:
             if each.has_rows and (size := known.of(physical_ids(each.table))) is not None:
                 self._sizes[each.new_name] = size
 
-    def restore(self, rewriters: RewritePool, advance: Advance) -> None:
+    def restore(self, pool: WorkerPool, advance: Advance) -> None:
         """Create the tables, load them, and rename those that pass TiDB's checks."""
         into = self._request.into
         try:
             self._fence.expire("the earlier run's workers")
             self._begin()
             created = self._create()
-            workers, guard = self._hosts or rewriters, self._checkpoint.guard
+            guard, permit = self._checkpoint.guard, self._checkpoint.permit
+            is_in_use = has_other_tables(self._pd, {each.id for each in self._records.values()})
+            workers = self._hosts or LocalWork(
+                into, pool, self._pd.cluster_id, LAYOUT, permit, is_in_use
+            )
             loader = TableLoader(
                 into, self._plan, self._stores, workers, guard, self._warn, advance
             )

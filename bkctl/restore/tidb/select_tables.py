@@ -29,7 +29,8 @@ from bkctl.tidb.values.supported_features import (
     read_supported_model,
 )
 
-ALL_BUT_SYSTEM = ("*.*", "!mysql.*", "!sys.*", "!workload_schema.*")
+SYSTEM_DATABASES = ("mysql", "sys", "workload_schema")
+ALL_BUT_SYSTEM = ("*.*", *(f"!{name}.*" for name in SYSTEM_DATABASES))
 """The default table filter."""
 
 

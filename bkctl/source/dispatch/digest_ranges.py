@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -11,7 +12,11 @@ from msgspec.structs import replace
 from bkctl.keys import KeyRange
 from bkctl.regions.plan import BackupRange, to_encoded_range
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
-from bkctl.source.dispatch.coalesce_ranges import JoinedRange
+from bkctl.source.dispatch.coalesce_ranges import JoinedRange, members_of
+from bkctl.source.dispatch.split_ranges import Sizes
+
+# A range is outgrown if a full backup would cut it this often. An ordinary split does not count.
+_OUTGROWN_CUTS = 3
 
 
 def cut_by_contents(
@@ -53,6 +58,38 @@ def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[ContentDigest]) ->
         inner = [] if brange.content else list(_segments_within(brange, encoded))
         found += cut_by_contents([brange], inner) if inner else [brange]
     return sorted(found, key=attrgetter("start_key"))
+
+
+def divide_outgrown(
+    ranges: Iterable[BackupRange], cuts: Sequence[bytes], sizes: Sizes, least: int
+) -> Iterator[BackupRange]:
+    """Yield the results of `cut_by_sums`, and divide those that have outgrown their digest.
+
+    `cuts` are the sorted data keys at which a full backup would start its ranges. A range is
+    divided between its segments, which keep their digests. A segment that is outgrown itself loses
+    its digest, and is compared with the chain once. Less than `least` bytes are never divided.
+    """
+    from bkctl.mvcc.scan.changed_segments import decode_segments, encode_segments, with_ends
+
+    def place(lower: bytes, upper: bytes) -> int | None:
+        """Return the number of the full backup's range for these keys; None if they need many."""
+        first = bisect_right(cuts, lower)
+        is_wide = bisect_left(cuts, upper) - first >= _OUTGROWN_CUTS
+        return None if is_wide and sizes.between(lower, upper) >= least else first
+
+    for brange in ranges:
+        bounds = brange.data_start_key, brange.data_end_key
+        if not brange.content or place(*bounds) is not None:
+            yield brange
+            continue
+        recorded, digests = decode_segments(brange.content, *bounds), []
+        spans = with_ends(recorded.segments, brange.data_end_key)
+        for number, group in groupby(spans, lambda span: place(span[0].start, span[1])):
+            if number is not None:
+                segments, ends = zip(*group, strict=True)
+                digest = encode_segments(replace(recorded, segments=segments), ends[-1])
+                digests.append(ContentDigest(KeyRange(segments[0].start[1:], ends[-1][1:]), digest))
+        yield from cut_by_contents((replace(e, content=b"") for e in members_of(brange)), digests)
 
 
 def _segments_within(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import group_by_store
 from bkctl.source.dispatch.coalesce_ranges import join
-from bkctl.source.dispatch.digest_ranges import cut_by_contents, cut_by_sums
+from bkctl.source.dispatch.digest_ranges import cut_by_contents, cut_by_sums, divide_outgrown
 from bkctl.source.dispatch.split_ranges import Sizes, balance, subdivided
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.worker.messages import ScanTask
@@ -17,6 +17,8 @@ from bkctl.source.worker.messages import ScanTask
 # The report is not encrypted, and each split of a range adds a user key to it.
 _MIN_ENCRYPTED_PIECE_SIZE = 64 << 20
 _MIN_RENEWED_PIECE_SIZE = 256 << 10
+# Smaller pieces of a Region depend on the number of workers, and are no sign of growth.
+_MIN_GROWN_PIECE_SIZE = 32 << 20
 
 
 def with_file_sections(
@@ -75,19 +77,20 @@ def balance_ranges(
     found: list[BackupRange] = []
     # A range with a digest is not split, and may be too large to finish on one snapshot.
     keeps_digests = reading.split_factor <= 1
+    joins = reading.request.batch_size is None and reading.split_factor <= 1
     for store_index, own in enumerate(group_by_store(ranges, len(read.reads))):
+        files, blobs = read.reads[store_index].files, read.reads[store_index].blobs
+        sizes = Sizes(files, blobs)
+        jobs, piece_size = _division(reading, task, store_index, context)
         if reading.base.contents and keeps_digests:
             own = list(cut_by_contents(own, reading.base.contents))
         elif reading.base.sums and keeps_digests:
-            own = cut_by_sums(own, reading.base.sums)
-        reads, (jobs, piece_size) = (
-            read.reads[store_index],
-            _division(reading, task, store_index, context),
-        )
-        parts = balance(own, reads.files, jobs, piece_size, reads.blobs)
-        if reading.request.batch_size is None and reading.split_factor <= 1:
-            parts = join(parts, Sizes(reads.files, reads.blobs), jobs)
-        found += parts
+            fresh = balance(own, files, jobs, max(piece_size, _MIN_GROWN_PIECE_SIZE), blobs)
+            cuts = sorted(each.data_start_key for each in join(fresh, sizes, jobs))
+            fitted = cut_by_sums(own, reading.base.sums)
+            own = list(divide_outgrown(fitted, cuts, sizes, reading.request.piece_size))
+        parts = balance(own, files, jobs, piece_size, blobs)
+        found += join(parts, sizes, jobs) if joins else parts
     return found
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError
 from bkctl.keys import ALL_KEYS, KeySet
-from bkctl.process.shortage import cores
+from bkctl.process.capacity import cores
 from bkctl.raft.regions import ClusterRegions
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores

@@ -303,7 +303,7 @@ class Ranges:
                 del batch
             if isinstance(scanner, ChangedScanner):
                 self._note_segments(brange, scanner.segments, recorder)
-                self.chain_reads = tuple(scanner.chain_reads)
+                self.chain_reads = self._causes(brange, scanner.chain_reads)
             elif scans_all_keys:
                 segments = recorder.describe(visible_keys, brange.data_end_key, scanner.picker)
                 self._note_segments(brange, segments, recorder)
@@ -319,6 +319,14 @@ class Ranges:
             raise
         finally:
             self.newest_ts = max(self.newest_ts, scanner.newest_ts)
+
+    def _causes(self, brange: BackupRange, reads: Sequence[ChainRead]) -> tuple[ChainRead, ...]:
+        """Return why segments were compared with the chain. Another store has other SST files."""
+        if not reads:
+            return ()
+        earlier = decode_segments(brange.content, brange.data_start_key, brange.data_end_key)
+        has_moved = earlier.store_id not in (0, self._task.store_id(brange.store_index))
+        return tuple(ChainRead.MOVED if has_moved else each for each in reads)
 
     def _note_segments(
         self, brange: BackupRange, segments: Iterable[Segment], recorder: Recorder

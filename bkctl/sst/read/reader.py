@@ -8,6 +8,7 @@ All corruption raises a CorruptionError that names the file and the block's offs
 from __future__ import annotations
 
 import struct
+from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
@@ -158,10 +159,40 @@ class SstReader:
         for entry in self._partitions(two_level, handle):
             yield entry.handle
 
-    def blocks(self, start: bytes | None = None) -> Iterator[BlockHandle]:
-        """Yield the handles of the data blocks in key order, from the one for `start` on."""
+    def blocks(self, start: bytes | None = None, end: bytes | None = None) -> Iterator[BlockHandle]:
+        """Yield the handles of the data blocks, from the one for `start` to the one for `end`."""
         for entry in self._data_index(start):
             yield entry.handle
+            if end is not None and entry.separator >= end:
+                return
+
+    def extent(self, lower: bytes, upper: bytes, margin: int = 0) -> tuple[int, int]:
+        """Return the byte range of the data blocks for `[lower, upper)`, as a hint for downloads.
+
+        It has `margin` more blocks on each side. It is empty if the index is corrupt, which the
+        read itself then reports.
+        """
+        try:
+            separators, offsets, sizes = self.block_index()
+        except CorruptionError:
+            return 0, 0
+        first = max(0, bisect_left(separators, lower) - margin)
+        last = min(bisect_left(separators, upper) + margin, len(offsets) - 1)
+        if first > last:
+            return 0, 0
+        return offsets[first], offsets[last] + sizes[last] + BLOCK_TRAILER_SIZE
+
+    def block_index(self) -> tuple[list[bytes], array[int], array[int]]:
+        """Return the index key, file offset and size of every data block, as three arrays."""
+        separators: list[bytes] = []
+        offsets, sizes = array("Q"), array("Q")
+        shape = self.properties.index
+        for partition in self.index_partitions(shape):
+            more = self.partition_columns(partition, shape)
+            separators += more[0]
+            offsets.extend(more[1])
+            sizes.extend(more[2])
+        return separators, offsets, sizes
 
     def read_block(self, handle: BlockHandle) -> bytes:
         """Read a data block, verify its checksum, and return it decompressed."""
@@ -176,15 +207,23 @@ class SstReader:
         return self.fetch_blocks(handles, plain_bytes).plain()
 
     def fetch_blocks(
-        self, handles: Sequence[BlockHandle], plain_bytes: int, *, for_reuse: bool = False
+        self,
+        handles: Sequence[BlockHandle],
+        plain_bytes: int,
+        *,
+        for_reuse: bool = False,
+        ratio: float = 1.0,
     ) -> PackedBlocks:
         """Read the data blocks at `handles` and verify their checksums, without decompressing them.
 
         `handles` must be in file order. Nearby reads are combined. Reading stops, after at least
-        one block, once the stored or the uncompressed size reaches `plain_bytes`. With `for_reuse`,
-        blocks are tagged with their codec if another file can include them unchanged.
+        one block, once the uncompressed size, or the stored size times the expected compression
+        `ratio`, reaches `plain_bytes`. With `for_reuse`, blocks are tagged with their codec if
+        another file can include them unchanged.
         """
-        stored = self._checked(handles, plain_bytes, self._common_codec if for_reuse else "")
+        stored = self._checked(
+            handles, int(plain_bytes / ratio), self._common_codec if for_reuse else ""
+        )
         try:
             bodies, sizes = self._data_codec.bodies(stored, plain_bytes, MAX_BLOCK_SIZE)
         except CorruptionError:

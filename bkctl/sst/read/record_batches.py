@@ -23,16 +23,20 @@ KeysAndValues = tuple[ByteStrings, ByteStrings]
 
 
 def record_columns(
-    sst: SstReader, start: bytes | None = None, plain_bytes: int = PLAIN_BYTES
+    sst: SstReader,
+    start: bytes | None = None,
+    plain_bytes: int = PLAIN_BYTES,
+    end: bytes | None = None,
 ) -> Iterator[KeysAndValues]:
     """Yield non-empty batches of keys and values in key order, from the key `start` on.
 
     A batch has about `plain_bytes` uncompressed bytes. With `start`, the first batch is one block
-    and later ones grow, so that a short scan reads little. Raise CorruptionError if the file is
-    corrupt or has a record that is not a value.
+    and later ones grow, so that a short scan reads little. The last block is the one in which the
+    key `end` would be. Raise CorruptionError if the file is corrupt or has a record that is not a
+    value.
     """
     sst.check_values_only()
-    blocks, count = sst.blocks(start), _MOST_BLOCKS if start is None else 1
+    blocks, count = sst.blocks(start, end), _MOST_BLOCKS if start is None else 1
     handles: list[BlockHandle] = []
     while handles := handles + list(islice(blocks, max(0, count - len(handles)))):
         plain = sst.read_blocks(handles[:count], plain_bytes)

@@ -5,15 +5,16 @@ A partial restore needs this for the files at the edges of the range, which hold
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from pathlib import Path
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.read.reader import SstReader
+from bkctl.sst.read.record_batches import record_columns
 from bkctl.sst.write.writer import Compression, FinishedSst, SstWriter
 
-_BATCH_RECORDS = 1024
-_BATCH_BYTES = 1 << 20
 _CODECS = {
     "ZSTD": "zstd",
     "LZ4": "lz4",
@@ -31,12 +32,13 @@ def write_key_range(
     upper: bytes,
     advance: Callable[[], None] = lambda: None,
     convert: Callable[[bytes], bytes] | None = None,
+    on_records: Callable[[ByteStrings, ByteStrings], None] = lambda keys, values: None,
 ) -> FinishedSst | None:
     """Copy the records with keys in `[lower, upper)` from an SST file to a new SST file at `path`.
 
     `reader` supplies the source file, and `name` is its name in errors. The bounds are keys in the
     form that RocksDB stores. `advance` is called periodically and may raise to stop the copy.
-    `convert` changes each value.
+    `convert` changes each value, and `on_records` receives each written batch.
 
     Return None, and create no file, if the range has no records. Blocks before the range are not
     read, and memory is bounded. The source file's codec is kept if bkctl can write it, otherwise
@@ -47,24 +49,17 @@ def write_key_range(
     sst = SstReader(reader, name)
     codec = _CODECS.get(sst.properties.compression_name, "zstd")
     writer: SstWriter | None = None
-    keys: list[bytes] = []
-    values: list[bytes] = []
-    size = 0
     try:
-        for key, value in sst.entries(lower):
-            if key >= upper:
+        for keys, values in record_columns(sst, lower, end=upper):
+            if not (count := bisect_left(keys, upper)):
                 break
-            keys.append(key)
-            values.append(value if convert is None else convert(value))
-            size += len(value)
-            if len(keys) == _BATCH_RECORDS or size >= _BATCH_BYTES:
-                advance()
-                writer = writer or SstWriter(path, Compression(codec))
-                writer.write(keys, values)
-                keys, values, size = [], [], 0
-        if keys:
+            advance()
+            keys, values = keys.slice(0, count), values.slice(0, count)
+            if convert is not None:
+                values = ByteStrings.of([*map(convert, values.tolist())])
             writer = writer or SstWriter(path, Compression(codec))
-            writer.write(keys, values)
+            writer.write_columns(keys, values)
+            on_records(keys, values)
         return writer.finish() if writer is not None else None
     except BaseException:
         if writer is not None:

@@ -14,7 +14,6 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
-from functools import partial
 from pathlib import Path
 from typing import BinaryIO, ClassVar
 
@@ -40,6 +39,7 @@ from bkctl.storage.base import (
 from bkctl.storage.cloud.failures import damaged
 from bkctl.storage.cloud.file_part import FilePart
 from bkctl.storage.cloud.options import chunk_size_option
+from bkctl.storage.cloud.reader import Budget, CloudReader
 from bkctl.storage.cloud.retention import ObjectLock, retention_option
 from bkctl.storage.cloud.upload import Identity, UnfinishedUpload
 from bkctl.storage.cloud.upload import Upload as Upload
@@ -83,6 +83,8 @@ class CloudStorage(Storage):
         self._retention = retention_option(spec)
         self._is_checked = False
         self._deletes_many = True
+        self._budget = Budget()
+        self._on_download: Callable[[int], None] = lambda size: None
         # One thread at a time saves a file under one name, so each entry has one user.
         self._uploads: dict[str, UnfinishedUpload] = {}
 
@@ -141,11 +143,25 @@ class CloudStorage(Storage):
 
     def open(self, name: str) -> RandomReader:
         """Open an object for reading at any offset; all reads use the version that exists now."""
-        return CloudReader(partial(self._get, name), self._require(name))
+        return self._reader(name, self._require(name), b"")
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
         found = self._get_end(name, length, size)
-        return self.open(name) if found is None else CloudReader(partial(self._get, name), *found)
+        return self.open(name) if found is None else self._reader(name, *found)
+
+    def _reader(self, name: str, stored: ObjectMetadata, tail: bytes) -> CloudReader:
+        def get(offset: int, length: int) -> bytes:
+            data = self._get(name, stored, offset, length)
+            self._on_download(length)
+            return data
+
+        if tail:
+            self._on_download(len(tail))
+        return CloudReader(get, stored.size, stored.crc32c, tail, self._budget)
+
+    def report_downloads(self, on_download: Callable[[int], None]) -> bool:
+        self._on_download = on_download
+        return True
 
     def _require(self, name: str) -> ObjectMetadata:
         stored = self.head(name)
@@ -461,38 +477,3 @@ class ObjectMetadata(Struct, frozen=True):
     kept_until: float = 0.0
     lock: ObjectLock | None = None
     is_archived: bool = False
-
-
-class CloudReader(RandomReader):
-    """A reader of byte ranges of an object in a cloud bucket.
-
-    It always reads the same version of the object, and may already hold the object's last bytes.
-    Only a read of the entire object is verified against the service's checksum. Partial reads rely
-    on the checksums of the file format.
-    """
-
-    def __init__(
-        self,
-        get: Callable[[ObjectMetadata, int, int], bytes],
-        stored: ObjectMetadata,
-        end: bytes = b"",
-    ) -> None:
-        self._get, self._stored = get, stored
-        self._end, self._end_at = end, stored.size - len(end)
-
-    @property
-    def size(self) -> int:
-        """The object's length in bytes."""
-        return self._stored.size
-
-    @property
-    def crc32c(self) -> int | None:
-        return self._stored.crc32c
-
-    def read_at(self, offset: int, length: int) -> bytes:
-        length = self._available(offset, length)
-        if length == 0:
-            return b""
-        if offset >= self._end_at:
-            return self._end[offset - self._end_at :][:length]
-        return self._get(self._stored, offset, length)

@@ -31,7 +31,7 @@ _SCOPES = ("https://www.googleapis.com/auth/devstorage.read_write",)
 _RETAIN_SCOPES = ("https://www.googleapis.com/auth/devstorage.full_control",)
 """The OAuth scopes needed to modify existing objects, and so to set their retention."""
 
-_CONNECTIONS = 16
+_CONNECTIONS = 32
 _THROTTLED_FROM = 4096
 _MAX_CREDENTIALS = 1 << 20
 _PAUSES = (1.0, 2.0, 4.0, 8.0)

@@ -34,7 +34,7 @@ from bkctl.storage.spec import StorageSpec
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
 
-_CONNECTIONS = 16
+_CONNECTIONS = 32
 _DEFAULT_REGION = "us-east-1"
 _SESSION_NAME = "bkctl"
 _VIRTUAL_PROVIDERS = frozenset({"alibaba", "ks3", "netease", "tencent"})

@@ -8,7 +8,6 @@ reads the data instead.
 from __future__ import annotations
 
 import heapq
-from array import array
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
@@ -21,8 +20,9 @@ from msgspec import Struct
 
 from bkctl.codec.log import read_blocks
 from bkctl.sst.format.file_reader import CachedReader
-from bkctl.sst.format.footer import BlockHandle
+from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE, BlockHandle
 from bkctl.sst.format.properties import EXTERNAL_VERSION, TableProperties
+from bkctl.sst.read.compressed_blocks import PackedBlocks
 from bkctl.sst.read.reader import RANGE_DELETIONS, FileReader, SstReader
 from bkctl.store.datadir.snapshot_files import SnapshotFiles, own_manifest
 from bkctl.store.format.manifest import LiveFile, ManifestState, read_manifest
@@ -53,13 +53,14 @@ class SstTable:
             sst = SstReader(reader, file.name, ingested=True)
             _check_readable(sst)
             self._sst = sst
-            self._separators, self._offsets, self._sizes = _index(sst)
+            self._separators, self._offsets, self._sizes = sst.block_index()
         except BaseException:
             self._reader.close()
             raise
         version = int.from_bytes(sst.properties.user.get(EXTERNAL_VERSION, b""), "little")
         # All records of an ingested file share one sequence number, which the MANIFEST stores.
         self.sequence = file.largest_sequence if version >= _GLOBAL_SEQNO_VERSION else None
+        self._ratio = (sst.properties.raw_key_size + sst.properties.raw_value_size) / reader.size
 
     def close(self) -> None:
         """Close the file."""
@@ -121,6 +122,14 @@ class SstTable:
         """Return the on-disk size of the non-empty block range `[first, stop)`."""
         return self._offsets[stop - 1] + self._sizes[stop - 1] - self._offsets[first]
 
+    def extent(self, lower: bytes, upper: bytes) -> tuple[int, int]:
+        """Return the byte range of the data blocks that may have keys in `[lower, upper)`."""
+        first, stop = self.blocks(lower, upper)
+        if first >= stop:
+            return 0, 0
+        start = self._offsets[first]
+        return start, start + self.stored_bytes(first, stop) + BLOCK_TRAILER_SIZE
+
     def separator(self, block: int) -> bytes:
         """Return the key under which the SST index lists a data block.
 
@@ -159,7 +168,7 @@ class SstTable:
         within = bisect_right(self._offsets, self._offsets[first] + plain_bytes, first + 1, stop)
         handles = list(map(BlockHandle, self._offsets[first:within], self._sizes[first:within]))
         is_copied = reused_codec == self.codec
-        blocks = self._sst.fetch_blocks(handles, plain_bytes, for_reuse=is_copied)
+        blocks = self._fetch(handles, plain_bytes, for_reuse=is_copied)
         return FileBlocks(blocks, self.sequence, for_reuse=bool(reused_codec))
 
     def read_single(self, numbers: Sequence[int], plain_bytes: int) -> FileBlocks:
@@ -168,20 +177,16 @@ class SstTable:
         Reading stops early once the blocks total `plain_bytes` bytes.
         """
         handles = [BlockHandle(self._offsets[number], self._sizes[number]) for number in numbers]
-        return FileBlocks(self._sst.fetch_blocks(handles, plain_bytes), self.sequence)
+        return FileBlocks(self._fetch(handles, plain_bytes), self.sequence)
 
-
-def _index(sst: SstReader) -> tuple[list[bytes], array[int], array[int]]:
-    """Return the index key, file offset and size of every data block in `sst`, as three arrays."""
-    separators: list[bytes] = []
-    offsets, sizes = array("Q"), array("Q")
-    shape = sst.properties.index
-    for partition in sst.index_partitions(shape):
-        more = sst.partition_columns(partition, shape)
-        separators += more[0]
-        offsets.extend(more[1])
-        sizes.extend(more[2])
-    return separators, offsets, sizes
+    def _fetch(
+        self, handles: Sequence[BlockHandle], plain_bytes: int, *, for_reuse: bool = False
+    ) -> PackedBlocks:
+        """Read only the blocks that are expected to fit, because the rest would be read twice."""
+        ratio = max(1.0, self._ratio)
+        blocks = self._sst.fetch_blocks(handles, plain_bytes, for_reuse=for_reuse, ratio=ratio)
+        self._ratio = sum(blocks.sizes) / max(1, sum(e.size for e in handles[: len(blocks.sizes)]))
+        return blocks
 
 
 def _check_readable(sst: SstReader) -> None:

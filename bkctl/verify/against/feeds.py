@@ -20,12 +20,11 @@ from bkctl.sst.check.validated_records import validated_records
 from bkctl.sst.check.validation import BATCH_BYTES
 from bkctl.sst.format.corruption import DamageList
 from bkctl.sst.read.reader import SstReader
-from bkctl.storage.base import NotFoundError
+from bkctl.storage.base import NotFoundError, end_to_fetch
 from bkctl.store.db.database import Database
 from bkctl.verify.against.batches import NO_RECORDS, Batch
 from bkctl.verify.against.segments import SnapshotSpec
 from bkctl.verify.files.file import Finding
-from bkctl.verify.files.read_ahead import ReadAheadFile
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -162,8 +161,11 @@ def file_batches(
         what = "is encrypted, and cannot be compared without its key"
         raise BackupDamagedError(Finding(file.name, None, what))
     try:
-        stored = opened.enter_context(backup_dir.open_file(file.name))
-        sst = SstReader(ReadAheadFile(plain_reader(stored, file, cipher)), file.name)
+        stored = opened.enter_context(
+            backup_dir.open_file(file.name, end_to_fetch(file.size, 0), file.size)
+        )
+        sst = SstReader(plain_reader(stored, file, cipher), file.name)
+        stored.expect(*sst.extent(*bounds, margin=1))
         for records in validated_records(sst, *bounds, batch_bytes):
             keys = records.keys
             if keys.lengths[row := int(keys.lengths.argmin())] < suffix:

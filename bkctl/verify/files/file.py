@@ -25,9 +25,13 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.check.validation import BlockRecords
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.corruption import DamageList
-from bkctl.storage.base import NotFoundError, RandomReader, UnreadableFileError
+from bkctl.storage.base import (
+    NotFoundError,
+    RandomReader,
+    UnreadableFileError,
+    open_whole,
+)
 from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
-from bkctl.verify.files.read_ahead import ReadAheadFile
 
 if TYPE_CHECKING:
     # Imported only for the deep level, because they load NumPy, which hashing does not need.
@@ -127,7 +131,7 @@ class PairCheck:
         self.findings.append(Finding(file.name, None, what))
 
     def _check_file(self, file: BackupFile) -> None:
-        with self._backup_dir.open_file(file.name) as reader:
+        with open_whole(self._backup_dir.open_file, file.name, file.size) as reader:
             hashing = HashingReader(reader)
             if self._deep:
                 self._check_plain(file, hashing)
@@ -162,9 +166,7 @@ class PairCheck:
             )
             return
         problems = DamageList(file.name)
-        damages = verify_sst(
-            ReadAheadFile(reader), file.name, partial(self._check_batch, checker, problems)
-        )
+        damages = verify_sst(reader, file.name, partial(self._check_batch, checker, problems))
         damages += problems.all()
         self.findings += [Finding(file.name, damage.offset, damage.what) for damage in damages]
         self._references[file.cf] = checker.references

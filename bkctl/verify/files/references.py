@@ -21,6 +21,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.read.reader import SstReader
+from bkctl.storage.base import open_whole
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -48,7 +49,7 @@ def unmatched_values(
         def stream(file: BackupFile | None, pick: _Pick) -> _KeyStream:
             if file is None:
                 return _KeyStream(iter(()))
-            stored = opened.enter_context(backup_dir.open_file(file.name))
+            stored = opened.enter_context(open_whole(backup_dir.open_file, file.name, file.size))
             reader = plain_reader(stored, file, cipher)
             return _KeyStream(_key_batches(partial(SstReader, reader, file.name), pick))
 

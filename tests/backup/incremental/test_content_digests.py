@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from types import SimpleNamespace
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,11 +12,17 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.keys import KeyRange
 from bkctl.mvcc.entries.key_digest import KeySum
-from bkctl.mvcc.scan.changed_segments import Segment, Segments, decode_segments, encode_segments
+from bkctl.mvcc.scan.changed_segments import (
+    Segment,
+    Segments,
+    decode_segments,
+    encode_segments,
+    with_ends,
+)
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
-from bkctl.source.dispatch.digest_ranges import cut_by_sums
+from bkctl.source.dispatch.digest_ranges import cut_by_sums, divide_outgrown
 
 CELLS = 7
 KEYS = [b"", *(b"%c" % (97 + number) for number in range(1, CELLS)), b""]
@@ -77,3 +84,29 @@ def test_part_of_a_recorded_range_keeps_the_digests_of_its_whole_segments():
     edge, rest = cut_by_sums([range_of((3, CELLS), is_compared=True)], sums)
     assert (cells_of(edge), edge.content, cells_of(rest)) == (range(3, 4), b"", range(4, CELLS))
     assert decode_segments(rest.content, starts[2], b"{") == Segments(7, segments[2:])
+
+
+@given(cuts, cuts, st.booleans())
+def test_an_outgrown_range_loses_only_the_digests_of_outgrown_segments(recorded, regions, is_large):
+    keys = [b"z", *(b"z" + encode(key) for key in KEYS[1:-1]), b"{"]
+    segments = tuple(Segment(keys[a], sum_of(range(a, b))) for a, b in recorded)
+    sums = [ContentDigest(KeyRange(b"", b""), encode_segments(Segments(7, segments), b"{"))]
+    fitted = cut_by_sums([range_of(cut, is_compared=True) for cut in regions], sums)
+    sizes = SimpleNamespace(between=lambda lower, upper: int(is_large))
+    found = list(divide_outgrown(fitted, [keys[a] for a, _ in regions], sizes, 1))
+
+    def is_wide(first, stop):
+        return is_large and sum(first < a < stop for a, _ in regions) >= 3
+
+    assert [cell for each in found for cell in cells_of(each)] == list(range(CELLS))
+    assert not any(is_wide(cells_of(each).start, cells_of(each).stop) for each in found)
+    assert is_wide(0, CELLS) or found == fitted
+    kept = []
+    for each in found:
+        own = decode_segments(each.content, each.data_start_key, each.data_end_key).segments
+        kept += [
+            (e.start, end, e.digest) for e, end in with_ends(own, each.data_end_key) if e.digest
+        ]
+    assert kept == [
+        (keys[a], keys[b], sum_of(range(a, b))) for a, b in recorded if not is_wide(a, b)
+    ]

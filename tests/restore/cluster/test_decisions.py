@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from bkctl.clients.checksum import Sums
 from bkctl.codec.crc64 import crc64
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
@@ -16,7 +17,7 @@ from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster import preflight, verify
 from bkctl.restore.cluster.preflight import Layout, check_clock, check_empty
-from bkctl.restore.cluster.verify import RangeDifference, RestoredRange, Sums
+from bkctl.restore.cluster.verify import RangeDifference, RestoredRange
 
 TXN = Layout(0, False, "default")
 
@@ -53,7 +54,7 @@ def keys(text):
 def planned(text, number=0, backup="full", totals=(0, 0, 0), **more):
     own = keys(text)
     file = BackupFile("f", b"", own.start_key, own.end_key, 0, 9, *totals, "write", 1)
-    return PlannedFile(number, f"{backup}/1/f", "f", file, "write", **more)
+    return PlannedFile(number, backup, "f", file, "write", **more)
 
 
 def test_every_range_must_be_empty(pd):
@@ -76,9 +77,9 @@ def test_the_clock_must_be_past_the_backup():
         check_clock(SimpleNamespace(tso=lambda: 5), 5)
 
 
-@pytest.mark.parametrize("wrong", [{}, {"pairs": 2}, {"size": 5}, {"crc64xor": 1}])
+@pytest.mark.parametrize("wrong", [{}, {"kvs": 2}, {"size": 5}, {"crc64xor": 1}])
 def test_each_total_is_compared(pd, wrong):
-    found = Sums(1, 6, crc64(b"cvalue"))
+    found = Sums(crc64(b"cvalue"), 1, 6)
     expected = replace(found, **wrong)
     difference = RangeDifference(keys("a-d"), expected, found) if wrong else None
     assert verify._Comparison(keys("a-d"), expected, TXN, 5, 0).run(pd, None) == (1, difference)
@@ -110,7 +111,7 @@ def test_only_whole_files_of_a_full_backup_give_the_totals():
 
     one, two = planned("a-c", totals=(3, 1, 10)), planned("a-c", totals=(5, 2, 20))
     for layout in TXN, Layout(2, False, "default"), Layout(0, True, "default"):
-        assert totals(one, two, layout=layout) == Sums(3, 30, 6)
+        assert totals(one, two, layout=layout) == Sums(6, 3, 30)
     assert totals(planned("a-c")) == Sums()
     assert totals(one, layout=Layout(1, True, "default")) is None
     assert totals(planned("a-c", totals=(0, 1, 10))) is None

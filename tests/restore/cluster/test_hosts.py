@@ -21,9 +21,9 @@ from bkctl.remote.topology.executor import RemoteCluster, topology_executor
 from bkctl.remote.topology.login import Login
 from bkctl.remote.topology.topology_file import read_topology
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.restore.cluster import hosts as host_work
+from bkctl.restore.cluster import workers as host_work
 from bkctl.restore.cluster.host_worker import HostJob, Target, check_target, run_host_job
-from bkctl.restore.cluster.hosts import in_jobs
+from bkctl.restore.cluster.workers import in_jobs
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.security import SentTls, Tls
 from bkctl.storage.local import LocalStorage
@@ -281,7 +281,7 @@ def test_a_host_that_was_cut_off_cannot_write_after_the_next_step_has_begun(
                 agent.worker = replace(agent.worker, address="gone")
                 lost.append(job.job)
             planned = job.job.argument.groups[0][-1]
-            steps.append((planned.shown_name.partition("/")[0], planned.family))
+            steps.append((planned.backup, planned.family))
         real_send(self, job, agent)
 
     monkeypatch.setattr(host_pool.HostPool, "_send", send)

@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients.checksum import Checksums
+from bkctl.errors import ClusterError
+from bkctl.restore.cluster.preflight import Reader
 from examples.tikv_store import TikvStore
 from tests.restore.into_cluster import Archive, restore
 from tests.support.fake_cluster.cluster import Cluster
@@ -48,3 +51,38 @@ def test_an_extra_pair_is_still_a_difference(chain: Archive, tmp_path: Path) -> 
         assert done.code == 5
         (difference,) = done.document["differences"]
         assert (difference["expected"]["kvs"], difference["found"]["kvs"]) == (1, 2)
+
+
+@pytest.mark.parametrize("why", ["", "--no-verify", "busy"])
+def test_pairs_are_read_back_only_if_tikv_cannot_be_asked(archive, tmp_path, monkeypatch, why):
+    batches, read = Reader.batches, []
+
+    def counted(*arguments):
+        for batch in batches(*arguments):
+            read.append(len(batch))
+            yield batch
+
+    def refuse(*arguments):
+        raise ClusterError("busy")
+
+    monkeypatch.setattr(Reader, "batches", counted)
+    if why == "busy":
+        monkeypatch.setattr(Checksums, "of", refuse)
+    with Cluster(tmp_path, stores=1) as cluster:
+        more = [why] if why.startswith("--") else []
+        done = restore(archive, cluster, tmp_path, "--verify", "--json", *more)
+    assert (done.code, done.document["pairs_read_back"]) == (0, len(archive.contents[1]))
+    assert sum(read) == (len(archive.contents[1]) if why else 0)
+
+
+def test_a_key_beyond_any_checksum_request_is_a_difference(chain, tmp_path):
+    with Cluster(tmp_path, stores=1) as cluster:
+        cluster.commit(b"\xff" * 300, START_TS + 2, START_TS + 3, b"value")
+        assert restore(chain, cluster, tmp_path, "--verify", "--into-nonempty").code == 5
+
+
+def test_a_store_that_answers_before_its_first_heartbeat_is_not_called_down(chain, tmp_path):
+    with Cluster(tmp_path, stores=1) as cluster:
+        cluster.state.stores[1].state_name = "Down"
+        done = restore(chain, cluster, tmp_path)
+    assert (done.code, "is Down" in done.stderr) == (0, False)

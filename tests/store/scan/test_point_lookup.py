@@ -81,8 +81,8 @@ def test_only_blocks_with_wanted_keys_are_read(
     read: list[int] = []
     fetch_blocks = SstReader.fetch_blocks
 
-    def counting(self: SstReader, *args: object):
-        blocks = fetch_blocks(self, *args)  # type: ignore[arg-type]
+    def counting(self: SstReader, *args: object, **how):
+        blocks = fetch_blocks(self, *args, **how)  # type: ignore[arg-type]
         read.append(len(blocks))
         return blocks
 
@@ -118,9 +118,9 @@ def test_older_level_0_files_are_read_only_for_keys_missing_from_newer_ones(
     files: set[str] = set()
     fetch_blocks = SstReader.fetch_blocks
 
-    def noting(self, *args):
+    def noting(self, *args, **how):
         files.add(self.name)
-        return fetch_blocks(self, *args)
+        return fetch_blocks(self, *args, **how)
 
     def check(database: Database) -> None:
         monkeypatch.setattr(SstReader, "fetch_blocks", noting)

@@ -34,7 +34,7 @@ from bkctl.remote.dask.messages import Parcel
 from bkctl.remote.dask.scheduler import DaskWorker
 from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.cluster.hosts import HostWork
-from bkctl.restore.cluster.load import in_groups, load_on_hosts
+from bkctl.restore.cluster.load import in_groups, load_files
 from bkctl.restore.cluster.preflight import Layout, choose_split_keys
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
@@ -179,7 +179,7 @@ def run(repository: Path, stores: int, jobs: int) -> Simulated:
         ClusterRequest(what, ""), pool, StoreClient(pd), Layout(0, False, WRITE), Unfenced()
     )
     files = plan.files[:: -(-len(plan.files) // jobs)]
-    assert not load_on_hosts(in_groups(files), loaded.append, what, hosts)
+    assert not load_files(in_groups(files), loaded.append, what, hosts)
     per_job = (time.process_time() - planned) / len(files)
     scattered = len(keys[:: keys_per_scattered_region(len(keys), stores)])
     return Simulated(planned - started, per_job, len(plan.files), scattered, len(loaded), dask)
