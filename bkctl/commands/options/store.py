@@ -156,7 +156,7 @@ class SourceAccess(OptionGroup, frozen=True):
             "--flush/--no-flush",
             help=(
                 "Ask a running TiKV with a large WAL to flush its memtables, so that the WAL need "
-                "not be read. This is much faster, but can briefly slow transactions."
+                "not be read. The flush can briefly slow transactions."
             ),
         ),
     ] = False

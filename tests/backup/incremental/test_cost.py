@@ -15,6 +15,7 @@ from bkctl.mvcc.scan import changed_files
 from bkctl.repository.catalog import cache
 from bkctl.repository.read import file_index
 from bkctl.source.scan.rescan import Rescan
+from bkctl.source.worker.messages import ScanTask
 from bkctl.storage.base import UnavailableError
 from bkctl.storage.local import LocalStorage
 from tests.support.backup_schedule import Nights, at
@@ -237,3 +238,19 @@ def test_deleting_the_backups_empties_the_cache(site):
     assert not site.cached("day2/*")
     site.run("delete", "day1")
     assert not site.cache.exists()
+
+
+def test_copy_with_nothing_to_do_reads_only_the_end_of_backupmeta(site, reads):
+    site.night()
+    for _ in range(2):
+        reads.clear()
+        assert bkctl("copy", site.repository, site.folder / "copy").code == 0
+    assert 0 < reads["day1/backupmeta"] < (site.repository / "day1/backupmeta").stat().st_size
+
+
+def test_download_after_a_move_to_another_store_is_not_blamed_on_gc(site, monkeypatch):
+    site.night()
+    monkeypatch.setattr(ScanTask, "store_id", lambda self, index: 99)
+    (note,) = site.night(rewrites=True)["cost_notes"]
+    assert "Regions have moved" in note
+    assert "GC" not in note
