@@ -19,7 +19,13 @@ $(STAMP): pyproject.toml requirements.lock
 	$(BIN)/python -m $(INSTALLER) install --quiet --no-compile --requirement requirements.lock
 	$(BIN)/python -m $(INSTALLER) install --quiet --no-deps --no-build-isolation --editable .
 	$(BIN)/python -m compileall -q bkctl examples
-	touch $(STAMP)
+	touch $(STAMP) $(VENV)/.demo
+
+# The demo needs none of the development tools.
+$(VENV)/.demo: pyproject.toml requirements.lock
+	test -e $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/pip install --quiet --no-compile --constraint requirements.lock --editable '.[export]'
+	touch $@
 
 lock:  ## pin the newest libraries for all supported Pythons; needs an existing .venv
 	$(BIN)/uv pip compile pyproject.toml --extra dev --universal --python-version 3.10 --upgrade \
@@ -36,7 +42,7 @@ $(AZURITE)/node_modules/.bin/azurite-blob:
 	npm install --silent --no-audit --no-fund --no-save --ignore-scripts \
 		--prefix "$(AZURITE)" azurite@3.35.0
 
-demo: $(STAMP)  ## take a nightly backup, rescue a damaged cluster and undo an accident
+demo: $(VENV)/.demo  ## take a nightly backup, rescue a damaged cluster and undo an accident
 	PATH="$(CURDIR)/$(BIN):$$PATH" sh examples/demo.sh
 
 # Bytecode caching is always enabled, because the tests start about a thousand processes.

@@ -26,6 +26,7 @@ from bkctl.commands.framework.config_file import (
     ignoring_settings,
     value_origin,
     warn_about_misspelled_variables,
+    warn_about_readable_secrets,
 )
 from bkctl.commands.framework.declare import explain_point
 from bkctl.commands.framework.help import (
@@ -46,7 +47,7 @@ from bkctl.process.files.access import private_files
 from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.process.surroundings import working_directory
 from bkctl.process.watchdog import WATCHDOG
-from bkctl.ui.terminal import log, quiet, redaction
+from bkctl.ui.terminal import log, quiet, redaction, secrets
 from bkctl.ui.terminal import table_names as naming
 
 HELP = """Take consistent, verifiable backups of TiKV stores directly from their RocksDB
@@ -168,6 +169,8 @@ class BkctlGroup(TyperGroup):
             return super().parse_args(ctx, args)  # prints the help
         if args[0] == "__complete":
             self._complete(ctx, args[1:])
+        secrets.forget()
+        secrets.remember([*args, *(v for k, v in os.environ.items() if k.startswith("BKCTL_"))])
         if args[0] == "help":
             args = [*args[1:], "--help"]
         ctx.meta["bkctl.json"] = _asks_for_json(args)  # also applies if the command is unknown
@@ -284,7 +287,13 @@ class BkctlCommand(TyperCommand):
         --on-failure hook when they end.
         """
         ctx.meta[PARAMS] = ctx.params | dict.fromkeys(overridden_options(ctx) & ctx.params.keys())
+        secrets.forget(
+            str(ctx.params.get(each.name))
+            for each in self.params
+            if each.metavar in ("KEY", "[KEY]") or "--name" in each.opts
+        )
         warn_about_misspelled_variables(self)
+        warn_about_readable_secrets(ctx)
         if self.name == "restore" and not ctx.params.get("pd"):
             WATCHDOG.limits_stalls = True
         try:

@@ -13,7 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from bkctl.backup.request import BackupRequest
+from bkctl.process.files.ownership import resolve_links
 from bkctl.process.files.reads import exists
+from bkctl.process.files.replacing import replace_file
 from bkctl.process.folders import state_directory
 
 
@@ -59,8 +61,8 @@ def remember_destination(request: BackupRequest) -> None:
     with suppress(OSError):
         known = os.fsdecode(note.read_bytes()) if exists(note) else ""
         if known != mount and not _is_unmounted(known):
-            note.parent.mkdir(parents=True, exist_ok=True)
-            note.write_bytes(os.fsencode(mount))
+            resolve_links(note.parent).mkdir(parents=True, exist_ok=True)
+            replace_file(note, os.fsencode(mount), 0o600)
 
 
 def _note_of(path: Path) -> Path:

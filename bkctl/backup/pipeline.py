@@ -59,7 +59,7 @@ from bkctl.source.recovery_point import (
 from bkctl.source.results import RunResult
 from bkctl.source.stores import Attempts, StoreSource, opened_stores
 from bkctl.source.workers import Executor, backup_workers
-from bkctl.storage.base import Storage
+from bkctl.storage.base import DeniedError, Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
@@ -219,7 +219,7 @@ def select_base(
     name, resumes = request.name, request.resume
     if request.resume_newest:
         unfinished = find_unfinished(storage, subject, scope.start_ts, name)
-        if unfinished is not None:
+        if unfinished and (name or BackupDir(storage, unfinished.name).can_be_published()):
             name = unfinished.name
             scope = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
         resumes = bool(name)
@@ -361,7 +361,8 @@ def _scan_again_as_partial(failed: ScannedBackup, context: RunContext) -> Scanne
             "remove it with bkctl delete if it is not needed"
         )
     else:
-        abandoned.delete()
+        with contextlib.suppress(DeniedError):  # `prune` removes it.
+            abandoned.delete()
     return ScannedBackup(
         PlannedBackup(setup, read), directory, run_plan(setup, read, directory, context)
     )

@@ -35,7 +35,7 @@ from bkctl.process.shortage import (
     is_memory_limited,
     shortage_from_error,
 )
-from bkctl.process.surroundings import inherit_working_directory
+from bkctl.process.surroundings import inherit_working_directory, spawn_with_safe_path
 
 _SHIELDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _STDERR = 2
@@ -101,6 +101,7 @@ def start_shielded(
     else:
         context = multiprocessing.get_context("spawn")
         inherit_working_directory()
+        spawn_with_safe_path()
         # Start the tracker now; if the first process started it, it would unblock the signals.
         resource_tracker.ensure_running()
     run_args = (target, *args)

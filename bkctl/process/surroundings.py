@@ -6,6 +6,8 @@ Containers run under any UID, and `sudo -u` keeps a directory that the new user 
 import os
 import pwd
 import sys
+from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 
@@ -43,3 +45,28 @@ def inherit_working_directory() -> None:
         return {"name": name, "authkey": key, "sys_path": sys.path, "sys_argv": sys.argv}
 
     spawn.get_preparation_data = preparation_data
+
+
+def with_safe_path(command: Sequence[str]) -> list[str]:
+    """Keep a `python -c` command from importing from the working directory, such as /tmp."""
+    words = list(command)
+    if sys.version_info >= (3, 11):
+        words.insert(1, "-P")
+    else:
+        at = words.index("-c") + 1
+        words[at] = f"import sys; sys.path[:] = filter(None, sys.path); {words[at]}"
+    return words
+
+
+@cache
+def spawn_with_safe_path() -> None:
+    """Apply `with_safe_path` to the processes that `multiprocessing` spawns."""
+    from multiprocessing import util
+
+    start = util.spawnv_passfds
+
+    def start_safely(path: bytes, args: Any, passfds: Sequence[int]) -> int:
+        safe: Any = with_safe_path(args)
+        return start(path, safe, passfds)
+
+    util.spawnv_passfds = start_safely

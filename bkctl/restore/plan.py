@@ -155,13 +155,14 @@ def make_restore_plan(
 
     Raise UsageError for an unusable backup or key range, and StorageError if the storage fails.
     """
-    catalog = read_catalog(storage)
+    catalog = read_catalog(storage, trusts_cache=False)
     name, at, store_id = request.backup.name, request.backup.at, request.backup.store_id
     chain = catalog.resolve(name, at, store_id=store_id)
     if (refusal := partial_refusal(chain)) and not request.partial:
         raise UsageError(f"{storage.url}: {refusal}. Add --partial to restore the remaining keys")
     loaded, findings = load_checked_chain(storage, chain, verify=request.fetching.verify)
     loaded.check_key(request.backup.cipher)
+    plaintext = loaded.check_plaintext(request.backup.cipher)
     coverage = loaded.coverage
     requested = KeySet.of([request.keys])
     salvage, lost, file_findings = None, list[Loss](), list[Finding]()
@@ -207,7 +208,7 @@ def make_restore_plan(
         holes,
         (coverage.uncovered & requested) - (NO_KEYS if request.tables else coverage.excluded),
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
-        warnings=catalog.choice_warnings(chain[-1], name, at, store_id=store_id),
+        warnings=(*catalog.choice_warnings(chain[-1], name, at, store_id=store_id), *plaintext),
         lost=tuple(lost),
         damage=() if salvage is None else tuple(salvage.warnings),
         requested=requested,

@@ -112,7 +112,7 @@ def keep_finished(
     wanted.update(map(backup_dir.object_name, (LOCK_NAME, *others)))
     wanted.update(backup_dir.object_name(file.name) for record in kept for file in record.files)
     useless = [info.name for info in backup_dir.list_files() if info.name not in wanted]
-    storage.delete_all(useless)
+    backup_dir.discard(useless)
     storage.discard_staging(backup_dir.name)
     return kept
 

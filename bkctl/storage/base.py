@@ -376,6 +376,10 @@ class Storage(ABC):
         """The retention period that the URL sets, or 0."""
         return 0.0
 
+    def is_overlay(self, folder: str) -> bool:
+        """Return whether `folder` is a temporary directory that only appears to be stored here."""
+        return False
+
     @abstractmethod
     def stat(self, name: str) -> ObjectInfo | None:
         """Return an object's size and modification time, or None if it does not exist."""

@@ -23,6 +23,7 @@ from pathlib import Path
 from bkctl.errors import ReadError, StorageError
 from bkctl.process import progress
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.ownership import UntrustedError, resolve_links
 from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.files.reads import DISK_ERRNOS, IO_ERRNOS, retried, retried_pread
 from bkctl.process.files.sync import fsync_directory
@@ -99,6 +100,7 @@ class LocalStorage(Storage):
     def __init__(self, root: Path) -> None:
         self._root = Path(os.path.abspath(root))
         self._maker = FolderMaker()
+        self._has_checked_links = False
 
     def __repr__(self) -> str:
         return f"LocalStorage({self.url!r})"
@@ -360,6 +362,8 @@ class LocalStorage(Storage):
     def _reporting(self, what: str, name: str) -> Iterator[None]:
         try:
             yield
+        except UntrustedError as e:
+            raise failure(self.url, "", str(e.strerror), "specify the real path") from None
         except OSError as e:
             error = os_failure(self.url, name, what, e)
             if isinstance(error, DeniedError):
@@ -389,6 +393,9 @@ class LocalStorage(Storage):
         `create` is true.
         """
         if create:
+            if not self._has_checked_links:
+                resolve_links(self._root)
+                self._has_checked_links = True
             make_directories(self._root)
         fd = retried(os.open, self._root, OPEN_DIRECTORY)
         try:

@@ -22,6 +22,9 @@ class OverlayStorage(WrappedStorage):
     def _holder(self, name: str) -> Storage:
         return self._local if name.partition("/")[0] == self._name else self._inner
 
+    def is_overlay(self, folder: str) -> bool:
+        return folder == self._name
+
     def stat(self, name: str) -> ObjectInfo | None:
         return self._holder(name).stat(name)
 

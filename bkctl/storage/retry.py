@@ -23,6 +23,7 @@ from bkctl.process import heartbeat, progress
 from bkctl.storage.base import (
     AlreadyExistsError,
     ChangedError,
+    DeniedError,
     NotFoundError,
     ObjectInfo,
     Storage,
@@ -126,6 +127,10 @@ class RetryStorage(WrappedStorage):
                 self.succeeded()
                 return
 
+    def write(self, name: str, data: bytes) -> None:
+        """Write an object. A retry that may not replace an earlier attempt's result succeeds."""
+        self._write_once("write", partial(self._inner.write, name, data), DeniedError, name, data)
+
     def create(self, name: str, data: bytes) -> None:
         """Create an object, retrying transient errors; raise AlreadyExistsError if it exists.
 
@@ -168,7 +173,7 @@ class RetryStorage(WrappedStorage):
             nonlocal is_ambiguous
             try:
                 write()
-            except conflict:
+            except (conflict, DeniedError):
                 if not is_ambiguous or not self._is_applied(name, new):
                     raise
             except TransientError:

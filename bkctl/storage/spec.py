@@ -67,6 +67,17 @@ class StorageSpec(Struct, frozen=True):
         """Whether files go to an archive storage class, which cannot be read immediately."""
         return (self.option("storage-class") or "").upper() in ARCHIVE_CLASSES
 
+    @property
+    def secret_options(self) -> list[str]:
+        """The names of the options whose values are secrets, or contain one."""
+        return [
+            name
+            for name, value in self.options
+            if MASK in _mask_option_value(name, value)
+            and name != "sse-kms-key-id"
+            and (name != "credentials-file" or value.lstrip().startswith("{"))
+        ]
+
     def option(self, name: str) -> str | None:
         """Return the value of a URL option, or None if it is not set."""
         return dict(self.options).get(name)

@@ -45,6 +45,9 @@ class WrappedStorage(Storage):
     def retention_seconds(self) -> float:
         return self._inner.retention_seconds
 
+    def is_overlay(self, folder: str) -> bool:
+        return self._inner.is_overlay(folder)
+
     def stat(self, name: str) -> ObjectInfo | None:
         return self.call("stat", lambda: self._inner.stat(name))
 

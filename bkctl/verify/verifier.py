@@ -275,7 +275,7 @@ class Verifier:
                 results += compared.results
         damages = [*description.findings, *(f for result in results for f in result.findings)]
         missing, holes, uncovered = self._check_chain(name)
-        damages += missing
+        damages += missing + self._check_plaintext(name, meta)
         if not (missing or holes or uncovered):
             notices += tuple(filter(None, [missing_data(self.catalog.chains.look_up(name))]))
         if not self._allow_gaps:
@@ -366,6 +366,16 @@ class Verifier:
             return findings, (), NO_KEYS  # another backup of the chain is corrupt
         excluded = NO_KEYS if coverage.last is None else coverage.last.excluded
         return findings, tuple(map(str, coverage.holes)), coverage.uncovered - excluded
+
+    def _check_plaintext(self, name: str, meta: BackupMeta | None) -> list[Finding]:
+        """Warn of plaintext in the chain of `name` if there is a key, or return it as damage."""
+        chains = self.catalog.chains
+        chain = list(chains.ancestry(chains.look_up(name)))[::-1]
+        is_plain = meta is not None and not all(file.cipher_iv for file in meta.files)
+        refusal, warning = self._checks.plaintext(chain, self._cipher, name if is_plain else "")
+        if warning:
+            self._notify(warning)
+        return [Finding(META_NAME, None, refusal)] if refusal else []
 
     def _check_jobs(self, name: str, meta: BackupMeta, level: Level) -> list[CheckJob]:
         if level is Level.SIZE:

@@ -25,6 +25,7 @@ backup)
     # If `pd` is set, the cluster resolves the locks of crashed clients. bkctl waits for other locks.
     run backup --incremental --full-every 7d --end-ts -5m --resolve-locks --wait-locks 10m --warnings-only
     # Prune after a failure too, as its cause may be a full disk.
+    # Remove this command if the credentials cannot delete backups, and prune from another machine.
     # Wait for the repository lock, because backups of other stores may still be running.
     run prune --keep-daily 7 --keep-weekly 5 --wait-lock 1h --warnings-only
     run status --max-age 26h --warnings-only

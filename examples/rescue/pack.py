@@ -68,9 +68,10 @@ def lay_out_bkctl(tree: Path) -> None:
     hidden = shutil.ignore_patterns("__pycache__", ".*")
     shutil.copytree(pins.ROOT / "bkctl", site / "bkctl", ignore=hidden)
     manual = site / "bkctl" / "manual"
-    shutil.copytree(pins.ROOT / "docs", manual / "docs", ignore=hidden)
-    for page in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md"):
-        shutil.copy(pins.ROOT / page, manual)
+    for part in ("docs", "examples/fleet", "examples/nightly", "examples/policies"):
+        shutil.copytree(pins.ROOT / part, manual / part, ignore=hidden)
+    for page in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "examples/read_backup.py"):
+        shutil.copy(pins.ROOT / page, manual / page)
     info = site / f"bkctl-{bkctl.__version__}.dist-info"
     for source, folder in [
         (payload / "sitecustomize.py", site),

@@ -44,3 +44,12 @@ def test_referenced_pages_exist() -> None:
     for file in filter(Path.is_file, files):
         for name in re.findall(r"(?:\bdocs/|`)([\w-]+\.md)\b", file.read_text("utf-8", "replace")):
             assert (ROOT / "docs" / name).exists() or (ROOT / name).exists(), f"{file}: {name}"
+
+
+def test_cited_examples_are_installed_with_the_manual() -> None:
+    installed = re.findall(r'(?m)^"(examples/.+)" =', (ROOT / "pyproject.toml").read_text())
+    for page in ROOT.glob("docs/*.md"):
+        text = page.read_text("utf-8")
+        for name in re.findall(r"\bexamples/[\w/.-]*\w", text):
+            assert (ROOT / name).exists()
+            assert name.startswith(tuple(installed)) or "a checkout" in text, f"{page}: {name}"

@@ -25,6 +25,7 @@ try() {
     "$1" restore latest --storage backups --to restored --warnings-only
     manual=$("$1" --help | sed -n '$s/^ *//p')
     test -f "$manual/tutorial.md"
+    test -f "$manual/../examples/policies/s3-job.json"
     test "$manual" != "$root/docs"
 }
 

@@ -227,7 +227,7 @@ class PartsFolder:
         others = [
             name for name in names if name not in wanted and self._belongs_to_store(store_id, name)
         ]
-        self.storage.delete_all(others)
+        self.backup_dir.discard(others)
         self.storage.discard_staging(self._own(folder))
 
     def clear(self, named: Iterable[str]) -> None:
@@ -239,7 +239,7 @@ class PartsFolder:
             if info.name.startswith((self._object(""), self._own(f"{PARTS_DONE_FOLDER}/")))
             or (info.name not in wanted and parse_origin(info.name) is not None)
         ]
-        self.storage.delete_all(others)
+        self.backup_dir.discard(others)
 
     def _belongs_to_store(self, store_id: int, name: str) -> bool:
         inner = name.removeprefix(f"{self.name}/")

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -39,6 +40,7 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.source.locks import Timeout, pause_for
 from bkctl.source.planning import describe_absent_stores
+from bkctl.storage.base import DeniedError
 
 _POLL_SECONDS = 1.0
 _LOCK_SECONDS = 600.0
@@ -287,7 +289,8 @@ class _Member:
                 return False
             if folder.backup_dir.read_claim() is not None:
                 folder.clear(())
-                folder.backup_dir.delete()
+                with suppress(DeniedError):  # `prune` removes it.
+                    folder.backup_dir.delete()
         return True
 
     def _sealed_elsewhere(self) -> RoundOutcome:

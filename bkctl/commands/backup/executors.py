@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     """Stores on other machines, which are listed either by --cluster or by --topology."""
 
 _DASK = re.compile(r"dask(?P<tls>\+tls)?://(?P<place>[^/?#@\s]+:\d{1,5})/?")
-_SECRET_OPTIONS = frozenset({"access-key", "secret-access-key", "session-token"})
 
 
 class Executors(OptionGroup, frozen=True):
@@ -157,7 +156,7 @@ def _refuse_secrets(request: BackupRequest) -> None:
     The secrets are the storage credentials and the backup encryption key. Call this only for an
     unencrypted connection.
     """
-    found = [name for name, _ in request.storage.options if name in _SECRET_OPTIONS]
+    found = request.storage.secret_options
     if request.cipher is not None:
         found.append("the backup encryption key")
     if found:

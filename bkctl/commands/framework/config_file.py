@@ -28,9 +28,10 @@ from bkctl.codec import toml_text
 from bkctl.codec.saved_text import decode_text
 from bkctl.commands.parsing.paths import expand_path
 from bkctl.errors import UsageError
+from bkctl.process.files.ownership import UntrustedError, check_found, is_world_readable
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
-from bkctl.ui.terminal import log
+from bkctl.ui.terminal import log, secrets
 
 LOCAL_FILE = Path("bkctl.toml")
 USER_FILE = Path("bkctl") / "config.toml"
@@ -42,6 +43,7 @@ _MAX_NUMBER = 1 << 64
 _QUOTED = re.compile(r'"(?:[^"\\\n]|\\.)*"?|\'[^\'\n]*\'?|#.*')
 _NOT_IN_FILES = {"config", "help", "help-all", "ignore-setting"}
 _IGNORED = "bkctl.ignored_settings"
+_HAS_SECRET = "bkctl.config_has_secret"
 _IN_SECTION = "bkctl.section_settings"
 UNUSABLE = "bkctl.unusable_settings"
 """The key in a context's `meta` for the names of the settings that `skip_unusable` has skipped."""
@@ -66,9 +68,16 @@ def load_config(ctx: typer.Context, config: Path | None) -> Path | None:
     """
     if ctx.resilient_parsing:
         return config
-    path = config or _top_level_config(ctx) or _default_file()
+    named = config or _top_level_config(ctx)
+    path = named or _default_file()
     if path is not None:
-        found, ignored = _defaults(ctx, path, _read(path)), ctx.meta.get(_IGNORED, ())
+        found = _defaults(ctx, path, _read(path) if named else _read_found(path))
+        ignored = ctx.meta.get(_IGNORED, ())
+        secrets.remember(map(str, found.values()))
+        ctx.meta[_HAS_SECRET] = any(
+            name.endswith("crypter_key") or secrets.is_in_url(str(value))
+            for name, value in found.items()
+        )
         ctx.default_map = {name: value for name, value in found.items() if name not in ignored}
         ctx.meta["bkctl.config"] = path
     return path
@@ -131,6 +140,18 @@ def warn_about_misspelled_variables(command: Any) -> None:
                 )
 
 
+def warn_about_readable_secrets(ctx: Any) -> None:
+    """Warn about a configuration file with a secret, or a password file, that all can read."""
+    config = ctx.meta["bkctl.config"] if ctx.meta.get(_HAS_SECRET) else None
+    for path in (config, ctx.params.get("tidb_password_file")):
+        if path and is_world_readable(path):
+            log.warning(
+                "key_file",
+                f"{path} contains a key or a password, and other users may read the file; restrict "
+                "it with chmod o=",
+            )
+
+
 def setting_in_file(command: str, name: str, config: Path | None) -> str | None:
     """Read the value of option `name` for `command` from the configuration file.
 
@@ -138,7 +159,7 @@ def setting_in_file(command: str, name: str, config: Path | None) -> str | None:
     to a string. Raise UsageError if the file cannot be read.
     """
     path = config or _default_file()
-    document = {} if path is None else _read(path)
+    document = {} if path is None else _read(path) if config else _read_found(path)
     own = document.get(command)
     found = own.get(name) if isinstance(own, dict) else None
     found = document.get(name) if found is None else found
@@ -202,6 +223,22 @@ def _default_file() -> Path | None:
     home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
     # Unlike Path.exists, this skips a directory that the user may not enter.
     return next(filter(os.path.exists, (LOCAL_FILE, Path(home) / USER_FILE)), None)
+
+
+def _read_found(path: Path) -> dict[str, Any]:
+    """Read a file that the user has not named, unless another user can have written it."""
+    try:
+        before = check_found(path)
+        document = _read(path)
+        after = check_found(path)  # The directory's owner can exchange files, which changes ctime.
+        if (before.st_ino, before.st_ctime_ns) != (after.st_ino, after.st_ctime_ns):
+            raise UntrustedError(path, "it changed while it was read")
+    except OSError as e:
+        raise UsageError(
+            f"cannot use the configuration file {path}: {os_error_reason(e)}. To trust it, specify "
+            f"--config {path}; to run without it, --config {os.devnull}"
+        ) from None
+    return document
 
 
 def _read(path: Path) -> dict[str, Any]:

@@ -133,7 +133,8 @@ def undo(
         sql = None
         if tidb is not None:
             settings = *SESSION_SETTINGS, LOCK_SETTINGS
-            sql = stack.enter_context(SqlClient(login.server(tidb), settings))
+            server = login.server(tidb, cluster_has_tls=sources.tls.ca is not None)
+            sql = stack.enter_context(SqlClient(server, settings))
         hold, work_dir = UndoHold(selection, stack), sources.access.work_dir
         request = UndoRequest(selection.txns, 0, overwrite, same_keys, ignore_locks)
         fill = partial(_fill_plan, selection, wanted, sql, request)

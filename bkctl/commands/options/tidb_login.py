@@ -14,6 +14,7 @@ from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
 from bkctl.security import make_tls
+from bkctl.ui.terminal import log
 
 PASSWORD = "BKCTL_TIDB_PASSWORD"
 _MAX_PASSWORD_BYTES = 4096
@@ -69,9 +70,15 @@ class TidbLogin(OptionGroup, frozen=True):
         ),
     ] = None
 
-    def server(self, address: str) -> SqlServer:
+    def server(self, address: str, *, cluster_has_tls: bool) -> SqlServer:
         """Return the login settings for TiDB at `address`; raise UsageError if invalid."""
         tls = make_tls(self.tidb_ca, self.tidb_cert, self.tidb_key, "--tidb-")
+        if tls is None and cluster_has_tls:
+            log.warning(
+                "tidb_tls",
+                "the connection to TiDB is not verified, and may be unencrypted, because --ca "
+                "applies only to PD and TiKV; specify --tidb-ca",
+            )
         return SqlServer.at(address, self.tidb_user, self.password(), tls)
 
     def password(self) -> str:

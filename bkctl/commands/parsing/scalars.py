@@ -7,14 +7,20 @@ This module handles the common cases, and leaves unusual and invalid values to T
 from __future__ import annotations
 
 import os
+import re
 from enum import Enum
 from pathlib import Path
 from typing import Any
 
 import typer
 
+from bkctl.process.files.ownership import UntrustedError, resolve_links
+from bkctl.ui.terminal import secrets
+
 _TRUTHS = {"1": True, "true": True, "0": False, "false": False}
 _MAX_DIGITS = 18
+_PATH_METAVARS = frozenset({"PATH", "[PATH]...", "[NAME=]PATH", "FILE", "NAME|FILE", "DIR", "DB"})
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
 
 def enable_fast_parsing(parameter: Any) -> Any:
@@ -55,6 +61,9 @@ class _FastCoercion:
             return () if is_list else None
         info = param.type_descriptor.parameter_info
         kind = param.type_descriptor.annotation
+        if kind is Path or param.metavar in _PATH_METAVARS:
+            for each in value if isinstance(value, list | tuple) else [value]:
+                _check_path(str(each), param, ctx)
         if is_list and isinstance(value, list | tuple):
             (kind,) = kind.__args__
             found = [_convert(each, kind, info) for each in value]
@@ -72,6 +81,25 @@ class _FastCoercion:
                 bad = next(each for each in value if _convert(each, kind, info) is None)
             e.message = _describe_invalid(bad, kind, info) or e.message
             raise
+
+
+def _check_path(text: str, param: Any, ctx: Any) -> None:
+    """Refuse a URL in place of a path, and a directory to write to behind an untrusted link."""
+    typed = {each.partition("=")[0] for each in ctx.meta.get("bkctl.args", ())}
+    if param.name == "to" and "--to" not in typed and typed & {"--pd", "--topology"}:
+        return  # A restore into a cluster ignores this setting, which may be meant for `export`.
+    # As in br, the master key of a log can be `local:///FILE`.
+    if param.name != "log_master_key" and (found := _URL.match(text)):
+        raise typer.BadParameter(f"it takes a local path, not a URL ({found[0]})", ctx, param)
+    if param.name in ("db", "more") and secrets.mask(text) == "***" and not os.path.exists(text):
+        raise typer.BadParameter("it looks like an encryption key, not like a store", ctx, param)
+    if param.name in ("to", "work_dir"):
+        try:
+            resolve_links(Path(text))
+        except UntrustedError as e:
+            raise typer.BadParameter(f"{e.strerror}; specify the real path", ctx, param) from None
+        except (OSError, ValueError):
+            return  # The command explains why it cannot use the directory.
 
 
 def _convert(value: Any, kind: Any, info: Any) -> Any:

@@ -92,7 +92,7 @@ def into_tidb(
             raise UsageError(
                 f"--tidb restores entire tables and does not support {name}; remove {name}"
             )
-    server = tidb.server(address)
+    server = tidb.server(address, cluster_has_tls=request.tls is not None)
     tables = TablesRequest(request, server, Renames.parse(tidb.rename or ()), empty_indexes)
     if dry_run:
         result = plan_tables(tables)

@@ -18,7 +18,7 @@ from bkctl.process import streams
 from bkctl.process.events import Listener, Listeners, OperationCounts
 from bkctl.process.shortage import os_error_reason
 from bkctl.process.watchdog import WATCHDOG, finish_within
-from bkctl.ui.terminal import log, quiet
+from bkctl.ui.terminal import log, quiet, secrets
 
 if TYPE_CHECKING:
     from bkctl.commands.options.hooks import Hooks
@@ -214,13 +214,13 @@ def early_failure_report(
     from bkctl.repository.backup_dir.report import RangeError, Report
 
     return Report(
-        name=name,
+        name=secrets.mask(name),
         status="cancelled" if isinstance(error, CancelledError) else "failed",
         mode="raw" if is_raw else "txn",
         start_ts=start_ts,
         end_ts=end_ts,
         seconds=round(time.time() - started_at, 3),
-        errors=(RangeError(0, b"", b"", error.kind, str(error)),),
+        errors=(RangeError(0, b"", b"", error.kind, secrets.mask(str(error))),),
         started_at=started_at,
     )
 

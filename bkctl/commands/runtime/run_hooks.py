@@ -23,7 +23,7 @@ from bkctl.process import interrupts, streams
 from bkctl.process.files.access import outside_umask
 from bkctl.process.helper import Handler, Helper, HelperDiedError
 from bkctl.process.open_files import inherited_open_file_limit
-from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal import log, redaction, secrets
 from bkctl.ui.terminal.output import exact
 
 if TYPE_CHECKING:
@@ -65,9 +65,8 @@ def run_hook(
     except (OSError, ValueError) as e:
         _warn(option, f"cannot be run ({e})")
         return
-    document = (
-        json.dumps(redaction.document(exact(report.to_json_dict())), indent=2).encode() + b"\n"
-    )
+    text = json.dumps(redaction.document(exact(report.to_json_dict())), indent=2)
+    document = secrets.mask(text).encode() + b"\n"
     try:
         # The finished run ignores signals, but the user must be able to interrupt the hook.
         with interrupts.handled_by(_interrupt) if is_main else contextlib.nullcontext():
@@ -138,7 +137,7 @@ def _environment(report: Report | CommandOutcome, exit_code: int) -> dict[str, s
         "BKCTL_STATUS": report.status,
         "BKCTL_EXIT_CODE": str(exit_code),
         # Not BKCTL_NAME, which would set --name for a bkctl that the hook starts.
-        "BKCTL_BACKUP_NAME": report.name,
+        "BKCTL_BACKUP_NAME": secrets.mask(report.name),
     }
 
 

@@ -1,8 +1,8 @@
 """Copy one backup byte for byte, hashing each file as it is read and writing backupmeta last.
 
-The target directory is first reserved for this backup by the hash of its backupmeta. An interrupted
-copy is resumed by the next one, which keeps files with the right size and hash. The copy is not a
-usable backup until the last step.
+The target directory is first reserved with the source's backup.lock or, for a backup of br, with
+the hash of its backupmeta. An interrupted copy is resumed by the next one, which keeps files with
+the right size and hash. The copy is not a usable backup until the last step.
 """
 
 from __future__ import annotations
@@ -110,7 +110,8 @@ class BackupCopy:
         if self._findings:
             return tuple(self._findings)
         self._copy_report_and_tags()
-        if _identifies_run(claim):
+        if _identifies_run(claim) and self._target_dir.read_claim() != claim:
+            # An earlier release has started this copy.
             self._target.write(self._target_dir.object_name(LOCK_NAME), claim)
         with self._source_dir.open_file(META_NAME) as reader:
             meta = reader.read_at(0, reader.size)
@@ -128,7 +129,9 @@ class BackupCopy:
             # The deleting run is no longer alive, because this run holds the repository lock.
             self._target_dir.delete()
             found = None
-        if found is None:
+        if found is None and _identifies_run(claim):
+            self._target_dir.claim(claim)
+        elif found is None:
             settings = {"settings": {_SETTING: sha256.hex()}}
             info = this_process("copy", time.time()).identity() | settings
             self._target_dir.claim(json.dumps(info).encode())
@@ -159,7 +162,8 @@ class BackupCopy:
             try:
                 self._source_dir.open_file(name).close()
             except NotFoundError:
-                self._target.delete(self._target_dir.object_name(name))
+                if self._target_dir.object_name(name) in self._sizes:
+                    self._target.delete(self._target_dir.object_name(name))
                 continue
             # The file was intact when the repository was listed, so this is no finding.
             if what := self.copy_file(WantedFile(name), self._staging / name):
@@ -215,7 +219,9 @@ class BackupCopy:
             return
         # Metadata must not get the storage class of data files, which can be an archive.
         try:
-            self._target.write(name, path.read_bytes())
+            data = path.read_bytes()
+            if self._sizes.get(name) != len(data) or self._target.read(name) != data:
+                self._target.write(name, data)
             path.unlink()
         except OSError as e:
             raise temp_file_failure(path, e) from None

@@ -141,7 +141,7 @@ def read_chain(
     Corruption is returned as findings. Raise UsageError if the chain cannot be merged, and
     StorageError if the storage fails.
     """
-    catalog = read_catalog(storage)
+    catalog = read_catalog(storage, trusts_cache=False)
     backups = catalog.resolve(name, store_id=store_id)
     if backups[0].facts.is_partial:
         raise UsageError(
@@ -153,6 +153,7 @@ def read_chain(
     links = loaded.backups
     for backup in links:
         _check_usable(backup.backup_dir, backup.meta, cipher)
+    loaded.check_plaintext(cipher)  # A merge with a key is how a plaintext chain is encrypted.
     excerpts = Excerpts(loaded, cipher)
     if findings:
         return MergeChain(tuple(backups), excerpts, (), (), tuple(findings))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -40,12 +40,27 @@ def summarize_locks(
     return sorted(found, key=_key)
 
 
+def without_keys(locks: Sequence[DecidedLock]) -> tuple[DecidedLock, ...]:
+    """Return one entry for each transaction, with empty keys, for an encrypted backup's report.
+
+    The start timestamp identifies the transaction. The primary key stays only if it is needed to
+    tell apart two outcomes with one start timestamp.
+    """
+    outcomes = Counter(ts for ts, _ in {(each.start_ts, each.commit_ts) for each in locks})
+    counts = LockCounts()
+    for each in locks:
+        primary = each.primary if outcomes[each.start_ts] > 1 else b""
+        counts[_outcome(replace(each, primary=primary))] += each.count
+    return tuple(DecidedLock(b"", *outcome, count) for outcome, count in counts.items())
+
+
 class LocksByKey:
     """Resolved locks that can be looked up by key range."""
 
     def __init__(self, locks: Iterable[DecidedLock]) -> None:
         ordered = sorted(locks, key=_key)
-        self._single = [lock for lock in ordered if not lock.last_key]
+        self._single = [lock for lock in ordered if lock.key and not lock.last_key]
+        self._anywhere = [lock for lock in ordered if not (lock.key or lock.last_key)]
         self._summaries = [lock for lock in ordered if lock.last_key]
 
     def within(self, start: bytes, end: bytes) -> tuple[DecidedLock, ...]:
@@ -54,6 +69,7 @@ class LocksByKey:
         stop = bisect_left(self._single, end, key=_key) if end else None
         return (
             *(s for s in self._summaries if s.last_key >= start and (not end or s.key < end)),
+            *self._anywhere,
             *self._single[first:stop],
         )
 

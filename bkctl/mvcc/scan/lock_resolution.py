@@ -66,7 +66,8 @@ class DecidedLocks:
 
     def decide(self, raw_key: bytes, lock: Lock) -> DecidedLock | None:
         asked = lock.primary, lock.start_ts
-        found = self._known.get(asked)
+        # An encrypted backup's report has no primary keys.
+        found = self._known.get(asked) or self._known.get((b"", lock.start_ts))
         if found is None and (error := self._errors.get(asked) or self._errors.get(None)):
             raise CorruptionError(error)
         return None if found is None else replace(found, key=raw_key)

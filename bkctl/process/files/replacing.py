@@ -1,6 +1,7 @@
 """Replaces output files atomically, so that readers see either the old or the new content.
 
-A symbolic link is kept and its target is replaced. Anything other than a regular file is rejected.
+A symbolic link is kept, and its target is replaced if `ownership` allows that. Anything other than
+a regular file is rejected.
 """
 
 from __future__ import annotations
@@ -8,15 +9,17 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
+from bkctl.process.files.ownership import opened_parent, resolve_links
 from bkctl.process.files.sync import sync_directory_at
 
 
 def check_replaceable(path: Path) -> None:
     """Raise OSError if `replace_file` would be unable to write the file at `path`."""
-    os.unlink(_write_temporary(_target(path), b"", 0))
+    with _temporary(_target(path), b"", 0) as (folder, name):
+        os.unlink(name, dir_fd=folder)
 
 
 def replace_file(path: Path, data: bytes, mode: int) -> None:
@@ -25,13 +28,8 @@ def replace_file(path: Path, data: bytes, mode: int) -> None:
     The new file gets the permissions `mode`. Raise OSError on failure.
     """
     target = _target(path)
-    temporary = _write_temporary(target, data, mode)
-    try:
-        os.replace(temporary, target)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
-        raise
+    with _temporary(target, data, mode) as (folder, name):
+        os.replace(name, target.name, src_dir_fd=folder, dst_dir_fd=folder)
     sync_directory_at(target.parent)
 
 
@@ -40,7 +38,9 @@ def _target(path: Path) -> Path:
 
     Raise OSError if it exists and is not a regular file, because a rename would destroy it.
     """
-    target = Path(os.path.realpath(path))
+    target = resolve_links(path)
+    if target.is_relative_to("/proc"):  # /dev/stdout can be redirected to a file.
+        target = Path(os.path.realpath(target))
     if target.is_dir():
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
     if target.exists() and not target.is_file():
@@ -48,17 +48,21 @@ def _target(path: Path) -> Path:
     return target
 
 
-def _write_temporary(target: Path, data: bytes, mode: int) -> str:
+@contextlib.contextmanager
+def _temporary(target: Path, data: bytes, mode: int) -> Iterator[tuple[int, str]]:
+    """Write a file beside `target`, and yield its directory and name. A failure removes it."""
     # The prefix and suffix keep programs that scan the directory from picking up this file.
-    fd, temporary = tempfile.mkstemp(".tmp", f".{target.name[:200]}.", target.parent)
-    try:
-        with os.fdopen(fd, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fchmod(fd, mode)
-            os.fsync(fd)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
-        raise
-    return temporary
+    name = f".{target.name[:200]}.{os.urandom(4).hex()}.tmp"
+    with opened_parent(target) as folder:
+        fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
+        try:
+            with os.fdopen(fd, "wb") as file:
+                file.write(data)
+                file.flush()
+                os.fchmod(fd, mode)
+                os.fsync(fd)
+            yield folder, name
+        except BaseException:
+            with contextlib.suppress(OSError):
+                os.unlink(name, dir_fd=folder)
+            raise

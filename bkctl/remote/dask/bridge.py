@@ -30,7 +30,10 @@ from bkctl import __version__
 from bkctl.process import progress
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.process.processes import describe_exit
+from bkctl.process.surroundings import with_safe_path
 from bkctl.remote.dask.messages import Parcel, Refused
+
+_RUN_AGENT = "import runpy; runpy.run_module('bkctl.remote.dask.agent', None, '__main__', True)"
 
 _GONE = "the remote agent is not running"
 _LOOK_SECONDS = 1.0
@@ -58,7 +61,7 @@ class AgentProcess:
         """Start the agent with `processes` workers; raise OSError if that fails."""
         self._socket, theirs = socket.socketpair()
         with theirs:
-            command = [sys.executable, "-m", "bkctl.remote.dask.agent"]
+            command = with_safe_path([sys.executable, "-c", _RUN_AGENT])
             self._process = subprocess.Popen(
                 [*command, str(theirs.fileno()), str(processes), str(int(group_readable))],
                 pass_fds=(theirs.fileno(),),

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shlex
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from msgspec import DecodeError, Struct, json
 from bkctl import __version__
 from bkctl.errors import BkctlError, UsageError
 from bkctl.process import progress
+from bkctl.process.folders import PrivateFolder
 from bkctl.remote.dask.scheduler import import_dask
 from bkctl.remote.topology.credentials import create_credentials, dask_security
 from bkctl.remote.topology.host_functions import FUNCTIONS
@@ -228,10 +230,16 @@ def deployed(request: DeploymentRequest) -> Iterator[Deployment]:
     every affected host, if any host is not trusted, refuses the login or tunnels, or neither has
     nor can get this bkctl version.
     """
+    # By default, Dask imports modules from a directory that another user can have created.
+    with PrivateFolder("bkctl-scheduler-", request.work_dir) as folder:
+        yield from _deploy(request, folder)
+
+
+def _deploy(request: DeploymentRequest, folder: Path) -> Iterator[Deployment]:
     credentials = create_credentials()
     security = dask_security(credentials)
     sessions = [_Session(host, request) for host in request.hosts]
-    cluster = _start_scheduler(security)
+    cluster = _start_scheduler(security, folder)
 
     starting: list[asyncio.Task[Any]] = []
 
@@ -272,19 +280,22 @@ async def _prepare(sessions: Sequence[_Session], installer: Installer) -> None:
     _raise_setup_errors(sessions)
 
 
-def _start_scheduler(security: Any) -> Any:
+def _start_scheduler(security: Any, folder: Path) -> Any:
     distributed = import_dask("--topology", has_web_pages=False)
     options = {
         "protocol": "tls",
         "host": LOOPBACK,
         "port": 0,
+        "local_directory": str(folder),
         "security": security,
         "dashboard": False,
         "dashboard_address": f"{LOOPBACK}:0",
     }
-    return distributed.SpecCluster(
+    cluster = distributed.SpecCluster(
         scheduler={"cls": distributed.Scheduler, "options": options}, security=security
     )
+    sys.path.remove(cluster.scheduler.local_directory)
+    return cluster
 
 
 def _raise_setup_errors(sessions: Sequence[_Session]) -> None:

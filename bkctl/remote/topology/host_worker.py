@@ -111,6 +111,7 @@ async def _serve(settings: WorkerSettings, port: int, folder: Path) -> None:
         memory_limit=0,
         local_directory=str(folder),
     )
+    sys.path.remove(worker.local_directory)  # Another user may own the work directory.
     running = asyncio.ensure_future(_run(worker))
     await asyncio.wait([disconnected, running], return_when=asyncio.FIRST_COMPLETED)
     if running.done():

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from bkctl import __version__
 from bkctl.errors import UsageError
+from bkctl.process.files.ownership import check_found
 from bkctl.process.shortage import os_error_reason
 from bkctl.process.single_file import SingleFile, read_single_file, running_single_file
 from bkctl.process.temp_space import mebibytes
@@ -246,7 +247,7 @@ def find_single_files() -> dict[str, SingleFile]:
     """
     running = running_single_file()
     found = {} if running is None else {running.machine: running}
-    owners = {0, os.geteuid(), os.stat(sys.executable if running is None else running.path).st_uid}
+    owners = {os.stat(sys.executable if running is None else running.path).st_uid}
     for directory in search_directories():
         with contextlib.suppress(OSError):  # a directory that cannot be listed
             for path in sorted(directory.glob("bkctl*")):
@@ -258,8 +259,6 @@ def find_single_files() -> dict[str, SingleFile]:
 
 def _read_trusted(path: Path, owners: set[int]) -> SingleFile | None:
     try:
-        status = path.stat()
-        is_trusted = status.st_uid in owners and not status.st_mode & stat.S_IWOTH
-        return read_single_file(path) if is_trusted and stat.S_ISREG(status.st_mode) else None
+        return read_single_file(path) if stat.S_ISREG(check_found(path, owners).st_mode) else None
     except (OSError, UsageError):
         return None

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from bkctl.codec.saved_text import decode_text
 from bkctl.errors import BkctlError, UsageError
+from bkctl.process.files.ownership import open_output
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
 from bkctl.remote.topology.login import Login
@@ -124,7 +125,7 @@ class _HostKeyCheck(asyncssh.SSHClient):
             return False
         try:
             file.parent.mkdir(mode=0o700, exist_ok=True)
-            with file.open("ab+") as known:
+            with open(file, "ab+", opener=open_output) as known:
                 known.seek(max(0, known.tell() - 1))
                 separator = b"" if known.read(1) in (b"", b"\n") else b"\n"
                 known.write(separator + pattern.encode() + b" " + key.export_public_key())

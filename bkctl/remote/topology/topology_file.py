@@ -24,6 +24,7 @@ from msgspec import Struct
 
 from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError, missing_library
+from bkctl.process.files.ownership import check_found
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
 
@@ -118,11 +119,21 @@ def _locate(argument: str) -> Path:
         raise UsageError("--topology contains a NUL character; specify a name or a path")
     path = Path(os.path.expanduser(argument))
     if os.path.exists(path / "meta.yaml"):
-        return path / "meta.yaml"
-    if os.path.isfile(path) or not _CLUSTER_NAME.fullmatch(argument):
+        path /= "meta.yaml"
+    if not _CLUSTER_NAME.fullmatch(argument):
         return path
     tiup_home = Path(os.environ.get("TIUP_HOME") or os.path.expanduser("~/.tiup"))
     meta = tiup_home / "storage" / "cluster" / "clusters" / argument / "meta.yaml"
+    if os.path.isfile(path):
+        try:
+            if not argument.endswith((".yaml", ".yml")):  # The user may mean a cluster's name.
+                check_found(path)
+        except OSError as e:
+            raise UsageError(
+                f"--topology {argument}: cannot use ./{path}: {os_error_reason(e)}. To trust this "
+                f"file, specify --topology ./{path}; otherwise change to another directory"
+            ) from None
+        return path
     if not os.path.exists(meta):
         raise UsageError(
             f"--topology {argument}: there is no such file, and TiUP has no cluster of that name "

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from bkctl.codec.json_struct import decode
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.mvcc.format.lock_summary import without_keys
 from bkctl.process import interrupts
 from bkctl.repository.backup_dir.encryption import ends_as_sst, without_unused_ivs
 from bkctl.repository.backup_dir.own_files import select_own_files
@@ -41,6 +42,7 @@ from bkctl.repository.backupmeta.encrypted_meta import (
 )
 from bkctl.repository.backupmeta.meta import BackupMeta, encode_meta, read_meta
 from bkctl.repository.backupmeta.names import (
+    KEY_CHECK_SETTING,
     LOCK_NAME,
     META_NAME,
     REPORT_NAME,
@@ -69,6 +71,7 @@ _MAX_MISSING = 1000
 # run.
 DELETED_FIELD = "deleted"
 _SCHEMA_FILE = re.compile(r"backupmeta\.schema\.\d+")
+_PROTECTED = re.compile(r"(\.sst|/report\.json|/backupmeta\.\w+\.\d+)$")
 _SCHEMA_HEAD_BYTES = 256
 _OWN_NAMES = frozenset({META_NAME, LOCK_NAME, REPORT_NAME, TAGS_NAME})
 
@@ -181,10 +184,43 @@ class BackupDir:
 
     def remove_index(self, file_names: Iterable[str]) -> None:
         """Delete additional metadata files that the final backupmeta will not refer to."""
-        self._storage.delete_all(self.object_name(name) for name in file_names)
+        self.discard(map(self.object_name, file_names))
+
+    def discard(self, names: Iterable[str]) -> None:
+        """Delete objects of an unfinished backup.
+
+        Data and metadata stay if the credentials may not delete them, as backupmeta will not refer
+        to them. A checkpoint must go, because a later run could trust it.
+        """
+        names = list(names)
+        self._storage.delete_all(name for name in names if not _PROTECTED.search(name))
+        with suppress(DeniedError):
+            self._storage.delete_all(filter(_PROTECTED.search, names))
+
+    def can_be_published(self) -> bool:
+        """Return whether this run may replace all metadata that an interrupted run has written."""
+        metadata = self.object_name(REPORT_NAME), self.object_name(f"{META_NAME}.")
+        return (
+            not any(e.name.startswith(metadata) for e in self.list_files()) or self._may_replace()
+        )
+
+    def _may_replace(self) -> bool:
+        """Find out whether the credentials may replace files, by writing backup.lock again."""
+        try:
+            if not self._storage.url.startswith("local:") and (claim := self.read_claim()):
+                self._storage.write(self.object_name(LOCK_NAME), claim)
+        except DeniedError:
+            return False
+        return True
 
     def write_report(self, report: Report) -> None:
-        """Write report.json for a run that ends without publishing the backup."""
+        """Write report.json for an unfinished run, unless `--resume` could not replace it."""
+        if self._may_replace():
+            self._store_report(report)
+
+    def _store_report(self, report: Report) -> None:
+        if report.decided_locks and KEY_CHECK_SETTING.encode() in (self.read_claim() or b""):
+            report = replace(report, decided_locks=without_keys(report.decided_locks))
         self._storage.write(self.object_name(REPORT_NAME), report.to_json())
 
     def publish(
@@ -206,7 +242,7 @@ class BackupDir:
         if not self._storage.discards:
             self._check_files(meta)
         report = replace(report, backupmeta_sha256=hashlib.sha256(data).digest())
-        self.write_report(report)
+        self._store_report(report)
         check()
         self._retain_files(meta, check)
         # This must be the last step: a later failure would report a valid backup as failed.

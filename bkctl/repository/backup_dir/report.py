@@ -47,7 +47,8 @@ optional:
     notes              human-readable remarks
     decided_locks      resolved transaction locks; `commit_ts` is null for a rollback, and
                        `presumed` means that the outcome was inferred as the cluster is offline.
-                       An entry with `count` stands for that many locks, up to `last_key`
+                       An entry with `count` stands for that many locks, up to `last_key`.
+                       The keys are empty in the stored report of an encrypted backup
     merged_from        the source backups of a merge, oldest first
     merged_sha256      the hash of the last source backup's backupmeta
     lineages, contents the state from which the next backup detects changes in the stores

@@ -1,20 +1,6 @@
 """Define and validate the names of backups and of the files in a repository.
 
-repository/
-  bkctl.lock       the exclusive repository lock
-  .bkctl-locks/    the locks of runs that may write concurrently
-  .bkctl-checks/   what verifications have found
-  .bkctl-cache/    disposable data that saves downloads
-  <backup name>/
-    backup.lock    who started the backup; written first
-    *.sst          {store}_{region}_{epoch version}_{sha256 of raw start key}_{unix ms}_{cf}.sst;
-                   in a distributed backup, a six-digit writer number follows the time
-    report.json    the run's report
-    checkpoint/    records of finished ranges, until the backup is published
-    parts/         the state of per-store backups, until the backup is sealed
-    parts-done/    the ranges that each per-store backup has finished
-    backupmeta     the list of files; written last
-    tags.json      the backup's pin and tags
+`docs/format.md` lists the files.
 """
 
 from __future__ import annotations

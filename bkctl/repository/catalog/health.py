@@ -182,9 +182,10 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         age, staleness = (None, "") if best is None else _age(best, request)
         # Another job may use another key, so only the chain of `latest` must fit this one.
         key_refusal = "" if found else checks.key_refusal(chain, request.cipher)
+        forgery, plaintext = checks.plaintext(chain, request.cipher)
         incompleteness = _incompleteness(backups, newest, request.now)
         reasons = {
-            Condition.WRONG_KEY: key_refusal if request.cipher else "",
+            Condition.WRONG_KEY: (key_refusal or forgery) if request.cipher else "",
             Condition.INCOMPLETE: incompleteness,
             Condition.INCONSISTENT: any(each.is_current for each in problems),
             Condition.STALE: request.max_age is not None and staleness,
@@ -194,7 +195,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             key_refusal and f"a restore with these settings would fail: {key_refusal}",
             incompleteness,
             staleness,
-            _ended_encryption(restorable, best, request.cipher),
+            forgery or plaintext,
         )
         if chains.problem(newest) or best is None or any(map(_prevents_access, problems)):
             condition = Condition.DAMAGED
@@ -253,17 +254,6 @@ def _incompleteness(backups: Sequence[BackupSummary], newest: BackupSummary, now
     return next(
         filter(None, (partial_refusal([last]), missing_data(last), missing_data(newest))), ""
     )
-
-
-def _ended_encryption(
-    backups: Sequence[BackupSummary], best: BackupSummary | None, cipher: Cipher | None
-) -> str:
-    """Return a warning if a key is set, but only older backups are encrypted."""
-    if cipher is None or best is None or best.facts.key_check:
-        return ""
-    if not any(each.facts.key_check and each.as_of < best.as_of for each in backups):
-        return ""
-    return f"backup {best.name} is not encrypted, unlike earlier ones; check the backup's settings"
 
 
 def _problems(

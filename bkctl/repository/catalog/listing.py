@@ -8,8 +8,9 @@ URL/backupmeta ...          a single backup, as br writes it, named after its di
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -256,7 +257,9 @@ def skipped_warning(name: str) -> str:
     return f"backup {name} is corrupt and was skipped; run bkctl list for details"
 
 
-def read_catalog(storage: Storage, *, to_show: bool = False, fills_cache: bool = False) -> Catalog:
+def read_catalog(
+    storage: Storage, *, to_show: bool = False, fills_cache: bool = False, trusts_cache: bool = True
+) -> Catalog:
     """List the backups of a repository and read a summary of each.
 
     A corrupt backup is listed and marked as corrupt. Directories with invalid backup names are
@@ -266,6 +269,9 @@ def read_catalog(storage: Storage, *, to_show: bool = False, fills_cache: bool =
     A backup that is refused or gives I/O errors is listed with the reason. With `to_show`, other
     storage errors are listed in the same way instead of raised, unless no directory can be read.
     Such a catalog is only suitable for display. Only writers pass `fills_cache`.
+
+    Credentials that cannot change a backup can still forge the cache, so no command that restores
+    or deletes data may rely on a catalog that `trusts_cache`.
     """
     names = storage.list_folders()
     folders = [BackupDir(storage, name) for name in names if is_backup_name(name)]
@@ -280,7 +286,9 @@ def read_catalog(storage: Storage, *, to_show: bool = False, fills_cache: bool =
             f"{storage.url}: cannot list the repository: it has {len(folders)} directories, and "
             f"the limit is {MAX_FOLDERS}. Specify the URL of a subdirectory"
         )
-    summaries = _Summaries(storage, fills_cache=fills_cache)
+    summaries = _Summaries(
+        partial(summarize, storage, fills_cache=fills_cache, trusts_cache=trusts_cache)
+    )
     backups = read_many(
         summaries.summarize_or_report if to_show else summaries.summarize_or_raise, folders
     )
@@ -295,6 +303,16 @@ def read_catalog(storage: Storage, *, to_show: bool = False, fills_cache: bool =
         suspects = _suspects(storage, [each for each in backups if each.is_complete])
         return replace(Catalog.of(storage.url, backups), checks_error=str(e), suspects=suspects)
     return Catalog.of(storage.url, _with_findings(backups, findings))
+
+
+def matches_metadata(storage: Storage, backups: Iterable[BackupSummary]) -> bool:
+    """Return whether the summaries that may be from the cache say what the backups' files say."""
+
+    def matches(backup: BackupSummary) -> bool:
+        own = summarize(storage, BackupDir(storage, backup.name), trusts_cache=False)
+        return own.facts == backup.facts
+
+    return all(read_many(matches, (each for each in backups if each.fingerprint)))
 
 
 def _suspects(storage: Storage, backups: Sequence[BackupSummary]) -> frozenset[str]:
@@ -338,8 +356,8 @@ def backup_folders(storage: Storage) -> list[str]:
 class _Summaries:
     """Summarizes backup directories and limits the total memory used by their text fields."""
 
-    def __init__(self, storage: Storage, *, fills_cache: bool) -> None:
-        self._storage, self._fills_cache = storage, fills_cache
+    def __init__(self, read: Callable[[BackupDir], BackupSummary]) -> None:
+        self._read = read
         self._bytes_left = MAX_TEXTS
         self._lock = threading.Lock()
         self.failures: dict[str, StorageError] = {}
@@ -347,7 +365,7 @@ class _Summaries:
     def summarize_or_raise(self, folder: BackupDir) -> BackupSummary:
         """Summarize a backup directory. Raise StorageError if the storage fails."""
         try:
-            summary = summarize(self._storage, folder, fills_cache=self._fills_cache)
+            summary = self._read(folder)
         except OutageError:
             raise
         except (DeniedError, ReadError) as e:

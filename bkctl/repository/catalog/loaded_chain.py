@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.keys import KeySet
 from bkctl.regions.keyspace import Keyspace, merge_keyspaces
 from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
@@ -45,6 +46,12 @@ class LoadedBackup(Struct, frozen=True):
     @property
     def meta(self) -> BackupMeta:
         return self.stored.meta
+
+    @property
+    def is_plaintext(self) -> bool:
+        """Whether the backup has unencrypted files, and is not this command's temporary backup."""
+        is_stored = not self.backup_dir.storage.is_overlay(self.name)
+        return is_stored and not all(file.cipher_iv for file in self.meta.files)
 
 
 class LoadedChain:
@@ -85,6 +92,26 @@ class LoadedChain:
         """Raise UsageError if the encryption key is missing or wrong for a backup of the chain."""
         for each in self.backups:
             check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, cipher)
+
+    def check_plaintext(self, cipher: Cipher | None) -> tuple[str, ...]:
+        """Return a warning if there is a key, but the chain has files that are not encrypted.
+
+        Raise DamagedBackupError for such a backup that records the hash of an encrypted base, which
+        no release writes. Early releases, and runs that did not see the base, record no hash.
+        """
+        plain = [each for each in self.backups if cipher is not None and each.is_plaintext]
+        for base, each in pairwise(self.backups if plain else ()):
+            is_named = each.report is not None and each.report.base_sha256 == base.stored.sha256
+            if each.is_plaintext and is_named and self.summary(base).facts.key_check:
+                raise DamagedBackupError(
+                    f"backup {each.name} is not encrypted, although its base {base.name} is, so "
+                    f"bkctl has not written it. Find out who has; use {base.name} instead"
+                )
+        return tuple(
+            f"backup {each.name} is not encrypted, although a key is specified, so anybody who "
+            "can write to the repository may have written it; check the backup's settings"
+            for each in plain[-1:]
+        )
 
     def summary(self, backup: LoadedBackup) -> BackupSummary:
         """Return the catalog's summary of one backup of the chain."""

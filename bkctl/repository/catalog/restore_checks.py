@@ -4,6 +4,7 @@
     the chain is linked, and has one key       fails                         `Chains.problem`
     all files exist with their sizes           fails                         a listing
     the key decrypts the files                 fails                         `key_refusal`
+    with a key, all files are encrypted        warns or fails                `plaintext`
     the backup is not partial                  fails without --partial       `partial_refusal`
     no backup of the chain has left keys out   fails without --allow-gaps    `gap_refusal`
     all requested keys and writes are there    warns                         `missing_data`
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.repository.catalog.chain_coverage import ChainHole, ChainSoFar
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
@@ -109,6 +110,26 @@ class RestoreChecks:
         except UsageError as e:
             return str(e).removeprefix(f"{self.storage.url}: ")
         return ""
+
+    def plaintext(
+        self, chain: Sequence[BackupSummary], cipher: Cipher | None, suspect: str = ""
+    ) -> tuple[str, str]:
+        """Return a restore's refusal of plaintext in a chain and its warning, or "" for each.
+
+        A backup that records a key's fingerprint counts as encrypted, unless it is the `suspect`.
+        """
+        plain = [e for e in chain if e.name == suspect or (e.facts.files and not e.facts.key_check)]
+        if cipher is None or not plain:
+            return "", ""
+        is_mixed = any(each.facts.key_check for each in chain)
+        try:
+            loaded = load_chain(self.storage, chain if is_mixed else plain[-1:])
+        except (CorruptionError, UsageError):
+            return "", ""  # A verification reports it.
+        try:
+            return "", "".join(loaded.check_plaintext(cipher))
+        except DamagedBackupError as e:
+            return str(e), ""
 
     def _find_gap(self, chain: Sequence[BackupSummary]) -> str:
         try:

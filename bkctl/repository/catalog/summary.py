@@ -354,7 +354,7 @@ def damaged(name: str, remark: str) -> BackupSummary:
 
 
 def summarize(
-    storage: Storage, backup_dir: BackupDir, *, fills_cache: bool = False
+    storage: Storage, backup_dir: BackupDir, *, fills_cache: bool = False, trusts_cache: bool = True
 ) -> BackupSummary:
     """Return the summary of a backup directory, from the cache or else from its metadata.
 
@@ -366,8 +366,8 @@ def summarize(
         if meta_info is not None and settings_in(claimed := read_claim() or b""):
             key = cache.fingerprint_of(backup_dir, meta_info, claimed)
     name = cache.entry_name(backup_dir.name, "summary")
-    summary = cache.read_entry(storage, name, key, BackupSummary)
-    if summary is None:
+    summary = cache.read_entry(storage, name, key, BackupSummary) if trusts_cache else None
+    if summary is None or (summary.name, summary.fingerprint) != (backup_dir.name, key):
         summary = _read_summary(backup_dir, meta_info, read_claim)
         # The tables of a backup that br took may be encrypted.
         if summary.is_complete and summary.facts.br_tables is None:

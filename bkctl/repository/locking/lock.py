@@ -33,7 +33,7 @@ from bkctl.repository.locking.lease import Lockable as Lockable
 from bkctl.repository.locking.lease import LockLostError as LockLostError
 from bkctl.repository.locking.lease import RepositoryLock as RepositoryLock
 from bkctl.repository.locking.lease import Timing as Timing
-from bkctl.storage.base import NotFoundError, Storage
+from bkctl.storage.base import DeniedError, NotFoundError, Storage
 
 _TRIES = 10
 _MAX_SLEEP = 1.0
@@ -90,7 +90,7 @@ def repository_lock(
         yield lock
         return
     LockAcquirer(storage, command, timing, notify, lock).take_within(wait)
-    heartbeat_thread = _HeartbeatThread(lock)
+    heartbeat_thread = _HeartbeatThread(lock, notify)
     heartbeat_thread.start()
     try:
         yield lock
@@ -196,9 +196,9 @@ class _HeartbeatThread(threading.Thread):
     Using a thread keeps slow storage from delaying the run's work or its exit.
     """
 
-    def __init__(self, lock: RepositoryLock) -> None:
+    def __init__(self, lock: RepositoryLock, notify: Callable[[str], None]) -> None:
         super().__init__(name="repository-lock", daemon=True)
-        self._lock = lock
+        self._lock, self._notify = lock, notify
         self._stopped = threading.Event()
 
     def run(self) -> None:
@@ -210,8 +210,12 @@ class _HeartbeatThread(threading.Thread):
         self._release()
 
     def _release(self) -> None:
-        with suppress(StorageError):
+        try:
             self._lock.release()
+        except DeniedError as e:
+            self._notify(f"the lock is left behind, and can stop the next run: {e}")
+        except StorageError:
+            return  # The next run takes the lock over.
 
     def stop(self) -> None:
         """Release the lock, waiting at most `Timing.release` seconds."""

@@ -35,6 +35,7 @@ from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.listing import (
     RootBackupDir,
     backup_folders,
+    matches_metadata,
     read_catalog,
     root_name,
     skipped_warning,
@@ -382,12 +383,17 @@ def open_chain(
         is_clear = at is None and store_id is None
         lone = _load_standalone(storage, name) if is_clear else None
         if lone is not None:
-            return ChainReader(LoadedChain(storage, [lone]), cipher)
+            loaded = LoadedChain(storage, [lone])
+            return ChainReader(loaded, cipher, (), loaded.check_plaintext(cipher))
         catalog = read_catalog(storage)
         chain = catalog.resolve(name, at, store_id=store_id, tables=tables)
+        if not matches_metadata(storage, chain):
+            catalog = read_catalog(storage, trusts_cache=False)
+            chain = catalog.resolve(name, at, store_id=store_id, tables=tables)
         passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
         warnings = catalog.choice_warnings(chain[-1], name, at, store_id=store_id, tables=tables)
-        return ChainReader(load_chain(storage, chain), cipher, passed_over, warnings)
+        loaded = load_chain(storage, chain)
+        return ChainReader(loaded, cipher, passed_over, warnings + loaded.check_plaintext(cipher))
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 

@@ -19,6 +19,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -120,7 +121,23 @@ def plan_prune(
             "cannot prune without a retention rule; specify --keep-last or another --keep option"
         )
     check_is_repository(storage)
+    plan_from = partial(_plan, storage, policy, leftovers_after, now, store_id, assume_dropped)
     catalog = read_catalog(storage)
+    plan = plan_from(catalog)
+    if plan.removals and any(each.fingerprint for each in catalog.backups):
+        return plan_from(read_catalog(storage, trusts_cache=False))
+    return plan
+
+
+def _plan(
+    storage: Storage,
+    policy: RetentionPolicy,
+    leftovers_after: int,
+    now: float,
+    store_id: int | None,
+    assume_dropped: bool,
+    catalog: Catalog,
+) -> PrunePlan:
     if catalog.checks_error:
         raise StorageError(
             "cannot prune, because the saved results of verifications, which say which backups "

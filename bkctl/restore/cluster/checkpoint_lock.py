@@ -21,6 +21,7 @@ from msgspec import Struct
 from bkctl.errors import RepositoryLockedError, StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.ownership import resolve_links
 from bkctl.process.files.reads import retried
 from bkctl.repository.locking.lease import ADVICE
 from bkctl.repository.locking.lock import (
@@ -106,7 +107,7 @@ def _flocked(path: Path) -> Iterator[bool]:
         is_held = False
         # The repository lock then decides alone, and reports a directory that is not writable.
         with suppress(OSError):
-            make_directories(path.parent)
+            make_directories(resolve_links(path.parent))
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
             stack.callback(close_descriptor, fd)
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

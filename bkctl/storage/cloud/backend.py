@@ -23,6 +23,7 @@ from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.process.shortage import os_error_reason
 from bkctl.storage.base import (
+    DeniedError,
     NotFoundError,
     ObjectInfo,
     RandomReader,
@@ -247,12 +248,18 @@ class CloudStorage(Storage):
         check_name(name)
         with self._opened(name, path) as file:
             identity = Identity.of(file)
-            if identity.size <= min(self._chunk_size, _SINGLE_SIZE):
-                part = self._part(name, file, 0, identity.size)
-                self._put(name, part.data(), exclusive=False, is_file=True)
-                self._check_unchanged(name, file, identity)
-            else:
-                self._upload(name, file, identity)
+            whole = self._part(name, file, 0, identity.size)
+            try:
+                if identity.size <= min(self._chunk_size, _SINGLE_SIZE):
+                    self._put(name, whole.data(), exclusive=False, is_file=True)
+                    self._check_unchanged(name, file, identity)
+                else:
+                    self._upload(name, file, identity)
+            except DeniedError:
+                # An attempt whose response was lost may have stored the file already.
+                found = self.head(name)
+                if found is None or (found.size, found.crc32c) != (identity.size, whole.crc32c()):
+                    raise
         try:
             path.unlink()
         except OSError as e:

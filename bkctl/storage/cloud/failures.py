@@ -80,6 +80,11 @@ def status_failure(
     return UnavailableError(str(error)) if status in (401, 403) else error
 
 
+def missing_right(right: str) -> str:
+    """Return the advice for a request that was denied, and needs the permission `right`."""
+    return f"check that these credentials have {right} here (see security.md in the manual)"
+
+
 def _seconds(retry_after: str | None) -> float:
     """Return the delay in seconds that a Retry-After header (seconds or a date) requests."""
     text = (retry_after or "").strip()

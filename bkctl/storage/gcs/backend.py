@@ -47,6 +47,7 @@ from bkctl.storage.cloud.failures import (
     CHECK_KEY,
     TRANSIENT_STATUSES,
     damaged,
+    missing_right,
     network_failure,
     status_failure,
 )
@@ -67,6 +68,12 @@ _DEFAULT_ENDPOINT = "https://storage.googleapis.com"
 # are allowed to make.
 os.environ.setdefault("DISABLE_GCS_PYTHON_CLIENT_OTEL_BUCKET_METADATA", "true")
 _CONTENT_TYPE = "application/octet-stream"
+_RIGHTS = {
+    **dict.fromkeys(("cannot be looked up", "cannot be read"), "get"),
+    **dict.fromkeys(("cannot be deleted", DELETED_TOGETHER), "delete"),
+    "cannot be listed": "list",
+    "cannot be written": "create and, to replace an object, storage.objects.delete",
+}
 _FOLDER_FIELDS = "nextPageToken,prefixes"
 _OBJECT_FIELDS = (
     "nextPageToken,"
@@ -397,6 +404,8 @@ class GcsStorage(CloudStorage):
         is_key_unusable = status in (400, 403) and ("kms" in text or "encryption key" in text)
         if is_key_unusable:
             check = CHECK_KEY
+        elif status == 403 and not check and what in _RIGHTS:
+            check = missing_right(f"storage.objects.{_RIGHTS[what]}")
         elif status == 401:
             check = "check the credentials in GOOGLE_APPLICATION_CREDENTIALS or credentials-file"
         return status_failure(

@@ -24,6 +24,7 @@ from botocore.exceptions import ClientError
 from bkctl.storage.base import (
     TEMPORARY_PREFIX,
     ChangedError,
+    DeniedError,
     Storage,
     TransientError,
     already_exists,
@@ -71,6 +72,8 @@ if TYPE_CHECKING:
 _THROTTLED_FROM = 4096
 _RENEWED_SECONDS = 60.0
 _DAY = 86400.0
+# The probe is beside the repository locks, which all writers may delete.
+_PROBE_PREFIX = f".bkctl-locks/{TEMPORARY_PREFIX}condition-"
 _PUT_OPTIONS = {
     "acl": "ACL",
     "sse": "ServerSideEncryption",
@@ -124,6 +127,7 @@ class S3Storage(CloudStorage):
         self._bucket, self.sums = spec.bucket, SentChecksums()
         # `_check_place` determines whether the service really supports conditional writes.
         self._has_conditions = True
+        self._must_create = False
         self._put_options: dict[str, Any] = {
             parameter: value
             for option, parameter in _PUT_OPTIONS.items()
@@ -257,7 +261,7 @@ class S3Storage(CloudStorage):
 
         Some services reject the header, and some ignore it and overwrite the object.
         """
-        key = f"{self._root}{TEMPORARY_PREFIX}condition-{secrets.token_hex(8)}"
+        key = f"{self._root}{_PROBE_PREFIX}{secrets.token_hex(8)}"
         place: dict[str, Any] = {"Bucket": self._bucket, "Key": key}
         with self.reporting("", "cannot be written to"):
             try:
@@ -270,7 +274,8 @@ class S3Storage(CloudStorage):
                     raise
                 return http_status(e) == 412
             finally:
-                self.client.delete_object(**place)
+                with suppress(DeniedError):  # The lock's release reports that right as missing.
+                    self.remove_mark(key.removeprefix(self._root))
         return False
 
     def _retain(self, name: str, lock: ObjectLock, *, changes_mode: bool = False) -> None:
@@ -354,9 +359,11 @@ class S3Storage(CloudStorage):
     ) -> None:
         """Upload an object. Raises _NoConditionsError if the service rejects a write condition."""
         crc = encoded_crc32c(data)
+        is_conditional = bool({"IfMatch", "IfNoneMatch"} & settings.keys())
         with self.reporting(name, "cannot be written"):
             try:
-                answer = self.sums.send(
+                send = partial(
+                    self.sums.send,
                     data,
                     self.client.put_object,
                     Bucket=self._bucket,
@@ -364,12 +371,13 @@ class S3Storage(CloudStorage):
                     Metadata={CRC32C_METADATA: crc},
                     **settings,
                 )
+                answer = send() if is_conditional else self.write_or_create(send)
             except ClientError as e:
                 if exclusive and http_status(e) == 412:
                     raise already_exists(self.url, name) from None
                 if "IfMatch" in settings and http_status(e) in (404, 412):
                     raise changed(self.url, name) from None
-                if {"IfMatch", "IfNoneMatch"} & settings.keys() and is_not_implemented(e):
+                if is_conditional and is_not_implemented(e):
                     raise _NoConditionsError from None
                 raise
         if not upload_matches_checksum(data, crc, answer):
@@ -380,6 +388,26 @@ class S3Storage(CloudStorage):
                 name,
                 "was corrupted during upload (checksum mismatch) and has been removed",
             )
+
+    def write_or_create(self, send: Callable[..., Any]) -> Any:
+        """Send a write, with `If-None-Match` if the credentials may only create objects.
+
+        Not every service has that header, so it is first used after a refusal.
+        """
+        if not self._must_create:
+            try:
+                return send()
+            except ClientError as e:
+                if e.response.get("Error", {}).get("Code") != "AccessDenied":
+                    raise
+        try:
+            answer = send(IfNoneMatch="*")
+        except ClientError as e:
+            if http_status(e) != 412 and not is_not_implemented(e):
+                raise
+            return send()
+        self._must_create = True
+        return answer
 
     def put_mark(self, name: str) -> None:
         with self.reporting(name, "cannot be written"):
@@ -468,7 +496,7 @@ class S3Storage(CloudStorage):
         S3 charges for the uploaded data until the upload is aborted.
         """
         if not backup_name:  # the root has no multipart uploads, only claim markers
-            for mark, written in self.marks(TEMPORARY_PREFIX):
+            for mark, written in (*self.marks(TEMPORARY_PREFIX), *self.marks(_PROBE_PREFIX)):
                 if time.time() - written > _DAY:
                     self.remove_mark(mark)
             return

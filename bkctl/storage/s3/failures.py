@@ -23,7 +23,13 @@ from botocore.parsers import ResponseParserError
 
 from bkctl.errors import StorageError
 from bkctl.storage.base import TransientError, failure
-from bkctl.storage.cloud.failures import CHECK_KEY, damaged, network_failure, status_failure
+from bkctl.storage.cloud.failures import (
+    CHECK_KEY,
+    damaged,
+    missing_right,
+    network_failure,
+    status_failure,
+)
 
 _TRANSIENT_CODES = frozenset(
     {
@@ -51,6 +57,15 @@ UNSUPPORTED_STATUSES = frozenset({400, 405, 501})
 _EXPIRED = ("ExpiredToken", "ExpiredTokenException", "TokenRefreshRequired")
 _DAMAGES = (IncompleteReadError, ResponseParserError, ValueError, KeyError, RecursionError)
 _CREDENTIALS = "check the access key, its secret and the session token"
+# The actions of the operations that have another name in a policy.
+_ACTIONS = {
+    **dict.fromkeys(
+        ("CreateMultipartUpload", "UploadPart", "CompleteMultipartUpload"), "PutObject"
+    ),
+    **dict.fromkeys(("GetObject", "HeadObject"), "GetObject and s3:ListBucket"),
+    "DeleteObjects": "DeleteObject",
+    "ListObjectsV2": "ListBucket",
+}
 _CODE_CHECKS = {
     "AuthorizationHeaderMalformed": "check the region option",
     **dict.fromkeys(_EXPIRED, "the session token has expired; get a new one"),
@@ -125,6 +140,8 @@ def _answer_failure(url: str, name: str, what: str, error: ClientError, check: s
     code = str(details.get("Code", ""))
     message = str(details.get("Message", ""))
     is_key_unusable = code.upper().startswith("KMS") and code not in _TRANSIENT_CODES
+    if code == "AccessDenied" and not check:
+        check = missing_right(f"s3:{_ACTIONS.get(error.operation_name, error.operation_name)}")
     storage_error = status_failure(
         url,
         name,

@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
 from botocore.exceptions import ClientError
@@ -48,6 +50,9 @@ class S3UploadTarget(Protocol):
 
     def head(self, name: str) -> ObjectMetadata | None:
         """Return an object's metadata, or None if it does not exist."""
+
+    def write_or_create(self, send: Callable[..., Any]) -> Any:
+        """Send a write, with `If-None-Match` if the credentials may only create objects."""
 
     def reporting(self, name: str, what: str) -> AbstractContextManager[None]:
         """Convert S3 client exceptions that are raised in a `with` block into StorageError.
@@ -118,8 +123,9 @@ class MultipartUpload:
         ]
         with self._owner.reporting(self._name, _WHAT):
             try:
-                self._owner.client.complete_multipart_upload(
-                    **self._place, MultipartUpload={"Parts": parts}
+                send = self._owner.client.complete_multipart_upload
+                self._owner.write_or_create(
+                    partial(send, **self._place, MultipartUpload={"Parts": parts})
                 )
             except ClientError as e:
                 if not _is_unknown(e):

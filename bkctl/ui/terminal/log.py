@@ -25,7 +25,8 @@ from pathlib import Path
 
 from bkctl.errors import UsageError
 from bkctl.process.files.closing import close_descriptor
-from bkctl.ui.terminal import quiet, redaction
+from bkctl.process.files.ownership import open_output
+from bkctl.ui.terminal import quiet, redaction, secrets
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.printable import printable
 
@@ -67,7 +68,7 @@ def set_log_file(path: Path | None) -> None:
     if path is None:
         return
     try:
-        _CurrentLog.file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        _CurrentLog.file = open_output(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     except (OSError, ValueError) as e:
         reason = getattr(e, "strerror", None) or e
         if getattr(e, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):  # This run may be the prune.
@@ -163,11 +164,11 @@ def one_line(text: str) -> str:
 def _emit(
     level: str, event: str, message: str, fields: dict[str, object], *, is_urgent: bool = False
 ) -> None:
-    message = redaction.text(_with_names(one_line(message)))
+    message = redaction.text(_with_names(secrets.mask(one_line(message))))
     line = _PREFIXES[level] + printable(message)
     if is_json():
         head = {"time": _now(), "level": level, "event": event, "message": message}
-        line = json.dumps(head | redaction.document(fields))
+        line = secrets.mask(json.dumps(head | redaction.document(fields)))
     if level == "error" or is_urgent or not quiet.hold(line + "\n"):
         _write_to_stderr(line)
     record(line)  # This comes last, because the file may be on a hung mount.
