@@ -5,7 +5,10 @@ FROM python:3.13-slim-trixie AS build
 RUN python -m venv /opt/bkctl
 COPY pyproject.toml README.md CHANGELOG.md CONTRIBUTING.md LICENSE /src/
 COPY docs /src/docs
-COPY examples /src/examples
+COPY examples/fleet /src/examples/fleet
+COPY examples/nightly /src/examples/nightly
+COPY examples/policies /src/examples/policies
+COPY examples/read_backup.py /src/examples/read_backup.py
 COPY bkctl /src/bkctl
 # Install only wheels, because the image has no compiler.
 RUN /opt/bkctl/bin/pip install --no-cache-dir --only-binary :all: "/src[s3,azure,dask,cluster,topology,export]" \

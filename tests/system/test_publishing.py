@@ -16,6 +16,7 @@ from bkctl.maintain.copy import backup as copying
 from bkctl.maintain.merge import merge
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.source.dispatch.local_executor import LocalExecutor
+from bkctl.storage.base import RandomReader
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from examples.tikv_store import TikvStore
@@ -388,6 +389,13 @@ def copier(site, tmp_path, name, taken):
     return copying.BackupCopy(own, theirs, target, context)
 
 
+def test_a_copy_compares_a_file_without_a_hash_with_the_services_crc(site, tmp_path, monkeypatch):
+    monkeypatch.setattr(RandomReader, "crc32c", 1)
+    own = copier(site, tmp_path, "full", [])
+    with pytest.raises(StorageError, match="corrupted during download"):
+        own.copy_file(copying.WantedFile("report.json"), tmp_path / "staged")
+
+
 def test_a_copy_checks_its_source_and_protects_its_bases(site, tmp_path, monkeypatch):
     checked, retained = (
         calls_of(monkeypatch, copying, e) for e in ("check_metadata", "retain_bases")
@@ -395,7 +403,7 @@ def test_a_copy_checks_its_source_and_protects_its_bases(site, tmp_path, monkeyp
     claims, taken = calls_of(monkeypatch, BackupDir, "claim"), []
     assert copier(site, tmp_path, "incr", taken).run(bool, ["full"]) == ()
     assert (checked[0]["schemas"], retained[0]["names"]) == (True, ["full"])
-    assert b'"command": "copy"' in [*claims[0].values()][1]
+    assert [*claims[0].values()][1] == (site.repo / "incr/backup.lock").read_bytes()
     assert sum(taken) > meta_of(site.repo, "incr").backup_size
     assert all(e.stat().st_mode & 0o007 == 0 for e in (tmp_path / "copy/incr").iterdir())
     (missing := min(site.repo.glob("old/*.sst"))).unlink()

@@ -70,7 +70,7 @@ class TidbLogin(OptionGroup, frozen=True):
         ),
     ] = None
 
-    def server(self, address: str, *, cluster_has_tls: bool) -> SqlServer:
+    def server(self, address: str, *, cluster_has_tls: bool = False) -> SqlServer:
         """Return the login settings for TiDB at `address`; raise UsageError if invalid."""
         tls = make_tls(self.tidb_ca, self.tidb_cert, self.tidb_key, "--tidb-")
         if tls is None and cluster_has_tls:

@@ -91,7 +91,11 @@ def _check_path(text: str, param: Any, ctx: Any) -> None:
     # As in br, the master key of a log can be `local:///FILE`.
     if param.name != "log_master_key" and (found := _URL.match(text)):
         raise typer.BadParameter(f"it takes a local path, not a URL ({found[0]})", ctx, param)
-    if param.name in ("db", "more") and secrets.mask(text) == "***" and not os.path.exists(text):
+    if (
+        {"--db", "more"} & {*param.opts}
+        and secrets.mask(text) == "***"
+        and not os.path.exists(text)
+    ):
         raise typer.BadParameter("it looks like an encryption key, not like a store", ctx, param)
     if param.name in ("to", "work_dir"):
         try:

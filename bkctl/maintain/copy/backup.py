@@ -18,6 +18,7 @@ from typing import Any, TypeGuard
 
 from msgspec import Struct
 
+from bkctl.codec.crc32c import crc32c
 from bkctl.errors import CancelledError, StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.folders import temp_file_failure
@@ -192,16 +193,23 @@ class BackupCopy:
                 file.size,
                 is_throttled=self._context.is_throttled,
             ) as reader:
-                digest, size = hashlib.sha256(), reader.size
+                digest, size, crc = hashlib.sha256(), reader.size, 0
+                expected_crc = None if file.sha256 else reader.crc32c
                 with open(path, "wb", opener=_private) as local:
                     for data in self._read_chunks(reader, digest, self._context.take):
                         local.write(data)
+                        crc = crc if expected_crc is None else crc32c(data, crc)
         except NotFoundError:
             return "is missing"
         except UnreadableFileError as e:
             return e.FINDING
         except OSError as e:
             raise temp_file_failure(path, e) from None
+        if expected_crc not in (None, crc):
+            raise StorageError(
+                f"{self._source_dir.where}: {file.name} was corrupted during download; check the "
+                "network, and run copy again"
+            )
         if file.size and size != file.size:
             return (
                 f"the file has {size} bytes, backupmeta says {file.size}; it is truncated or "

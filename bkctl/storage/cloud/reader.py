@@ -104,6 +104,8 @@ class CloudReader(RandomReader):
         stop = offset + self._available(offset, length)
         if stop == offset:
             return b""
+        if stop - offset == self._size > len(self._tail) and not self._pieces:
+            return self._get(0, stop)  # One request, so that it is verified.
         with self._lock:
             self._follow(offset, stop)
             pieces, tail = list(self._pieces), self._tail

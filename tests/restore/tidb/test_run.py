@@ -139,6 +139,7 @@ def test_a_table_of_many_regions_is_written_by_several_processes(
         command = ["restore", "--storage", made.repository, "--pd", cluster.pd_address]
         options = ["--filter", "shop.orders", "--jobs", "2", "--region-size", "1KiB"]
         (tmp_path / "password").write_text("secret\n")
+        (tmp_path / "password").chmod(0o600)
         login = ["--tidb", sql.address, "--tidb-password-file", tmp_path / "password"]
         done = process(*command, *login, *options)
         assert (done.returncode, done.stderr) == (0, "")

@@ -47,7 +47,7 @@ def test_a_wrong_bucket_is_reported(server: str) -> None:
     ("status", "match"),
     [
         (401, "credentials are missing or refused, status 401.*check the credentials"),
-        (403, "permission denied, status 403: p is not allowed.*check that these credentials may"),
+        (403, "permission denied, status 403: p is not allowed.*have storage.objects."),
     ],
 )
 def test_rejected_credentials_and_missing_privileges_are_reported(

@@ -49,7 +49,7 @@ def test_a_wrong_bucket_is_reported(server: str) -> None:
 @pytest.mark.parametrize(
     ("status", "code", "match"),
     [
-        (403, "AccessDenied", "permission denied, status 403.*check that these credentials may"),
+        (403, "AccessDenied", "permission denied, status 403.*these credentials have s3:"),
         (403, "InvalidAccessKeyId", "InvalidAccessKeyId.*check the access key"),
         (403, "RequestTimeTooSkewed", "set this machine's clock"),
         (400, "AuthorizationHeaderMalformed", "check the region option"),
