@@ -83,7 +83,7 @@ def back_up(cluster, folder, number, since=0):
     """Take each tool's full backup, or that of the changes `since` a TSO; return the new TSO."""
     operation, name = ("A night", "night") if since else ("Full backup", "full")
     with cluster.sql() as sql:
-        now = sql.run("SHOW MASTER STATUS")[0][1]
+        now = int(sql.run("SHOW MASTER STATUS")[0][1])
     ours = "--storage", folder / "bkctl", "--name", name, "--incremental", "--jobs", 2
     theirs = "-s", folder / name, "--backupts", now, "--lastbackupts", since
     words = {
