@@ -37,12 +37,13 @@ def _headline_table(findings, nights):
     shape, steps = findings.production.shape, findings.production.steps
     opening = next(each for each in steps if (each.step, each.tool) == (OPENING, BKCTL))
     peaks = [round(each.peak / 2**20) for each in full]
-    return [
-        ("", "Fast case", "Slow case"),
+    rows = [
+        ("", "Best case", "An old, busy store"),
         ("---",) * 3,
         (
             f"Full backup, one worker ({findings.machine['processor'].replace('(R)', '')})",
-            *(_speed(findings, each) for each in (alone[-1], alone[0])),
+            _speed(findings, alone[-1], "freshly imported tables"),
+            _speed(findings, alone[0], "updated rows"),
         ),
         (
             "Traffic of a night that changes 1%",
@@ -63,15 +64,16 @@ def _headline_table(findings, nights):
             f"{max(each.peak for each in steps) / 2**20:.0f} MiB with {shape.regions:,} Regions",
         ),
     ]
+    return [(label, typical, best) for label, best, typical in rows]
 
 
 def _ratio(findings, result):
     return next(each.wall.median for each in findings.ratios(result) if each.peer == "refscan")
 
 
-def _speed(findings, result):
+def _speed(findings, result, data):
     return (
-        f"{result.plain_bytes / result.wall.median / 1e6:.0f} MB/s for {result.store}, "
+        f"{result.plain_bytes / result.wall.median / 1e6:.0f} MB/s for {data}, "
         f"{_ratio(findings, result):.1f} times the speed of a C++ baseline"
     )
 
