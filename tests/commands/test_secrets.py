@@ -51,7 +51,10 @@ def test_secret_in_any_place_of_a_failing_command_is_masked(site, name, secret):
     # A row's key, or the name of a new directory, can have the form of an encryption key.
     data = {"--start-key", "--end-key", "--name", "--storage"} if secret == KEY else set()
     leaks = []
-    for option in ("", *(e for e in options.keys() - hosts - data if not options[e].is_flag)):
+    for option in (
+        "",
+        *(e for e in sorted(options.keys() - hosts - data) if not options[e].is_flag),
+    ):
         if not option and secret == KEY and name in ("get", "changes"):
             continue
         done = bkctl(name, *words, *filter(None, [option, secret]))
@@ -59,6 +62,8 @@ def test_secret_in_any_place_of_a_failing_command_is_masked(site, name, secret):
         for file in filter(Path.exists, map(Path, ("log", "hook"))):
             text += file.read_text()
             file.unlink()
+        if Path(KEY).is_file():  # An option such as --log-file has created it.
+            Path(KEY).unlink()
         leaks += [(option, line) for line in text.splitlines() if KEY[:12] in line]
     assert not leaks
 
