@@ -141,3 +141,10 @@ def test_forged_cache_misleads_neither_a_restore_nor_prune(site, monkeypatch):
     assert bkctl("prune", "--storage", "repo", "--keep-last", 1).code == 0
     assert bkctl("restore", "n3", "--storage", "repo", "--to", "out").code == 0
     assert store_shows(Path("out")) == site.shown("n3") == site.there
+
+
+def test_hook_gets_a_backup_name_that_has_the_form_of_a_key(site):
+    night(1, "--name", name := KEY[:32])
+    hook = "--on-success", "printf %s $BKCTL_BACKUP_NAME >hook"
+    assert bkctl("verify", name, "--storage", "repo", *hook).code == 0
+    assert Path("hook").read_text() == name

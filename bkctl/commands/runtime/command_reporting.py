@@ -25,7 +25,7 @@ from bkctl.commands.runtime.backup_reporting import (
 )
 from bkctl.commands.runtime.exit_codes import exit_code_of
 from bkctl.ui.metrics.outcome import MAX_REPORTED_FAILURES, CommandOutcome, Failure
-from bkctl.ui.terminal import log
+from bkctl.ui.terminal import log, secrets
 
 _STATUSES = {0: "ok", 5: "damaged"}
 _META = "bkctl.watchers"
@@ -56,6 +56,7 @@ def record_result(
     `size` are the number of files and bytes that it processed, and `gauges` its own metrics.
     `findings` are counts by kind, which are added up. A later call replaces the recorded result.
     """
+    secrets.forget([name])  # A backup's name, such as a UUID, can have the form of a key.
     failures = tuple(errors)[:MAX_REPORTED_FAILURES]
     totals: dict[str, int] = {}
     for kind, count in findings:
