@@ -131,9 +131,10 @@ def test_the_snapshot_of_a_running_store_survives_compaction(tmp_path: Path) -> 
             del write[b"z%06d" % i]
         write.flush()
         write.compact_range(None, None)
+        del write
+        db.close()  # RocksDB deletes compacted files in the background, and this waits for it.
         assert not list(store.glob("000009.sst"))
         assert count(source) == 300
-    db.close()
 
 
 def damage(path: Path) -> None:

@@ -30,6 +30,7 @@ class Outcome:
     @property
     def document(self) -> Any:
         """The one JSON document on stdout."""
+        assert self.stdout, f"exit code {self.code} without a document: {self.stderr}"
         return json.loads(self.stdout)
 
 
