@@ -47,11 +47,15 @@ class _OpenedDatabase:
 
     def get(self, db_dir: Path, source: Path) -> Database:
         if self._database is None or self._db_dir != db_dir:
-            if self._database is not None:
-                self._database.close()
+            self.close()
             self._database = open_database(db_dir, source)
             self._db_dir = db_dir
         return self._database
+
+    def close(self) -> None:
+        database, self._database = self._database, None
+        if database is not None:
+            database.close()
 
 
 class _OpenedReplay:
