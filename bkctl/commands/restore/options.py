@@ -95,8 +95,8 @@ class Fetching(OptionGroup, frozen=True):
             metavar="N",
             min=1,
             help=(
-                "Number of files to restore in parallel. Default: one per CPU core into an empty "
-                "cluster, and otherwise up to 4. With --topology, "
+                "Number of files to restore in parallel. Default: one per CPU core, but at least "
+                "4, into an empty cluster, and otherwise up to 4. With --topology, "
                 "it applies to each store, and the default is a quarter of the host's cores. A "
                 "value above 4 per CPU core is lowered to that limit."
             ),
