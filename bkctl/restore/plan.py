@@ -155,7 +155,7 @@ def make_restore_plan(
 
     Raise UsageError for an unusable backup or key range, and StorageError if the storage fails.
     """
-    catalog = read_catalog(storage, trusts_cache=False)
+    catalog = read_catalog(storage)
     name, at, store_id = request.backup.name, request.backup.at, request.backup.store_id
     chain = catalog.resolve(name, at, store_id=store_id)
     if (refusal := partial_refusal(chain)) and not request.partial:

@@ -102,7 +102,7 @@ class LogComparer:
             self._storage = stack.enter_context(open_storage(request.repository))
             storage = stack.enter_context(open_storage(request.log))
             self._log = open_log(storage, request.log_keys).salvaging(self._salvage)
-            catalog = read_catalog(self._storage)
+            catalog = read_catalog(self._storage, trusts_cache=True)
             self._catalog = catalog.of_store(request.store_id) if request.store_id else catalog
             self._open = stack.pop_all()
 

@@ -115,7 +115,7 @@ class Verifier:
     @cached_property
     def catalog(self) -> Catalog:
         """The repository's backups and findings, as they were before the first verification."""
-        return read_catalog(self._storage)
+        return read_catalog(self._storage, trusts_cache=True)
 
     @cached_property
     def _checks(self) -> RestoreChecks:

@@ -13,7 +13,7 @@ from bkctl.repository.catalog import cache
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
-from tests.support.backup_schedule import Nights, at, store_shows
+from tests.support.backup_schedule import Nights, at, chain_shows, store_shows
 from tests.support.console import bkctl
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -137,10 +137,16 @@ def test_forged_cache_misleads_neither_a_restore_nor_prune(site, monkeypatch):
     facts = replace(last.facts, base="n1", base_end_ts=at(1), base_sha256=first.facts.sha256)
     entry = cache.entry_name("n3", "summary")
     cache.write_entry(storage, entry, last.fingerprint, replace(last, facts=facts))
-    assert len(read_catalog(storage).resolve("n3")) == 2
+    assert len(read_catalog(storage, trusts_cache=True).resolve("n3")) == 2
     assert bkctl("prune", "--storage", "repo", "--keep-last", 1).code == 0
     assert bkctl("restore", "n3", "--storage", "repo", "--to", "out").code == 0
     assert store_shows(Path("out")) == site.shown("n3") == site.there
+    hidden = replace(last, facts=replace(last.facts, is_partial=True))
+    cache.write_entry(storage, entry, last.fingerprint, hidden)
+    assert read_catalog(storage, trusts_cache=True).resolve()[-1].name == "n2"
+    assert chain_shows(site.repository) == site.there
+    assert bkctl("pin", "latest", "--storage", "repo").code == 0
+    assert [each.marks.is_pinned for each in read_catalog(storage).backups] == [False, False, True]
 
 
 def test_hook_gets_a_backup_name_that_has_the_form_of_a_key(site):

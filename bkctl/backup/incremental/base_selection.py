@@ -453,7 +453,7 @@ def _read_catalog(storage: Storage, kept: str = "") -> Catalog:
     is ignored, so that the same base is selected again.
     """
     try:
-        catalog = read_catalog(storage, fills_cache=True).without_suspects()
+        catalog = read_catalog(storage, fills_cache=True, trusts_cache=True).without_suspects()
     except NotFoundError:
         return Catalog.of(storage.url, ())  # The first backup creates the repository.
     for backup in catalog.backups:

@@ -40,7 +40,7 @@ def holding_gc(
                 contextlib.suppress(StorageError),
                 counted_storage(request.storage, listener.storage_used) as storage,
             ):
-                catalog = read_catalog(storage, fills_cache=True)
+                catalog = read_catalog(storage, fills_cache=True, trusts_cache=True)
                 hold.reserve(
                     (
                         *_base_timestamps(catalog, request, cluster_id),

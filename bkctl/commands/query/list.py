@@ -47,7 +47,7 @@ def list_(
 
     page_options.check_page(html)
     with backups.open(encryption.optional_cipher()) as storage:
-        catalog = read_catalog(storage, to_show=True)
+        catalog = read_catalog(storage, to_show=True, trusts_cache=True)
     for warning in catalog.access_warnings:
         log.warning("notice", warning)
     if backups.store_id is not None:

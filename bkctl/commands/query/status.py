@@ -76,7 +76,7 @@ def status(
     limit = None if max_age is None else duration("--max-age", max_age)
     cipher, log_health = encryption.optional_cipher(), None
     with backups.open(cipher) as storage:
-        catalog, now = read_catalog(storage), time.time()
+        catalog, now = read_catalog(storage, trusts_cache=True), time.time()
         request = StatusRequest(now, limit, backups.store_id, cipher, backups.spec().is_archive)
         chains = assess_chains(storage, catalog, request)
         if log_backup.log_url is not None:

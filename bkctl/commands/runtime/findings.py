@@ -32,7 +32,7 @@ def record_corrupt_files(repository: StorageSpec, files: Iterable[tuple[str, str
         return
     try:
         with open_storage(repository) as storage:
-            for backup in read_catalog(storage).backups:
+            for backup in read_catalog(storage, trusts_cache=True).backups:
                 if backup.is_complete:
                     CheckRecords(storage).update(backup.subject, by_backup.get(backup.name, ()))
     except StorageError as e:

@@ -88,7 +88,7 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
             f"{target.url}: cannot copy to this URL: it is a single backup, not a repository; "
             "specify a different target"
         )
-    catalog = read_catalog(source)
+    catalog = read_catalog(source, trusts_cache=True)
     left_out: tuple[tuple[str, str], ...] = ()
     if request.names:
         chosen = tuple(_named(catalog, request))
@@ -103,7 +103,11 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         if not (name in unreadable and _has_meta(target, name))
     )
 
-    copies = read_catalog(target) if is_repository(target) else Catalog.of(target.url, ())
+    copies = (
+        read_catalog(target, trusts_cache=True)
+        if is_repository(target)
+        else Catalog.of(target.url, ())
+    )
     hashes = {each.name: each.facts.sha256 for each in copies.backups if each.is_complete}
 
     def is_in_target(backup: BackupSummary) -> bool:

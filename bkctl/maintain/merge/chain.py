@@ -141,7 +141,7 @@ def read_chain(
     Corruption is returned as findings. Raise UsageError if the chain cannot be merged, and
     StorageError if the storage fails.
     """
-    catalog = read_catalog(storage, trusts_cache=False)
+    catalog = read_catalog(storage)
     backups = catalog.resolve(name, store_id=store_id)
     if backups[0].facts.is_partial:
         raise UsageError(

@@ -258,7 +258,11 @@ def skipped_warning(name: str) -> str:
 
 
 def read_catalog(
-    storage: Storage, *, to_show: bool = False, fills_cache: bool = False, trusts_cache: bool = True
+    storage: Storage,
+    *,
+    to_show: bool = False,
+    fills_cache: bool = False,
+    trusts_cache: bool = False,
 ) -> Catalog:
     """List the backups of a repository and read a summary of each.
 
@@ -270,8 +274,8 @@ def read_catalog(
     storage errors are listed in the same way instead of raised, unless no directory can be read.
     Such a catalog is only suitable for display. Only writers pass `fills_cache`.
 
-    Credentials that cannot change a backup can still forge the cache, so no command that restores
-    or deletes data may rely on a catalog that `trusts_cache`.
+    Credentials that cannot change a backup can still forge the cache, so only listings and the
+    scheduled commands, which run with those credentials, may rely on one that `trusts_cache`.
     """
     names = storage.list_folders()
     folders = [BackupDir(storage, name) for name in names if is_backup_name(name)]
@@ -343,7 +347,7 @@ def clean_cache(storage: Storage) -> None:
     """Make the repository's cache match its backups, after some have been deleted."""
     with suppress(StorageError):  # The deletions have succeeded, and the next run tries again.
         if CACHE_FOLDER in storage.list_folders():
-            backups = read_catalog(storage, fills_cache=True).backups
+            backups = read_catalog(storage, fills_cache=True, trusts_cache=True).backups
             series = {each.facts.lists_folder for each in backups}
             remove_unused(storage, [each.name for each in backups], series)
 

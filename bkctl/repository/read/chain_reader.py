@@ -385,10 +385,12 @@ def open_chain(
         if lone is not None:
             loaded = LoadedChain(storage, [lone])
             return ChainReader(loaded, cipher, (), loaded.check_plaintext(cipher))
-        catalog = read_catalog(storage)
+        # A choice by time depends on all backups, but a choice by name only on its chain.
+        is_named = at is None and name not in (None, "", LATEST)
+        catalog = read_catalog(storage, trusts_cache=is_named)
         chain = catalog.resolve(name, at, store_id=store_id, tables=tables)
-        if not matches_metadata(storage, chain):
-            catalog = read_catalog(storage, trusts_cache=False)
+        if is_named and not matches_metadata(storage, chain):
+            catalog = read_catalog(storage)
             chain = catalog.resolve(name, at, store_id=store_id, tables=tables)
         passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
         warnings = catalog.choice_warnings(chain[-1], name, at, store_id=store_id, tables=tables)

@@ -68,7 +68,7 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
     choice to one store. Raise UsageError if the backup does not exist, and StorageError if the
     storage fails.
     """
-    catalog = read_catalog(storage)
+    catalog = read_catalog(storage, trusts_cache=True)
     summary = catalog.chains.look_up(name, store_id=store_id)
     backup_dir = open_backup(storage, summary.name)
     chain: tuple[BackupSummary, ...] = ()

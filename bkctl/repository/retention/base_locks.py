@@ -27,7 +27,7 @@ def retain_bases_of(storage: Storage, report: Report) -> None:
     """Protect the chain below the backup that is about to be published with `report`."""
     if not (storage.retains and report.start_ts):
         return
-    chains = read_catalog(storage).chains
+    chains = read_catalog(storage, trusts_cache=True).chains
     backup = chains.look_up(report.name)
     facts = replace(
         backup.facts,

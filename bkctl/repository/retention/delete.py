@@ -47,7 +47,7 @@ def plan_deletion(
     stores is still being backed up.
     """
     check_is_repository(storage)
-    catalog = read_catalog(storage, trusts_cache=False)
+    catalog = read_catalog(storage)
     chosen = dict.fromkeys(names, "named")
     for name in chosen:
         _check_name(catalog, name)
