@@ -157,6 +157,9 @@ class _Pool:
         self._queue.clear()
         if worker := sys.modules.get("bkctl.source.worker.main"):
             worker._opened.close()
+        if checks := sys.modules.get("bkctl.verify.jobs.worker"):
+            checks._database.close()
+            checks._storage, checks._replayed = checks.OpenedStorage(), checks._OpenedReplay()
         if jobs := sys.modules.get("bkctl.restore.cluster.host_worker"):
             jobs._storage = jobs.OpenedStorage()
             jobs._connect.cache_clear()
