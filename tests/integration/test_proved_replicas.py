@@ -153,7 +153,8 @@ def test_isolated_store(cluster, tmp_path, role):
     with cluster.partition(VICTIM), repeating(cluster, write):
         assert back_up(cluster, tmp_path / "proved") == 3
         words = ["backup", *cluster.db_options, *options(cluster, tmp_path / "trusted"), "--json"]
-        done = run_bkctl(*words, patch=WITHOUT_INDEX_CHECK)
+        # TiKV's checksums would reveal the stale replica too.
+        done = run_bkctl(*words, "--confirm", "none", patch=WITHOUT_INDEX_CHECK)
         with pytest.raises(AssertionError, match="checksums differ"):
             check(cluster, tmp_path / "trusted", json.loads(done.stdout))
 

@@ -218,7 +218,7 @@ def test_a_frozen_host_that_wakes_after_the_restore_changes_nothing(restore):
     workers = [each for each in frozen if not each.children()]
 
     def has_jobs() -> bool:
-        return any(work_dir.glob("bkctl-staging-*/tmp*"))
+        return any(work_dir.glob("bkctl-staging-*/bkctl-job-*"))
 
     try:
         for each in frozen:
