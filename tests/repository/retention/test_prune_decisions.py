@@ -181,7 +181,7 @@ def catalog_of(storage, monkeypatch):
 
     def use(*backups):
         catalog = type(read_catalog(storage)).of(storage.url, backups)
-        monkeypatch.setattr(prune, "read_catalog", lambda _: catalog)
+        monkeypatch.setattr(prune, "read_catalog", lambda _, **options: catalog)
         monkeypatch.setattr(prune.RestoreChecks, "with_gaps", lambda *_: catalog)
 
     return use
