@@ -243,3 +243,9 @@ def _check_conflict(error: Refusal) -> None:
         raise ClusterError(
             "TiKV rejected the transaction's write (prewrite) without reporting a reason"
         )
+
+
+def write_rollback(stores: StoreClient, key: bytes) -> None:
+    """Leave a rollback record at a user key. Unlike a transaction, this cannot leave a lock."""
+    request = kvrpcpb_pb2.BatchRollbackRequest(start_version=stores.pd.tso(), keys=[key])
+    check_answer(stores.call(key, lambda store: store.tikv.KvBatchRollback, request)[0].error)

@@ -101,7 +101,7 @@ def read_changes(
             "between them; exclude the table with --filter, or add --log"
         )
     # Before an ID is public, its rows are copies that DDL such as REORGANIZE PARTITION makes.
-    public_since = 0 if history.is_net else first.since
+    public_since = max(0 if history.is_net else first.since, table.loaded_until + 1)
     changes: list[Change] = []
     size = 0
     for row in rows:

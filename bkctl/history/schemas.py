@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from functools import cached_property
 from itertools import groupby
 
 import msgspec
 from msgspec import Struct
 
+from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
 from bkctl.history.model import History
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.replay.table_events import decode_json
 from bkctl.process.phases import phase
+from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
 from bkctl.tidb.schema.meta_reader import (
     ALL_TABLES,
     DatabaseInfo,
@@ -21,6 +25,7 @@ from bkctl.tidb.schema.meta_reader import (
     read_database,
     read_table,
 )
+from bkctl.tidb.schema.restore_marks import LOADED_TABLES, LoadedTables
 from bkctl.tidb.schema.table_info import PUBLIC, Table
 from bkctl.tidb.schema.table_info_header import Named
 from bkctl.tidb.table_filter import TableFilter
@@ -50,11 +55,24 @@ class PhysicalTable(Struct):
     """A table ID or partition ID, with the successive definitions of its table, oldest first.
 
     `until` is the time at which the ID went out of use, or None if it is in use at the end.
+    If `restore --tidb` has filled the table in the history's time range, the commits up to
+    `loaded_until` are the restore's, and the rows lack their history before `backup_ts`.
     """
 
     id: int
     definitions: list[Definition]
     until: int | None = None
+    loaded_until: int = 0
+    backup_ts: int = 0
+
+    def describe_restore(self) -> str:
+        """Return a message if the table was restored in the time range, or else ""."""
+        if self.loaded_until in (0, MAX_TS):
+            return "bkctl restore had not finished loading it" if self.loaded_until else ""
+        return (
+            "it was restored from a backup, and its history starts at "
+            f"{self.loaded_until} ({format_ts(self.loaded_until)})"
+        )
 
     def at(self, ts: int) -> Definition:
         """Return the table definition in effect at `ts`, or the earliest if `ts` precedes all."""
@@ -150,7 +168,27 @@ def physical_tables(
         physical.until = physical.until or changes.dropped.get(
             physical.definitions[-1].info.database.id
         )
+    _note_restores(history, found.values())
     return [found[id] for id in sorted(found)]
+
+
+def _note_restores(history: History, tables: Iterable[PhysicalTable]) -> None:
+    """Set `loaded_until` and `backup_ts` of the tables that were restored in the time range."""
+    loads: dict[int, tuple[int, int]] = {}
+    for each in history.changed(*LOADED_TABLES):
+        for version in each.versions:
+            if version.value and not version.is_lock:
+                record = decode_json(version.value, LoadedTables, "the record of a restore")
+                until = version.commit_ts if record.is_finished else MAX_TS
+                loads.update(dict.fromkeys(record.ids, (until, record.backup_ts)))
+    for table in tables:
+        ends = (*(each.since for each in table.definitions[1:]), MAX_TS)
+        for definition, end in zip(table.definitions, ends, strict=True):
+            until, backup_ts = loads.get(definition.info.id, (0, 0))
+            if TEMPORARY_SUFFIX.search(definition.info.name):  # Earlier releases left only this.
+                until = end
+            table.loaded_until = max(table.loaded_until, until)
+            table.backup_ts = max(table.backup_ts, backup_ts)
 
 
 def _needed(

@@ -43,7 +43,7 @@ from bkctl.regions.spans import span_of, subtract_spans
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
-from bkctl.source.gc_check import check_snapshot_safe_point
+from bkctl.source.gc_check import check_has_history, check_snapshot_safe_point
 from bkctl.source.locks import AskCluster, Timeout, end_locks
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
@@ -406,6 +406,7 @@ def _run(
 def _check_gc(setup: BackupSetup, part: Joined, notify: Callable[[str], None]) -> None:
     """Raise UsageError if GC has passed the end timestamp, and warn if that cannot be ruled out."""
     scope = setup.scope
+    check_has_history(setup.stores, scope, needs_start=bool(scope.start_ts and not setup.base.name))
     with noting_gc(part.folder):
         is_known = check_snapshot_safe_point(setup, setup.stores)
     if setup.split_factor:

@@ -139,13 +139,16 @@ def _warn_of_gaps(history: History, tables: Sequence[PhysicalTable], *, is_read:
     """
     from bkctl.history.model import HasGaps
 
-    if not isinstance(history, HasGaps):
-        return False
-    explain = history.ingested if is_read else history.unobserved
+    def explain(table: PhysicalTable) -> str:
+        restore = "" if is_read else table.describe_restore()
+        if restore or not isinstance(history, HasGaps):
+            return restore
+        return history.ingested(table.id) if is_read else history.unobserved(table.id)
+
     reasons = {
         table.definitions[-1].info.full_name: reason
         for table in tables
-        if (reason := explain(table.id))
+        if (reason := explain(table))
     }
     problem = "ingested rows are not listed, and writes to them can have wrong old values"
     problem = problem if is_read else "changes may be missing"

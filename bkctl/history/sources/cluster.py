@@ -29,7 +29,8 @@ from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_his
 from bkctl.history.sources.time_range import limit_end
 from bkctl.history.sources.write_records import Batch, MvccRecords, key_histories, visible_pairs
 from bkctl.keys import KeyRange
-from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts
+from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts, split_versioned
+from bkctl.restore.cluster.table_id_guard import TIDB_KEYS
 from bkctl.security import Tls
 from bkctl.source.gc_check import parse_time
 from bkctl.source.gc_hold import GcHold
@@ -37,6 +38,7 @@ from bkctl.source.locks import OnlineCluster
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.row.collations import read_setting
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader, TableInfo
+from bkctl.tidb.schema.restore_marks import check_after_restores, mark_range, parse_marks
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
 
 _BATCH = 8192
@@ -133,6 +135,13 @@ class ClusterHistory:
         text = read_setting(reader, table, b"tikv_gc_safe_point")
         return None if text is None else parse_time(text.decode(errors="replace"))
 
+    def check_not_restored(self) -> None:
+        """Raise UsageError if the cluster was restored from a backup that ends after the start."""
+        keys = mark_range()
+        records = pairs_of(self._scan.pages("write", encode(keys.start_key), encode(keys.end_key)))
+        marks = parse_marks(split_versioned(DATA_PREFIX + key)[0] for key, _ in records)
+        check_after_restores(marks, TIDB_KEYS, self.start_ts)
+
     def _schemas_at(self, ts: int) -> SchemaReader:
         return SchemaReader(lambda start, end: visible_pairs(self._records(start, end), ts))
 
@@ -218,6 +227,7 @@ def cluster_history(
         end_ts, notes = limit_end(start_ts, end_ts, settled.ts)
         with GcHold(OnlineCluster(endpoints, tls), 0, notify) as hold:
             history = ClusterHistory(pd, start_ts, end_ts, notes, notify, work_dir)
+            history.check_not_restored()
             has_tidb = history.has_tidb
             hold_history(hold, pd.cluster_id, start_ts, has_tidb=has_tidb)
             safe_point = max(history.tidb_safe_point() or 0, pd.gc_safe_point())

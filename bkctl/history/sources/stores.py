@@ -30,13 +30,12 @@ from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unre
 from bkctl.history.sources.time_range import limit_end
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import Listener
-from bkctl.process.files.reads import exists
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
-from bkctl.restore.directory.manifest import RECORD_NAME
-from bkctl.source.gc_check import latest_pairs, stored_safe_point
+from bkctl.restore.cluster.table_id_guard import TIDB_KEYS
+from bkctl.source.gc_check import check_has_history, latest_pairs, stored_safe_point
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import DEFAULT_LOCK_WAIT_SECONDS, Timeout
 from bkctl.source.model.context import RunContext
@@ -294,17 +293,12 @@ class StoreHistory:
         seconds = DEFAULT_LOCK_WAIT_SECONDS if self.has_pd else _LOCK_SECONDS_WITHOUT_PD
         timeout = Timeout(seconds) if is_live else None
         source.request = replace(source.request, scope=scope, wait_locks=timeout)
+        check_has_history(stores, replace(scope, keys=TIDB_KEYS), needs_start=True)
         self._check_gc(stores)
         snapshots = StoreSnapshots(source, scope)
         if self._has_released:
             require_gc_held(snapshots.reading, source.stores)
         self._note(*snapshots.plan.repairs, *snapshots.plan.notes)
-        for each in source.stores.sources:
-            if not each.place and exists(each.path / RECORD_NAME):
-                self._note(
-                    f"{each.path} was restored from a backup, so it has no history from before "
-                    "that backup"
-                )
         if snapshots.plan.minority:
             self._note(
                 "some Regions have no Raft quorum (a majority of voters), so acknowledged writes "

@@ -94,6 +94,7 @@ def survey(
             found.obstacle = found.obstacle or history.unobserved(part.id)
         definitions: set[Definition] = set()
         is_copy = False
+        lacks_history = not request.txns and history.start_ts < part.backup_ts
         for row in changed_rows(history, part):
             value = row.before
             for version in row.versions:
@@ -102,9 +103,12 @@ def survey(
                 if request.selects(version) and (version.value != value or row.doubt):
                     definitions.add(part.at(version.commit_ts))
                     is_copy |= version.commit_ts < part.definitions[0].since
+                    lacks_history |= version.commit_ts <= part.loaded_until
                     found.txns.update(request.txns & {version.start_ts})
                 value = version.value
         found.is_changed |= bool(definitions)
+        if lacks_history:
+            found.obstacle = found.obstacle or part.describe_restore()
         found.obstacle = found.obstacle or _find_obstacle(
             history, part, request, definitions, live, is_copy=is_copy
         )

@@ -33,6 +33,7 @@ from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tidb.schema.meta_reader import Records
+from bkctl.tidb.schema.restore_marks import mark_range
 from bkctl.tidb.tablecodec import string_key
 from bkctl.verify.files.file import DEFAULT, WRITE
 
@@ -229,7 +230,7 @@ def has_other_data(stores: StoreClient, layout: Layout, windows: Sequence[KeyRan
     return any(
         next(raw_pages(raw, family, bound(keys.start_key), bound(keys.end_key)), None)
         for family in ((WRITE, DEFAULT) if layout.api_version == API_V1 else (DEFAULT,))
-        for keys in (ALL_KEYS - KeySet.of(windows)).ranges
+        for keys in (ALL_KEYS - KeySet.of([*windows, mark_range()])).ranges
     )
 
 

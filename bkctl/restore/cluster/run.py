@@ -27,9 +27,11 @@ from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_config import PdConfig
+from bkctl.clients.raw_writes import RawChange, write_raw
 from bkctl.clients.release import oldest_release
 from bkctl.clients.splitting import split_and_scatter, split_regions
 from bkctl.clients.tikv import StoreClient
+from bkctl.clients.transaction import write_rollback
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile
@@ -75,6 +77,7 @@ from bkctl.restore.cluster.workers import LocalWork, Workers, local_pool
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
+from bkctl.tidb.schema.restore_marks import RestoreMark
 from bkctl.verify.files.file import Finding
 
 _TEMPORARY = "bkctl-restore-"
@@ -319,6 +322,7 @@ class _ClusterRestore:
             self._ingested, self._taken_up = Numbers(), 0
             self._checkpoint.begin(self._ingested)
         try:
+            self._mark_as_restored()
             settings = self.restore_settings(dry_run=False)
             with self._prepare_regions():
                 findings = self._load(workers, advance)
@@ -331,6 +335,18 @@ class _ClusterRestore:
             )
             raise
         return settings, findings
+
+    def _mark_as_restored(self) -> None:
+        """Record in the cluster that the restored keys have no history before the backup's end."""
+        keys = self._plan.requested & self._plan.loaded.coverage.complete_keys
+        keys |= KeySet.of(self._windows)
+        if self._layout.has_plain_keys or not keys:
+            return
+        key = RestoreMark(self._plan.end_ts, keys.span).key(is_raw=self._layout.is_raw)
+        if self._layout.is_raw:
+            write_raw(self._stores, "", [RawChange(key, None)])
+        else:
+            write_rollback(self._stores, key)
 
     def _loader(self, folder: Path) -> Loader:
         return self._request.loader(self._stores, self._layout, folder, self._checkpoint.guard)

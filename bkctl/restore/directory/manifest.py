@@ -32,10 +32,8 @@ from bkctl.process.files.small import open_regular
 from bkctl.process.files.sync import sync_directory_at
 from bkctl.process.shortage import os_error_reason
 from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.source.gc_check import MAX_RECORD_HEAD, RECORD_NAME
 
-RECORD_NAME = "bkctl-restore.txt"
-
-_MAX_HEAD = 16 << 20
 _MAX_LINE = 1024
 _LOCK = "LOCK"
 # Files that RocksDB and rocksdict create even when they open a store read-only.
@@ -203,7 +201,7 @@ def write_record(db_dir: Path, held: RestoredContents, hashes: Mapping[int, byte
 def _read(path: Path) -> tuple[RestoredContents, dict[str, _HeldFile]]:
     try:
         with open(open_regular(path / RECORD_NAME), "rb") as record:
-            head = record.readline(_MAX_HEAD)
+            head = record.readline(MAX_RECORD_HEAD)
             decode(head, _Version)
             held = decode(head, RestoredContents)
             files: dict[str, _HeldFile] = {}

@@ -68,6 +68,7 @@ from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.ingest_record import IngestRecord
+from bkctl.tidb.schema.restore_marks import LoadedTables
 from bkctl.tidb.schema.table_info import Table
 
 Warn = Callable[[str], None]
@@ -297,6 +298,8 @@ class _TableRestore:
             self._fence.expire("the earlier run's workers")
             self._begin()
             created = self._create()
+            if self._tables.in_place:  # No temporary name shows that they are being loaded.
+                self._mark_as_loaded(created, is_finished=False)
             guard, permit = self._checkpoint.guard, self._checkpoint.permit
             is_in_use = has_other_tables(self._pd, {each.id for each in self._records.values()})
             workers = self._hosts or LocalWork(
@@ -309,6 +312,7 @@ class _TableRestore:
             self._complete_tables(created)
             self._check_renames()
             self._record_logged(created)
+            self._mark_as_loaded(created, is_finished=True)
             interrupts.settle()
             self._publish()
         except BaseException as e:
@@ -482,6 +486,12 @@ class _TableRestore:
             record = IngestRecord(self._pd.tso(), ids, is_logged=True)
             for value in (record.value, None):
                 Transaction(self._stores, self._pd.tso(), [(record.key, value)], 1).run()
+
+    def _mark_as_loaded(self, created: dict[TableName, Table], *, is_finished: bool) -> None:
+        """Record in the cluster that the tables' rows are not changes that `undo` may revert."""
+        if ids := tuple(created[each.new_name].id for each in self._tables.with_rows):
+            record = LoadedTables(self._pd.tso(), self._plan.end_ts, ids, is_finished)
+            Transaction(self._stores, record.ts, [record.pair], 1).run()
 
     def _publish(self) -> None:
         finished = [e for e in self._tables.unpublished if e.new_name not in self._problems]

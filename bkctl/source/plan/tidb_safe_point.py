@@ -73,10 +73,10 @@ def stored_safe_point(stores: Stores) -> int | None:
     def read(source: OpenStore) -> int | None:
         return max(_search(source), default=None) if table is None else _read(source, table)
 
-    return max((e for e in _from_each(read, stores.sources) if e is not None), default=None)
+    return max((e for e in from_each_store(read, stores.sources) if e is not None), default=None)
 
 
-def _from_each(read: Callable[[OpenStore], _T], sources: Sequence[OpenStore]) -> Iterator[_T]:
+def from_each_store(read: Callable[[OpenStore], _T], sources: Sequence[OpenStore]) -> Iterator[_T]:
     """Yield the result of `read` for each store in which the keys are not corrupt.
 
     One of three or more stores may be unreadable, because another replica then has its keys.
@@ -207,7 +207,7 @@ def latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes, ts: int
     ignored.
     """
     newest: dict[bytes, _Version] = {}
-    for found in _from_each(lambda source: _latest(source, start, end, ts), sources):
+    for found in from_each_store(lambda source: _latest(source, start, end, ts), sources):
         for raw_key, version in found.items():
             if raw_key not in newest or version[0] > newest[raw_key][0]:
                 newest[raw_key] = version
