@@ -294,8 +294,6 @@ class BkctlCommand(TyperCommand):
         )
         warn_about_misspelled_variables(self)
         warn_about_readable_secrets(ctx)
-        if self.name == "restore" and not ctx.params.get("pd"):
-            WATCHDOG.limits_stalls = True
         try:
             if self.name not in WATCHED:
                 return self._check_and_invoke(ctx)

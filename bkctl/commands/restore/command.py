@@ -20,6 +20,7 @@ from bkctl.commands.restore.to_directory import into_directory
 from bkctl.commands.restore.to_tidb import into_tidb
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
+from bkctl.process.watchdog import WATCHDOG
 
 if TYPE_CHECKING:
     from bkctl.commands.options.key_range import KeysOfKeyspace
@@ -102,6 +103,7 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
     pd = options.cluster.pd
     if remote is None:
         pd = _target_pd(ctx, pd, options.directory.to)
+    WATCHDOG.limits_stalls = pd is None  # TiDB and PD can keep a restore waiting for hours.
     request = options.request(ctx, pd)
     options.keys.check_in_backup()  # report invalid options before reading the repository
     options = replace(options, keys=options.keys.resolved_in(request.backup))
