@@ -47,7 +47,7 @@ from bkctl.repository.retention.base_locks import retain_bases_of
 from bkctl.source.gc_check import check_gc
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
-from bkctl.source.outcome import is_refused
+from bkctl.source.outcome import is_refused, later_commit_notes
 from bkctl.source.planned import allow_omission, has_unreadable_keys, scan_plan
 from bkctl.source.planning import CheckedPlan
 from bkctl.source.recovery_point import (
@@ -376,6 +376,8 @@ def _with_confirmed_time(
     The recovery point needs that evidence. If neither a base backup nor the scanned commits give
     it, the newest timestamp of any earlier backup is put in `base.reached`.
     """
+    for warning in later_commit_notes(setup, result):
+        notify(warning)
     if is_clock_behind(setup, result.newest_ts):
         notify(_CLOCK_IS_BEHIND)
     elif not (setup.base.name or is_complete_at_end_ts(setup, result.newest_ts)):

@@ -31,6 +31,7 @@ class Rescue(Struct, frozen=True):
     - `ignores_regions`: whether all keys are read as one range (`--region-map none`).
     - `waits_for_locks`: whether locks of running transactions have to be waited for.
     - `plans_only`: whether its trial stops before the scan.
+    - `end_ts`: its --end-ts, if this machine's clock is behind the last commit.
     """
 
     stores: tuple[StoreCheck, ...]
@@ -43,6 +44,7 @@ class Rescue(Struct, frozen=True):
     waits_for_locks: bool = False
     plans_only: bool = False
     compares_replicas: bool = False
+    end_ts: int | None = None
 
 
 class Diagnosis(Struct, frozen=True):
@@ -169,6 +171,9 @@ def _try(
     if is_last and trial.needs_minority and not rescue.allows_minority:
         rescue = replace(rescue, allows_minority=True)
         trial = try_out(rescue)
+    if trial.needed_end_ts:
+        rescue = replace(rescue, end_ts=trial.needed_end_ts)
+        trial = try_out(rescue)
     if trial.is_only_locked and any(store.is_running for store in rescue.stores):
         return replace(rescue, waits_for_locks=True), replace(trial, error="")
     return rescue, trial
@@ -244,6 +249,8 @@ def _notes(checked: Sequence[StoreCheck], rescue: Rescue, plain_error: str) -> I
                 else "it adds nothing to the other stores"
             )
             yield f"the command leaves out {store.options.path}, because {why}"
+    if rescue.end_ts:
+        yield "the command has --end-ts, because the last commits are ahead of this machine's clock"
     if rescue.waits_for_locks:
         yield (
             "transactions hold locks on the running TiKV. If they remain, the backup exits with "

@@ -31,6 +31,7 @@ from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.outcome import (
     ScanOutcome,
+    end_after_later_commits,
     is_refused,
     outcome_of,
     published_exit_code,
@@ -63,6 +64,7 @@ class Trial(Struct):
     - `voters`: the IDs of the stores with a voter of any Region, even if they were not read.
     - `most_voters`: the greatest number of voters that a Region has.
     - `newest_ts`: the newest commit timestamp in the stores, or 0 if unknown.
+    - `needed_end_ts`: the --end-ts that includes the commits ahead of this machine's clock, or 0.
     - `replicas`: the result of comparing the replicas, or None if they were not compared.
     - `comparison_error`: why that comparison failed, or "".
     - `rows`: the check of rows against indexes, or None if it does not apply.
@@ -77,6 +79,7 @@ class Trial(Struct):
     voters: frozenset[int] = frozenset()
     most_voters: int = 0
     newest_ts: int = 0
+    needed_end_ts: int = 0
     replicas: ReplicaCheck | None = None
     comparison_error: str = ""
     rows: RowReport | None = None
@@ -216,6 +219,7 @@ def _read(
             reading = allow_omission(reading)
             result = _scan(reading, read, source.context, consumer)
     trial.newest_ts = 0 if result.newest_ts == MAX_TS else result.newest_ts
+    trial.needed_end_ts = end_after_later_commits(reading, result)
     outcome = outcome_of(reading, read, result)
     if rows is not None and (totals := rows.take(result, trial.newest_ts)):
         outcome = replace(outcome, total_kvs=totals[0], total_bytes=totals[1])

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.codec.tso import IN_FLIGHT, compose, format_ts
 from bkctl.keys import ALL_KEYS, KeySet
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
 from bkctl.repository.backup_dir.report import RangeError
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
@@ -52,10 +54,34 @@ def outcome_of(reading: Reading, read: ReadPlan, result: RunResult) -> ScanOutco
         minority=read.minority,
         errors=failures_to_errors(result.failures),
         repairs=tuple(dict.fromkeys((*read.repairs, *result.repairs))),
-        notes=(*read.notes, *absent_store_notes(reading.stores)),
+        notes=(
+            *read.notes,
+            *absent_store_notes(reading.stores),
+            *later_commit_notes(reading, result),
+        ),
         total_kvs=sum(file.total_kvs for file in result.files),
         total_bytes=sum(file.total_bytes for file in result.files),
     )
+
+
+def end_after_later_commits(reading: Reading, result: RunResult) -> int:
+    """Return an end timestamp that includes the commits which a slow clock has left out, or 0."""
+    newest, clock = result.newest_ts, compose(int(reading.start_time * 1000) + 1)
+    is_stopped = not any(source.is_live for source in reading.stores.sources)
+    is_ahead = is_stopped and max(clock, reading.scope.end_ts) < newest < MAX_TS - IN_FLIGHT
+    # A transaction with async commit can have left only locks, and be a little later still.
+    return newest + IN_FLIGHT if is_ahead else 0
+
+
+def later_commit_notes(reading: Reading, result: RunResult) -> list[str]:
+    """Return a warning if a slow clock has left out the last commits of stopped stores."""
+    if not (end_ts := end_after_later_commits(reading, result)):
+        return []
+    return [
+        f"the stores have commits up to {format_ts(result.newest_ts)}, which is ahead of this "
+        f"machine's clock, and the backup lacks those after {format_ts(reading.scope.end_ts)}. To "
+        f"save them, take another backup with --end-ts {end_ts}"
+    ]
 
 
 def is_refused(reading: Reading, read: ReadPlan) -> bool:

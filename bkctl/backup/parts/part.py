@@ -47,6 +47,7 @@ from bkctl.source.gc_check import check_has_history, check_snapshot_safe_point
 from bkctl.source.locks import AskCluster, Timeout, end_locks
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
+from bkctl.source.outcome import later_commit_notes
 from bkctl.source.planning import (
     CheckedPlan,
     Cover,
@@ -308,6 +309,8 @@ class _ShareRun:
                         read, claimed, result = _run(source, setup, part, keys, whole)
                 self._note_locks(result, setup, context.executor, others)
                 report = summarize_run(setup, read, claimed, result)
+                for warning in later_commit_notes(setup, result):
+                    self._notify(warning)
                 if not result.cancelled:
                     report = structs.replace(report, keyspaces=read_keyspaces(setup, self._notify))
             if report.repairs or any(each.is_damage for each in result.failures):

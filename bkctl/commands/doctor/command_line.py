@@ -20,6 +20,7 @@ from bkctl.commands.framework.config_file import UNUSABLE, settings_for, typed_c
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Repository
 from bkctl.commands.options.store import Recovery, SourceAccess
+from bkctl.commands.options.time_range import Window
 from bkctl.commands.restore.export_options import ExportOptions
 from bkctl.process.surroundings import working_directory
 
@@ -41,6 +42,7 @@ def backup_options(rescue: Rescue, access: SourceAccess, store_id: int | None) -
         db=[str(each.path) for each in stores],
         region_map="none" if rescue.ignores_regions else None,
         repository=Repository(storage="noop://"),
+        window=Window(end_ts=rescue.end_ts),
         allow_gaps=rescue.allows_gaps,
         skip_damaged=rescue.skips_damaged,
         compare_replicas=rescue.compares_replicas,
@@ -83,7 +85,7 @@ def export_arguments(options: BackupOptions, to: str) -> list[str]:
     # Some options of the two commands have the same name, but different defaults.
     defaults = BackupOptions().values()
     values = {name: value for name, value in options.values().items() if value != defaults[name]}
-    values |= {"storage": None, "to": to, "format": "sql"}
+    values |= {"storage": None, "to": to, "format": "sql", "at": options.window.end_ts}
     return ["export", *arguments_for(ExportOptions, values)]
 
 

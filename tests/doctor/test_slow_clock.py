@@ -1,0 +1,30 @@
+"""A slow clock does not silently cost a dead cluster its last commits."""
+
+import re
+import time
+
+import pytest
+
+from bkctl.codec.tso import compose
+from examples.tikv_store import TikvStore
+from tests.support.console import bkctl
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+
+@pytest.mark.parametrize("ahead", [200, 7200])
+def test_a_backup_warns_and_doctor_saves_the_later_commits(tmp_path, monkeypatch, ahead):
+    monkeypatch.chdir(tmp_path)
+    with TikvStore(tmp_path / "store") as store:
+        store.set_regions([(2, b"", b"", 1)])
+        for key, seconds in ((b"early", -100), (b"late", ahead)):
+            ts = compose(int(time.time() + seconds) * 1000)
+            store.must_prewrite_put(key, b"value", key, ts)
+            store.must_commit(key, ts, ts + 1)
+    backup = "backup", "--db", "store", "--gc-safe-point", 1, "--storage", "repo"
+    (advice,) = re.findall(r"--end-ts \d+", bkctl(*backup, "--warnings-only").stderr)
+    assert advice in bkctl("doctor", "--db", "store").stdout
+    assert bkctl(*backup, *advice.split(), "--name", "all").code == 0
+    assert (
+        bkctl("get", "--storage", "repo", "--key-format", "raw", "late").code == 0
+    )
