@@ -16,7 +16,8 @@ from bkctl.bench.results import (
     Result,
     Series,
 )
-from bkctl.ui.terminal.human import format_count, format_size
+from bkctl.codec.size import format_size
+from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page
 
 _LEFT = ("tool", "backup", "codec", "command", "store")

@@ -16,11 +16,15 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from bkctl.clients.pd_server import PdRouteMissingError, ask_pd, send_to_pd
+from bkctl.clients.pd_server import PdRouteMissingError, as_struct, ask_pd, send_to_pd
 from bkctl.errors import UsageError
 from bkctl.security import Tls
 
 _RESOURCE_MANAGER = "/resource-manager/api/v1/config"
+
+
+class _Replication(Struct, rename="kebab"):
+    max_replicas: int = 3
 
 
 class PdConfig(Struct, frozen=True):
@@ -35,6 +39,11 @@ class PdConfig(Struct, frozen=True):
     def has_placement_rules_enabled(self) -> bool:
         """Return PD's setting `enable-placement-rules`."""
         return ask_pd(self.urls, "/pd/api/v1/config/replicate", _read_enabled, self.tls)
+
+    def max_replicas(self) -> int:
+        """Return the number of replicas that a Region has by default."""
+        read = as_struct(_Replication)
+        return ask_pd(self.urls, "/pd/api/v1/config/replicate", read, self.tls).max_replicas
 
     def has_resource_manager(self) -> bool:
         """Return whether this version of PD supports resource groups."""

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import unquote, urljoin, urlsplit
 
+import msgspec
 from msgspec import Struct
 
 from bkctl.codec.json_text import loads
@@ -71,6 +72,18 @@ class _StatusError(ValueError):
         self.is_election = status == HTTPStatus.SERVICE_UNAVAILABLE or (
             status == HTTPStatus.INTERNAL_SERVER_ERROR and bool(_ELECTION.search(content))
         )
+
+
+def as_struct(wanted: type[_Answer]) -> Callable[[object], _Answer]:
+    """Return a `read` function for `ask_pd` that converts the response into a struct."""
+
+    def read(document: object) -> _Answer:
+        try:
+            return msgspec.convert(document, wanted)
+        except msgspec.ValidationError as e:
+            raise ValueError(f"the response has an unexpected form: {e}") from None
+
+    return read
 
 
 def ask_pd(

@@ -1,4 +1,4 @@
-"""Ask PD's HTTP API which stores send no heartbeats, and which are being scaled in.
+"""Ask PD's HTTP API which stores send no heartbeats or are being scaled in, and for their space.
 
     GET <pd>/pd/api/v1/stores
     {"stores": [{"store": {"id": 1, "state_name": "Up"}, "status": {"leader_count": 7}}]}
@@ -8,6 +8,7 @@ A store is Disconnected after 20 seconds without a heartbeat, and Down after max
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from contextlib import closing
 
@@ -15,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from bkctl.clients.channels import Channels
-from bkctl.clients.pd_server import ask_pd
+from bkctl.clients.pd_server import as_struct, ask_pd
 from bkctl.errors import UsageError
 from bkctl.security import Tls
 
@@ -31,12 +32,15 @@ class _Store(Struct):
     id: int
     state_name: str
     address: str = ""
+    status_address: str = ""
     labels: tuple[_Label, ...] = ()
 
 
 class _Status(Struct):
     leader_count: int = 0
     region_count: int = 0
+    capacity: str = "0"
+    available: str = "0"
 
 
 class _ListedStore(Struct):
@@ -86,6 +90,49 @@ def describe_stores(urls: str, tls: Tls | None, states: Collection[str]) -> list
             and each.status.region_count
             and not channels.answers(each.store.address, _ANSWER_SECONDS)
         ]
+
+
+class StoreSpace(Struct, frozen=True):
+    """A store's disk space in bytes, as of its last heartbeat. `capacity` is 0 before the first."""
+
+    address: str
+    status_address: str
+    capacity: int
+    available: int
+
+
+def fetch_store_space(urls: str, tls: Tls | None) -> dict[int, StoreSpace]:
+    """Return the space of each TiKV store by ID; raise UsageError if PD does not answer."""
+    return {
+        each.store.id: StoreSpace(
+            each.store.address,
+            each.store.status_address,
+            *map(read_size, (each.status.capacity, each.status.available)),
+        )
+        for each in ask_pd(urls, "/pd/api/v1/stores", _entries, tls)
+        if each.store.state_name != "Tombstone" and not any(map(_is_tiflash, each.store.labels))
+    }
+
+
+class _Storage(Struct, rename="kebab"):
+    reserve_space: str
+
+
+class _TikvConfig(Struct):
+    storage: _Storage
+
+
+def fetch_reserve_space(store: StoreSpace, tls: Tls | None) -> int:
+    """Return a store's `storage.reserve-space`; raise UsageError if its status port is silent."""
+    config = ask_pd(store.status_address, "/config", as_struct(_TikvConfig), tls)
+    return read_size(config.storage.reserve_space)
+
+
+def read_size(text: str) -> int:
+    """Parse a size as PD and TiKV print it, such as `1.719TiB`; their units are all binary."""
+    if (found := re.fullmatch(r"(\d+(?:\.\d+)?) ?([KMGTPE]?)i?B?", text)) is None:
+        raise UsageError(f"the cluster reports the size {text[:40]!a}, which is not valid")
+    return int(float(found[1]) * (1 << 10 * " KMGTPE".index(found[2])))
 
 
 def _entries(document: object) -> tuple[_ListedStore, ...]:

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from bkctl.codec.size import format_size
 from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.terminal import log
-from bkctl.ui.terminal.human import format_size
 
 # Less traffic than this does not need a person's attention.
 _WARNED_BYTES = 1 << 20

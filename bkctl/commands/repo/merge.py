@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import asdict
 
+from bkctl.codec.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework import declare as options
 from bkctl.commands.options.encryption import Encryption
@@ -26,7 +27,7 @@ from bkctl.errors import CancelledError
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
 from bkctl.ui.terminal import log
-from bkctl.ui.terminal.human import format_count, format_size
+from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import asdict
 
+from bkctl.codec.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.framework.option_groups import OptionGroup
@@ -24,7 +25,7 @@ from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
@@ -263,6 +264,7 @@ def _document(
         ],
         "damages": [asdict(each) for each in result.findings],
         "seconds": result.seconds,
+        "space": asdict(result.space) if result.space else None,
         **read_place_fields(result.route),
         **keyspace_fields(plan.keyspaces),
         **damage_report.ranges_document(plan),
@@ -303,6 +305,8 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
         more = f", {split} at {format_count(result.borders, 'key')}" if result.borders else ""
         page.line(f"  regions {result.regions:,}{more}")
         page.line(f"  {route_line(result.route)}")
+    if dry_run and result.space:
+        page.line(f"  space   {result.space}")
     if result.pairs_read is not None:
         equal = "different from the backup" if result.differences else "matching the backup"
         page.line(f"  read    {result.pairs_read:,} key-value pairs, {equal}")

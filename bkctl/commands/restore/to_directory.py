@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec.structs import asdict
 
+from bkctl.codec.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, notify, option
 from bkctl.commands.framework.option_groups import OptionGroup
@@ -24,7 +25,7 @@ from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.process import interrupts
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.terminal import log
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import asdict
 
+from bkctl.codec.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
@@ -19,7 +20,7 @@ from bkctl.process import interrupts
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
@@ -111,7 +112,7 @@ def into_tidb(
         print_json(document)
     else:
         _print(Page.of_stdout(), request, result, dry_run=dry_run)
-    for message in result.problems:
+    for message in (*result.problems, *result.notes):
         log.warning("note", message)
     for message in filter(None, (each.warning for each in result.orphans)):
         log.warning("orphans", message)
@@ -150,9 +151,11 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
         ],
         "damages": [asdict(each) for each in result.findings],
         "seconds": result.seconds,
+        "space": asdict(result.space) if result.space else None,
         "bytes_taken_up": result.taken_up,
         "check_seconds": result.check_seconds,
         "problems": list(result.problems),
+        "notes": list(result.notes),
         "orphans": [asdict(each) for each in result.orphans],
         "subscriber_warnings": list(result.warnings),
         **read_place_fields(result.route),
@@ -182,6 +185,8 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
         page.line(f"  resumed {format_size(result.taken_up)} were restored by an earlier run")
     if result.cluster_id:
         page.line(f"  {route_line(result.route)}")
+    if dry_run and result.space:
+        page.line(f"  space   {result.space}")
     damage_report.print_ranges(page, result.plan)
     # Tables that need attention are always listed, however many others there are.
     listed_tables = [

@@ -18,6 +18,7 @@ from bkctl.maintain.fetch.download import FileFetcher, PlannedFile
 from bkctl.process import heartbeat
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
+from bkctl.restore.cluster.space import Space, stored_size
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.sst_check_and_build import validated
@@ -45,18 +46,25 @@ def in_groups(files: Iterable[PlannedFile]) -> Iterator[Group]:
 
 
 def load_files(
-    groups: Iterable[Group], on_loaded: OnLoaded, what: RestoreRequest, workers: Workers
+    groups: Iterable[Group],
+    on_loaded: OnLoaded,
+    what: RestoreRequest,
+    workers: Workers,
+    space: Space,
 ) -> tuple[Finding, ...]:
     """Have the workers fetch, validate and ingest groups of SST files.
 
     `on_loaded` receives each ingested file. Stop at the first corrupt file, and return the finding
     about it. Return an empty tuple on success.
     """
+
+    def job_of(some: Sequence[Group]) -> tuple[bytes, _LoadJob]:
+        key = some[0][0].keys.start_key
+        space.take(key, stored_size(chain.from_iterable(some)))
+        return key, _LoadJob(some, what.fetching.verify, what.backup.cipher)
+
     for stage in _stages(groups):
-        jobs = (
-            (some[0][0].keys.start_key, _LoadJob(some, what.fetching.verify, what.backup.cipher))
-            for some in in_jobs(stage, lambda group: sum(each.file.size for each in group))
-        )
+        jobs = map(job_of, in_jobs(stage, stored_size))
         with closing(workers.run(_load, jobs)) as results:
             for job, finding in results:
                 if finding is not None:

@@ -19,7 +19,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from msgspec import Struct
@@ -70,6 +70,7 @@ from bkctl.restore.cluster.preflight import (
 )
 from bkctl.restore.cluster.queued_jobs import describe_queued_jobs
 from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.space import Space, SpaceEstimate, stored_size
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import RangeDifference, ReadBack
@@ -99,6 +100,7 @@ class ClusterResult(Struct, frozen=True):
     - `repair`: the tables that lost, uncertain or older keys affect.
     - `route`: whether the cluster's hosts or this machine read the backup.
     - `queued_jobs`: warnings about the jobs that TiDB will continue when it starts.
+    - `space`: the disk space that the restore needs, and that the stores had before it.
     """
 
     plan: RestorePlan
@@ -114,6 +116,7 @@ class ClusterResult(Struct, frozen=True):
     repair: RepairReport = RepairReport()
     route: ReadPlace = ReadPlace()
     queued_jobs: tuple[str, ...] = ()
+    space: SpaceEstimate | None = None
 
     @property
     def has_failed_settings(self) -> bool:
@@ -234,6 +237,7 @@ class _ClusterRestore:
         about missing keyspaces, and about the jobs that TiDB will continue.
         """
         self._check(warn)
+        self._check_space(warn)
         if not self._table_ids.has_ids:
             warn_of_other_application(self._chain, self._plan.requested, warn)
         if self._is_in_use:
@@ -281,6 +285,13 @@ class _ClusterRestore:
                     "it with --resume"
                 ) from None
             raise
+
+    def _check_space(self, warn: Warn) -> None:
+        done = self._ingested if self._request.resume else Numbers()
+        files = [each for each in self._plan.files if each.number not in done]
+        whole = partial(stored_size, [each for each in files if each.window is None])
+        self._space = Space(self._request, self._stores, is_in_use=self._is_in_use)
+        self._estimate = self._space.check(stored_size(files), whole, warn)
 
     def restore(self, pool: WorkerPool, advance: Advance, started_at: float) -> ClusterResult:
         """Take all steps that change the cluster, and return the outcome."""
@@ -371,6 +382,7 @@ class _ClusterRestore:
             repair=self._repair.report if self._repair and not findings else RepairReport(),
             route=self._route,
             queued_jobs=tuple(self._queued_jobs),
+            space=self._estimate,
         )
 
     def _prepare_regions(self) -> AbstractContextManager[None]:
@@ -401,7 +413,7 @@ class _ClusterRestore:
                 self._ingested.add(planned.number)
             counter.add(planned.file.size)
 
-        return load_files(todo, on_loaded, self._request.what, workers)
+        return load_files(todo, on_loaded, self._request.what, workers, self._space)
 
     def _read_back(self, workers: Workers, result: ClusterResult) -> ClusterResult:
         """Compare the restored data in the cluster with the backup.

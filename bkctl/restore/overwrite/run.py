@@ -42,6 +42,7 @@ from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFil
 from bkctl.restore.cluster.other_applications import warn_of_other_application
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout, warn_of_ingest_race
 from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.space import Space
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
@@ -378,6 +379,7 @@ class _OverwriteRun:
             PrivateFolder(_TEMPORARY, request.what.fetching.work_dir) as folder,
             self._pd.threads(jobs, "load") as threads,
         ):
+            space = Space(request, part.stores, is_in_use=True)
             loader = request.loader(part.stores, self._layout, folder)
 
             def load(files: Sequence[RecordFile]) -> None:
@@ -386,6 +388,7 @@ class _OverwriteRun:
                 loader.load_all(files)
 
             for files in write_records(announcer.announced(changes), ts, folder, PIECE_BYTES):
+                space.take(_first_key(files[-1]), sum(each.path.stat().st_size for each in files))
                 loading.append(threads.submit(load, files))
                 if len(loading) >= jobs:
                     loading.popleft().result()

@@ -11,6 +11,8 @@ from msgspec import Struct
 from bkctl.errors import UsageError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile
+from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.damaged_tables import (
@@ -19,9 +21,11 @@ from bkctl.restore.cluster.damaged_tables import (
     describe_lost_definitions,
     describe_table_damage,
 )
+from bkctl.restore.cluster.space import stored_size
 from bkctl.restore.plan import RestorePlan, RestoreRequest
 from bkctl.restore.tidb.progress import digest_of
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
+from bkctl.sst.read.reader import SstReader
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName
@@ -179,6 +183,27 @@ class BackedUpTables:
         for name, planned in self._files():
             sizes[name][planned.shown_name] = planned.file.total_bytes or planned.file.size
         return sizes
+
+    def stored_size(self) -> int:
+        """Return the size of the files that have any keys of the tables."""
+        return stored_size(planned for _, planned in self._files())
+
+    def least_size(self) -> int:
+        """Return a lower bound for the size of the tables in a store, which gets them in zstd."""
+        files, full = [planned for _, planned in self._files()], self._plan.loaded.backups[0]
+        own = keys_of_ids(id for each in self._usable for id in physical_ids(each.table))
+        whole = {
+            e.file for e in files if e.backup == full.name and own.has(e.file.keys) and not e.window
+        }
+        changes = sum(each.total_kvs for each in {e.file for e in files if e.backup != full.name})
+        kept = 1 - changes / max(1, sum(each.total_kvs for each in whole))  # All may be deletes.
+        if not whole or kept <= 0:
+            return 0
+        file = max(whole, key=lambda each: each.size)
+        with full.backup_dir.open_file(file.name) as stored:
+            sst = SstReader(plain_reader(stored, file, self.reader.cipher), file.name)
+            is_zstd = sst.properties.compression_name.lower() == "zstd"
+        return int(sum(each.size for each in whole) * kept * (0.8 if is_zstd else 0.1))
 
     def _files(self) -> Iterator[tuple[TableName, PlannedFile]]:
         """Yield each planned file once for every table and partition that it overlaps."""

@@ -33,6 +33,7 @@ from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.ingest import throttle
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.space import Space
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.tidb.rewrite_worker import (
@@ -56,6 +57,8 @@ OnLoaded = Callable[[Slice, SliceTotals], None]
 
 # An open transaction delays the checkpoints of all subscribers, so each one is short.
 _MOST_KEYS, _MOST_BYTES = 8192, 2 << 20
+# For a while, a transaction is in the Raft log, the WAL and an SST file.
+_LOGGED_COPIES = 3
 
 
 class Inserter(Struct, frozen=True):
@@ -71,6 +74,7 @@ class Inserter(Struct, frozen=True):
     seconds: float
     take: Callable[[int], None] | None
     guard: Guard
+    space: Space
 
     def insert(self, table: str, batches: Iterable[PairBatch]) -> None:
         """Insert sorted pairs, except those that an interrupted run has committed.
@@ -81,6 +85,7 @@ class Inserter(Struct, frozen=True):
             if self.take is not None:
                 self.take(size)
             start, end = next(iter(pairs)), next(reversed(pairs)) + b"\0"
+            self.space.take(start, size * _LOGGED_COPIES)
             ts, deadline = self.stores.pd.tso(), self.stores.pd.deadline(self.seconds)
             while (lock := LockResolver(self.stores).resolve(start, end, ts)) is not None:
                 deadline.wait(RetryCause.BUSY, str(lock))
@@ -142,6 +147,7 @@ class TableLoader(Struct, frozen=True):
     guard: Guard
     warn: Callable[[str], None]
     advance: Advance
+    space: Space
 
     def load(
         self,
@@ -169,6 +175,12 @@ class TableLoader(Struct, frozen=True):
                 excerpts.of(keys), moving.part, moving.chosen.table.name.text, moving.created.id
             )
 
+        def job_of(some: Sequence[_Span]) -> tuple[bytes, list[Slice]]:
+            key, slices = some[0][0].part.moved(some[0][1].start_key), [*map(slice_of, some)]
+            sizes = {name: size for e in slices for name, size in e.source.file_sizes.items()}
+            self.space.take(key, sum(sizes.values()))
+            return key, slices
+
         on_loaded = _reporting(on_loaded, (excerpts.of(keys) for _, keys in spans), self.advance)
         # The last Region of a table must not take the rows of another one to other stores.
         split_regions(self.stores, [keys.end_key for keys in windows])
@@ -178,11 +190,8 @@ class TableLoader(Struct, frozen=True):
         if not (spans := [span for span in spans if not span[0].is_logged]):
             return
         with undisturbed(self.stores, into, windows, self.warn, is_in_use=True):
-            jobs = (
-                (some[0][0].part.moved(some[0][1].start_key), [*map(slice_of, some)])
-                for some in in_jobs(
-                    spans, lambda span: sum(excerpts.of(span[1]).file_sizes.values())
-                )
+            jobs = map(
+                job_of, in_jobs(spans, lambda span: sum(excerpts.of(span[1]).file_sizes.values()))
             )
             with closing(self.workers.run(load_slices, jobs)) as results:
                 for slices, totals in results:
@@ -197,7 +206,7 @@ class TableLoader(Struct, frozen=True):
         ):
             take = throttle(self.stores, folder, into.what.fetching.rate_limit)
             inserter = Inserter(
-                self.stores, into.what.fetching.jobs, into.deadline, take, self.guard
+                self.stores, into.what.fetching.jobs, into.deadline, take, self.guard, self.space
             )
             for each in slices:
                 on_loaded(each, move_slice(each, storage, partial(inserter.insert, each.name)))

@@ -7,6 +7,7 @@ from msgspec import Struct
 from bkctl.clients.sql import SqlServer
 from bkctl.remote.read_place import ReadPlace
 from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.space import SpaceEstimate
 from bkctl.restore.plan import RestorePlan
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.verify.files.file import Finding
@@ -83,7 +84,7 @@ class TablesResult(Struct, frozen=True):
     about tables that a damaged backup may have lost entirely, or that are not as they were defined.
     `taken_up` is the size of the keys and values that an earlier, interrupted restore had loaded.
     `warnings` are about the cluster's log backup tasks and changefeeds. `orphans` has an entry for
-    each foreign key between a restored table and a live one.
+    each foreign key between a restored table and a live one. `notes` are further warnings.
     """
 
     plan: RestorePlan
@@ -97,6 +98,8 @@ class TablesResult(Struct, frozen=True):
     taken_up: int = 0
     warnings: tuple[str, ...] = ()
     orphans: tuple[Orphans, ...] = ()
+    space: SpaceEstimate | None = None
+    notes: tuple[str, ...] = ()
 
     @property
     def is_different(self) -> bool:

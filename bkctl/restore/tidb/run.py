@@ -35,6 +35,7 @@ from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.preflight import check_layout, choose_split_keys, warn_of_ingest_race
+from bkctl.restore.cluster.space import Space
 from bkctl.restore.cluster.subscribers import find_subscribers, unlisted_subscriber_warnings
 from bkctl.restore.cluster.workers import LocalWork, local_pool
 from bkctl.restore.plan import RestorePlan, planning
@@ -148,6 +149,7 @@ class _TableRestore:
         self._unloaded: list[UnloadedTable] = []
         self._stale: list[ChosenTable] = []
         self._changed: list[str] = []
+        self._notes: list[str] = []
         self._orphans: list[Orphans] = []
         self._continues = False
         self._taken_up = 0
@@ -201,6 +203,7 @@ class _TableRestore:
         self._find_subscribers()
         self._methods.choose(self._source)
         self._check_any_remains()
+        self._check_space()
         for message in (*self._methods.early_warnings(), *self._methods.gap_warnings()):
             self._warn(message)
         if not all(self._records[each.new_name].is_logged for each in self._tables.with_rows):
@@ -214,6 +217,17 @@ class _TableRestore:
                     self._warn(message)
         self._route, self._hosts = choose_route(
             into, self._plan, self._stores, LAYOUT, self._fence, self._warn
+        )
+
+    def _check_space(self) -> None:
+        source = self._source
+        plain = {name: size for own in source.file_sizes().values() for name, size in own.items()}
+        left = max(0.0, 1 - self._taken_up / max(1, sum(plain.values())))
+        self._space = Space(self._request.into, self._stores, is_in_use=True)
+        self._estimate = self._space.check(
+            int(source.stored_size() * left),
+            lambda: int(source.least_size() * left),
+            self._notes.append if self._is_dry_run else self._warn,
         )
 
     def _check_any_remains(self) -> None:
@@ -306,7 +320,7 @@ class _TableRestore:
                 into, pool, self._pd.cluster_id, LAYOUT, permit, is_in_use
             )
             loader = TableLoader(
-                into, self._plan, self._stores, workers, guard, self._warn, advance
+                into, self._plan, self._stores, workers, guard, self._warn, advance, self._space
             )
             load_remaining(loader, self._unloaded, self._borders, self._checkpoint)
             self._complete_tables(created)
@@ -538,4 +552,6 @@ class _TableRestore:
             taken_up=self._taken_up,
             warnings=(*early, *self._methods.gap_warnings()),
             orphans=tuple(self._orphans),
+            space=self._estimate,
+            notes=tuple(self._notes),
         )

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from bkctl.codec.size import format_size
 from bkctl.keys import KeyRange
 from bkctl.ui.pages import html
 from bkctl.ui.pages.html import Bar, BarSpan, ChartColumn
 from bkctl.ui.pages.timeline import Timeline
 from bkctl.ui.reports.backups import backup_properties, format_key_range
 from bkctl.ui.reports.lost_rows import damage_lines
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.keys import with_names
 
 if TYPE_CHECKING:

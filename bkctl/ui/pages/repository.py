@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from bkctl.codec.size import format_size
 from bkctl.repository.catalog.summary import BackupState
 from bkctl.ui.pages import html
 from bkctl.ui.pages.html import ChartColumn
 from bkctl.ui.pages.timeline import Timeline, format_end_date
 from bkctl.ui.reports.catalogs import describe_problems
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 
 if TYPE_CHECKING:
     from bkctl.repository.catalog.chain import ChainNode

@@ -6,8 +6,9 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
+from bkctl.codec.size import format_size
 from bkctl.process.events import DoneRange, JobRange
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 
 
 class ActiveRange(Struct):

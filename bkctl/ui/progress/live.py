@@ -11,12 +11,13 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from bkctl.codec.size import format_size
 from bkctl.process.events import JobRange
 from bkctl.ui.progress.counters import ActiveRange
 from bkctl.ui.progress.lines import QuietStream, failure_line
 from bkctl.ui.progress.periodic import PeriodicListener
 from bkctl.ui.terminal import log, redaction
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.keys import describe_key, shorten_middle
 
 _REFRESHES_PER_SECOND = 4

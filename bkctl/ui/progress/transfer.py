@@ -10,12 +10,13 @@ from typing import TextIO
 
 from msgspec.structs import asdict
 
+from bkctl.codec.size import format_size
 from bkctl.errors import UsageError
 from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.ui.progress.lines import QuietStream
 from bkctl.ui.progress.periodic import PERIOD_SECONDS
 from bkctl.ui.terminal import log, quiet
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 
 _LIVE_SECONDS = 0.2
 _REWRITE = "\r\x1b[K"

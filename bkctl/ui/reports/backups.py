@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from bkctl.codec.size import format_size
 from bkctl.codec.tso import compose, format_ts, physical_ms
 from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backupmeta.br_compat import describe_br_reader
@@ -13,7 +14,7 @@ from bkctl.repository.locking.owner import format_time
 from bkctl.ui.reports.keyspaces import print_keyspaces
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
 from bkctl.ui.terminal import redaction
-from bkctl.ui.terminal.human import format_count, format_duration, format_names, format_size
+from bkctl.ui.terminal.human import format_count, format_duration, format_names
 from bkctl.ui.terminal.keys import describe_ends, shorten_middle, with_names
 from bkctl.ui.terminal.printable import printable
 from bkctl.ui.terminal.redaction import names

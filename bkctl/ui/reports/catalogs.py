@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from bkctl.codec.size import format_size
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.ui.reports.backups import describe_window, summary_document
 from bkctl.ui.terminal import redaction
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.rows import Row, print_rows
 
 if TYPE_CHECKING:

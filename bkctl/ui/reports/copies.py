@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict
 
+from bkctl.codec.size import format_size
 from bkctl.maintain.copy.copy import Copied, CopyResult, CopyState
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 
 if TYPE_CHECKING:
     from bkctl.maintain.copy.plan import CopyRequest

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from bkctl.codec.size import format_size
 from bkctl.codec.tso import compose, format_ts
 from bkctl.doctor.affected_tables import find_affected
 from bkctl.keys import KeySet
@@ -22,7 +23,7 @@ from bkctl.ui.reports.row_checks import (
     row_finding_counts,
 )
 from bkctl.ui.terminal import redaction
-from bkctl.ui.terminal.human import format_count, format_names, format_size
+from bkctl.ui.terminal.human import format_count, format_names
 from bkctl.ui.terminal.keys import describe_ends
 from bkctl.ui.terminal.shell import shell_command
 

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.codec.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.ui.reports.lost_rows import damage_lines, range_documents
 from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.redaction import MARK
 
 if TYPE_CHECKING:

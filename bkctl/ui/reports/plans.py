@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec import Struct
 
+from bkctl.codec.size import format_size
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange
 from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
@@ -19,7 +20,7 @@ from bkctl.regions.plan import BackupRange, Plan, to_raw_key, with_raw_keys
 from bkctl.regions.region import Region
 from bkctl.regions.region_map import SkippedRegion
 from bkctl.ui.terminal.columns import MIN_KEY_WIDTH, TextColumn, print_columns, with_key_columns
-from bkctl.ui.terminal.human import format_count, format_names, format_size
+from bkctl.ui.terminal.human import format_count, format_names
 from bkctl.ui.terminal.keys import describe_ends
 from bkctl.ui.terminal.output import Page
 

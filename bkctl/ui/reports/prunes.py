@@ -6,11 +6,12 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import asdict
 
+from bkctl.codec.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.repository.retention.policy import RetentionGroup, RetentionPolicy, time_of
 from bkctl.repository.retention.prune import DirectoryKind, PruneDecision, PrunePlan
 from bkctl.ui.terminal import redaction
-from bkctl.ui.terminal.human import format_count, format_size
+from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page
 from bkctl.ui.terminal.redaction import key_in_hex
 

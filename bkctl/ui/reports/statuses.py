@@ -6,12 +6,13 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
+from bkctl.codec.size import format_size
 from bkctl.codec.tso import physical_ms, to_datetime
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding
 from bkctl.repository.catalog.health import ChainHealth, Condition, LogHealth, Problem, Verified
 from bkctl.ui.terminal import redaction
-from bkctl.ui.terminal.human import format_count, format_duration, format_share, format_size
+from bkctl.ui.terminal.human import format_count, format_duration, format_share
 from bkctl.ui.terminal.output import Page
 from bkctl.ui.terminal.shell import shell_command
 

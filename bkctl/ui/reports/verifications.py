@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from bkctl.codec.size import format_size
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.log_comparisons import (
     comparison_document,
@@ -15,7 +16,7 @@ from bkctl.ui.reports.lost_rows import damage_lines, known_tables, range_documen
 from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
 from bkctl.ui.reports.replicas import replica_failures, replica_lines, replicas_document
 from bkctl.ui.reports.row_checks import row_check_document, row_check_lines, row_finding_counts
-from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.keys import describe_key, with_names
 from bkctl.ui.terminal.output import Page
 from bkctl.ui.terminal.redaction import key_in_hex

@@ -4,18 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 _MINUTE, _HOUR, _DAY = 60, 3600, 86400
-
-
-def format_size(size: float) -> str:
-    """Format a number of bytes with a binary unit: `512 B`, `130.2 MiB`."""
-    unit = 0
-    # 1023.95 would be rounded to 1024.0, so the next unit begins there.
-    while abs(size) >= 1023.95 and unit < len(_UNITS) - 1:
-        size /= 1024
-        unit += 1
-    return f"{size:.1f} {_UNITS[unit]}" if unit else f"{size:.0f} B"
 
 
 def format_count(count: int, noun: str | None = None, plural: str | None = None) -> str:
