@@ -37,6 +37,7 @@ from bkctl.commands.framework.help import (
 )
 from bkctl.commands.framework.option_groups import flattened, side_options
 from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
+from bkctl.commands.framework.unused_options import warn_of_dependent_options
 from bkctl.commands.options.store_choice import overridden_options
 from bkctl.commands.parsing.scalars import enable_fast_parsing
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
@@ -309,6 +310,7 @@ class BkctlCommand(TyperCommand):
 
     def _check_and_invoke(self, ctx: Any) -> Any:
         check_repeated_options(self, ctx.meta["bkctl.args"])
+        warn_of_dependent_options(ctx)
         if (at := ctx.params.get("at")) is not None:
             explain_point("--at", at)
             ctx.params["at"] = int(at)  # msgspec does not encode subclasses of int

@@ -28,6 +28,10 @@ class UsageError(BkctlError):
     exit_code = 2
 
 
+class NoSuchTableError(UsageError):
+    """The source has no table or partition that the user has selected."""
+
+
 class GcPassedError(UsageError):
     """GC may have removed versions that a read at the end timestamp needs."""
 

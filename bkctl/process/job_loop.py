@@ -1,8 +1,8 @@
 """Feed jobs to a pool of workers, and yield the pool's events until every job has ended.
 
 Backups, verifications and restores all use this loop, with local or remote workers. The loop
-handles back-pressure and cancellation, and ensures that no job disappears. The caller interprets
-the events, and decides whether a lost job is retried.
+handles back-pressure and cancellation, repeats the jobs of lost workers, and ensures that no job
+disappears. The caller interprets the events.
 """
 
 from __future__ import annotations
@@ -11,9 +11,16 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
 from bkctl.errors import WorkerDiedError
-from bkctl.process.pool import Emitted, PoolEvent
+from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 
 _POLL_SECONDS = 0.2
+_MOST_ATTEMPTS = 3
+
+
+def may_repeat(lost: JobLost, attempts: int, *, has_begun: bool = True) -> bool:
+    """Return whether lost work gets another attempt; it gets only one if it may be the cause."""
+    is_suspect = has_begun and lost.again is Again.UNBEGUN
+    return lost.again is not Again.NOTHING and attempts < (2 if is_suspect else _MOST_ATTEMPTS)
 
 
 class Runner(Protocol):
@@ -51,6 +58,8 @@ class JobLoop:
       to hold further jobs back.
     - `has_room`: whether to take another job. By default, a job is taken when a worker is free.
     - `submit`: queues one job in the pool, in place of `pool.submit`.
+    - `repeats`: whether lost jobs run again. Otherwise, the caller applies `may_repeat` to their
+      unfinished parts. A repeated job emits its messages again.
     """
 
     def __init__(
@@ -61,11 +70,13 @@ class JobLoop:
         each_round: Callable[[], None] | None = None,
         has_room: Callable[[], bool] | None = None,
         submit: Callable[[Any], None] | None = None,
+        repeats: bool = True,
     ) -> None:
         self._pool, self._is_cancelled, self._each_round = pool, is_cancelled, each_round
         self._has_room = has_room or (lambda: pool.free > 0)
         self._submit = submit or pool.submit
         self._unfinished = 0
+        self._repeats, self._losses = repeats, dict[int, int]()
         self.cancelled = False
 
     def run(self, jobs: Iterable[Any] = ()) -> Iterator[PoolEvent]:
@@ -91,6 +102,23 @@ class JobLoop:
                 "the worker processes stopped before all jobs had run; run the command again"
             )
 
+    def results(
+        self, jobs: Iterable[Any], place: Callable[[int], str] = lambda worker: ""
+    ) -> Iterator[Emitted]:
+        """Run jobs that each emit one result, and yield it once the job has ended.
+
+        Raise WorkerDiedError if a job stays lost. `place` starts that message, for a worker.
+        """
+        emitted: dict[int, Emitted] = {}
+        for event in self.run(jobs):
+            if isinstance(event, Emitted):
+                emitted[id(event.job)] = event
+            elif isinstance(event, JobLost) or id(event.job) not in emitted:
+                reason = event.reason if isinstance(event, JobLost) else "it returned no result"
+                raise WorkerDiedError(f"{place(event.worker)}a worker died: {reason}")
+            else:
+                yield emitted.pop(id(event.job))
+
     def submit(self, job: Any) -> None:
         """Queue a job, such as a retry, whether or not the pool has room. `run` waits for it."""
         self._unfinished += 1
@@ -98,6 +126,18 @@ class JobLoop:
 
     def poll(self, timeout: float = 0.0) -> list[PoolEvent]:
         """Return the events that arrive within `timeout` seconds, which `run` will not repeat."""
-        events = self._pool.wait(timeout)
+        events = [each for each in self._pool.wait(timeout) if not self._repeat(each)]
         self._unfinished -= sum(not isinstance(event, Emitted) for event in events)
         return events
+
+    def _repeat(self, event: PoolEvent) -> bool:
+        """Queue the job again if it is lost and has an attempt left, and return whether it was."""
+        if isinstance(event, Emitted):
+            return False
+        attempts = self._losses.pop(id(event.job), 0) + 1
+        is_wanted = self._repeats and not self.cancelled
+        if is_wanted and isinstance(event, JobLost) and may_repeat(event, attempts):
+            self._losses[id(event.job)] = attempts
+            self._pool.submit(event.job)
+            return True
+        return False

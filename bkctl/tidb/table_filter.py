@@ -62,9 +62,11 @@ class TableFilter(Struct, frozen=True):
     rules: tuple[_Rule, ...]
     texts: tuple[str, ...]
     on_unused: Callable[[str], None] | None = None
+    partitions: tuple[str, ...] = ()
+    """The lower-case names of the only partitions to read in each table, or none for all."""
 
     def __reduce__(self) -> tuple[type[TableFilter], tuple[object, ...]]:
-        return TableFilter, (self.rules, self.texts)
+        return TableFilter, (self.rules, self.texts, None, self.partitions)
 
     @classmethod
     def parse(

@@ -122,3 +122,17 @@ def test_killed_worker_processes_lose_only_their_own_jobs() -> None:
         events = list(JobLoop(pool).run(["die", "live", "live", "die", "live"]))
     ends = Counter((type(each), each.job) for each in events if not isinstance(each, Emitted))
     assert ends == {(JobLost, "die"): 2, (JobDone, "live"): 3}
+
+
+def test_a_job_is_repeated_once_after_its_worker_has_died():
+    assert list(JobLoop(ScriptedPool(1, "lost")).run(["a"])) == [JobDone(0, "a")]
+    with pytest.raises(WorkerDiedError, match="killed"):
+        list(JobLoop(ScriptedPool(1, "lost", "lost")).results(["a"]))
+
+
+def test_a_result_counts_once_if_its_worker_dies_afterwards():
+    class Answering(ScriptedPool):
+        def wait(self, timeout=None):
+            return [Emitted(0, self.jobs[0], "result"), *super().wait(timeout)]
+
+    assert [each.job for each in JobLoop(Answering(1, "lost")).results("ab")] == ["a", "b"]

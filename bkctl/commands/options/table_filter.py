@@ -1,8 +1,11 @@
-"""Declare --filter, which selects TiDB tables."""
+"""Declare --filter and --partition, which select TiDB tables and partitions."""
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Annotated
+
+from msgspec.structs import replace
 
 from bkctl.commands.framework.declare import option
 from bkctl.errors import UsageError
@@ -24,6 +27,32 @@ Filter = Annotated[
         ),
     ),
 ]
+
+
+Partition = Annotated[
+    list[str] | None,
+    option(
+        "--partition",
+        metavar="NAME",
+        help=(
+            "Read only this partition of the tables that --filter selects. Repeat the option, or "
+            "separate names with commas. A restore also needs --tidb and --rename."
+        ),
+    ),
+]
+
+
+def partition_filter(rules: list[str] | None, partitions: list[str] | None) -> TableFilter | None:
+    """Parse --filter and --partition, or return None without them."""
+    wanted = table_filter(rules)
+    if not partitions:
+        return wanted
+    if wanted is None:
+        raise UsageError("--partition needs its table; add --filter DB.TABLE")
+    found = re.findall(r"`((?:[^`]|``)+)`|([^,\s][^,]*)", ",".join(partitions).lower())
+    if not (names := {quoted.replace("``", "`") or plain.strip() for quoted, plain in found}):
+        raise UsageError("--partition is empty; specify the name of a partition")
+    return replace(wanted, partitions=tuple(sorted(names)))
 
 
 def table_filter(rules: list[str] | None, *, is_strict: bool = False) -> TableFilter | None:

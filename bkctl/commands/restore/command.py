@@ -14,6 +14,7 @@ from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.fill import filled, locate_older
 from bkctl.commands.options.topology import host_workers, with_tiup_certificates
 from bkctl.commands.restore.options import RestoreOptions
+from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.restore.overwrite import put_back
 from bkctl.commands.restore.to_cluster import into_cluster
 from bkctl.commands.restore.to_directory import into_directory
@@ -53,7 +54,8 @@ cannot read passes through this machine, as it does without --topology.
 With --pd and --tidb, tables are added to a TiDB cluster that is in use. They get new table IDs and,
 with --rename, new names (docs/restore-tables.md). A table gets its final name only when it is
 complete, unless a changefeed would not follow. If a log backup or a changefeed covers the tables,
-up to 4 GiB are written as transactions, so that it gets the rows.
+up to 4 GiB are written as transactions, so that it gets the rows. --partition restores single
+partitions into a copy, and prints the statements that put their rows back.
 
 With --to, bkctl creates a RocksDB directory that you can read with bkctl verify --against DIR, ldb
 or any other RocksDB tool. TiKV cannot start on it. --to must not exist or must be empty. The
@@ -96,6 +98,11 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
     """Run `bkctl restore`: restore a backup into a RocksDB directory, a TiKV cluster or a running
     TiDB, and print the result.
     """
+    with naming_other_backup(ctx, options):
+        _restore(ctx, options)
+
+
+def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
     from bkctl.keys import KeyRange
 
     options.check()

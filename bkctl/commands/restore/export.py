@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 import typer
@@ -22,6 +23,7 @@ from bkctl.commands.restore.export_sources import (
     stores_to_read,
     with_running_cluster,
 )
+from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
 from bkctl.commands.runtime.job_count import with_job_count_notice
@@ -114,6 +116,7 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
         _reading_hosts(options, readers, folder) as hosts,
         stop_on_signal() as stop,
         open_storage(folder) as storage,
+        nullcontext() if is_from_stores else naming_other_backup(ctx, options),
     ):
         destination = Destination(storage, name)
         borrowed = read_schemas(

@@ -30,7 +30,7 @@ from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import CompareReplicas, Dbs, SourceAccess
-from bkctl.commands.options.table_filter import Filter, table_filter
+from bkctl.commands.options.table_filter import Filter, Partition, partition_filter
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.parsing.sizes_durations import size
@@ -228,6 +228,7 @@ class ExportOptions(OptionGroup, frozen=True):
     log_backup: LogOptions = LogOptions()
     files: Files = Files()
     tables: Filter = None
+    partition: Partition = None
     schemas: SchemaSource = SchemaSource()
     resume: Resume = False
     dry_run: DryRun = False
@@ -274,7 +275,7 @@ class ExportOptions(OptionGroup, frozen=True):
                 time_zone=files.time_zone,
                 key_format=ExportKeyFormat(files.key_format.value),
             ),
-            tables=table_filter(self.tables),
+            tables=partition_filter(self.tables, self.partition),
             jobs=jobs,
             rate_limit=parse_rate_limit(self.rate_limit),
             work_dir=self.access.work_dir,

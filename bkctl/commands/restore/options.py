@@ -19,13 +19,14 @@ from bkctl.commands.framework.declare import (
     required,
 )
 from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.framework.unused_options import warn_of_unused
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.fill import FillFrom, check_without_log
 from bkctl.commands.options.key_range import KeysOfKeyspace
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
-from bkctl.commands.options.table_filter import Filter, table_filter
+from bkctl.commands.options.table_filter import Filter, Partition, partition_filter
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.query.get import BackupChoiceOptions
@@ -137,6 +138,7 @@ class RestoreOptions(OptionGroup, frozen=True):
     hosts: TopologyOptions = TopologyOptions()
     tls: TlsOptions = TlsOptions()
     tables: Filter = None
+    partition: Partition = None
     keys: KeysOfKeyspace = KeysOfKeyspace()
     allow_gaps: AllowGaps = False
     damage: DamageOptions = DamageOptions()
@@ -157,6 +159,11 @@ class RestoreOptions(OptionGroup, frozen=True):
             raise UsageError(
                 "--update and --filter cannot be used together, because a table's keys can "
                 "change between backups. Restore into a new directory instead"
+            )
+        if self.partition and self.tidb.tidb is None:
+            raise UsageError(
+                "--partition restores into a new table through TiDB; specify --tidb and --rename, "
+                "or use bkctl export"
             )
         if self.tidb.rename and self.tidb.tidb is None:
             raise UsageError(
@@ -190,14 +197,26 @@ class RestoreOptions(OptionGroup, frozen=True):
             BackupChoice(backups.spec(cipher), backup, backups.at, backups.store_id, cipher),
             target=Path() if pd is not None else required("--to", directory.to),
             update=directory.update,
-            tables=table_filter(self.tables),
+            tables=partition_filter(self.tables, self.partition),
             fetching=self.fetching.settings(),
             allow_gaps=self.allow_gaps,
             partial=damage.partial,
             skips_damaged=skips_damaged,
         )
         _check_target_options(self.cluster, self.tidb, pd)
+        self._warn_of_unused(ctx, pd)
         return request
+
+    def _warn_of_unused(self, ctx: typer.Context, pd: str | None) -> None:
+        loading = "resume", "checkpoint_storage", "region_size"
+        if pd is None:
+            warn_of_unused(ctx, "in a restore into a directory", TlsOptions, *loading)
+        else:
+            warn_of_unused(ctx, "in a restore into a cluster", "update")
+        if self.cluster.as_new:
+            warn_of_unused(ctx, "with --as-new", "checkpoint_storage", "region_size")
+        if self.tidb.tidb is not None:
+            warn_of_unused(ctx, "with --tidb, which always turns TTL off", "disable_ttl")
 
 
 def _check_target_options(cluster: IntoCluster, tidb: IntoTidb, pd: str | None) -> None:

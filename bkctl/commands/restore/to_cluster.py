@@ -92,7 +92,7 @@ class IntoCluster(OptionGroup, frozen=True):
         bool,
         option(
             "--verify",
-            help="With --pd, compare the checksums of the restored data with the backup's.",
+            help="With --pd or --tidb, compare the restored data with the backup.",
         ),
     ] = False
     disable_ttl: Annotated[
@@ -316,6 +316,9 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
     lines = [str(finding) for finding in result.findings]
     for each in result.differences:
         start, end = each.keys.start_key.hex().upper(), each.keys.end_key.hex().upper()
+        if (each.found.kvs, each.found.size) == (each.expected.kvs, each.expected.size):
+            lines.append(f"keys [{start}, {end}): the cluster has other pairs than the backup")
+            continue
         lines.append(
             f"keys [{start}, {end}): the cluster has {each.found.kvs:,} key-value pairs with "
             f"{each.found.size:,} bytes, but the backup has {each.expected.kvs:,} with "

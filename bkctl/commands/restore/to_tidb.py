@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,7 +20,7 @@ from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.ui.reports.read_places import read_place_fields, route_line
-from bkctl.ui.terminal import log
+from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
 
@@ -156,6 +157,8 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
         "check_seconds": result.check_seconds,
         "problems": list(result.problems),
         "notes": list(result.notes),
+        "pairs_read_back": result.pairs_read,
+        "statements": list(result.statements),
         "orphans": [asdict(each) for each in result.orphans],
         "subscriber_warnings": list(result.warnings),
         **read_place_fields(result.route),
@@ -187,6 +190,9 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
         page.line(f"  {route_line(result.route)}")
     if dry_run and result.space:
         page.line(f"  space   {result.space}")
+    if result.pairs_read is not None:
+        equal = "" if result.is_different else ", matching the backup"
+        page.line(f"  read    {result.pairs_read:,} key-value pairs{equal}")
     damage_report.print_ranges(page, result.plan)
     # Tables that need attention are always listed, however many others there are.
     listed_tables = [
@@ -200,6 +206,18 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
         page.line(f"  and {len(result.tables) - len(listed_tables):,} more (see --json)")
     for finding in result.findings[:_MAX_SHOWN]:
         page.line(f"  {finding}")
+    _print_statements(page, result.statements)
+
+
+def _print_statements(page: Page, statements: Sequence[str]) -> None:
+    from bkctl.tidb.schema.repair_statements import printable_statements
+
+    if statements:
+        page.line("To put the rows back, run these statements once, in one session.")
+        page.line("A live row stays as it is, also if a restored row has one of its unique keys.")
+    for statement in statements:
+        for part in [statement] if redaction.is_on() else printable_statements(statement):
+            page.line(f"  {part};")
 
 
 def _print_table(page: Page, each: RestoredTable) -> None:

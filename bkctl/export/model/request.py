@@ -42,11 +42,13 @@ class ExportRequest(Struct, frozen=True):
 
     def settings(self) -> dict[str, object]:
         """Return the settings that must be unchanged when the export is resumed."""
+        partitions = list(self.tables.partitions) if self.tables is not None else []
         return {
             "format": self.files.file_format,
             "compression": self.files.compression,
             "file_size": self.files.file_size,
             "filter": list(self.tables.texts) if self.tables is not None else [],
+            **({"partition": partitions} if partitions else {}),
             "time_zone": self.files.time_zone,
             "key_format": self.files.key_format.value,
             "skip_damaged": self.skips_damaged,

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import UsageError
+from bkctl.errors import NoSuchTableError
 from bkctl.export.model import raw_kv as pairs
 from bkctl.export.model import rows_by_id
 from bkctl.export.model.file_names import stem
@@ -184,7 +184,7 @@ def chosen_tables(
         if (not info.database.is_system if wanted is None else info.matches(wanted))
     ]
     if wanted is not None and not selected:
-        raise UsageError(
+        raise NoSuchTableError(
             f"--filter {' '.join(wanted.texts)}: no table fits this filter. Specify tables as "
             "db.table; * is a wildcard"
         )
@@ -203,7 +203,11 @@ def chosen_tables(
     models = {(info.database.name.lower(), info.name.lower()): model for info, model in supported}
     check_names: dict[int, set[str]] = {}
     for info, model in supported:
-        yield info, _exported(info, model, models, check_names.setdefault(info.database.id, set()))
+        table = _exported(info, model, models, check_names.setdefault(info.database.id, set()))
+        if wanted is not None and wanted.partitions:
+            note = f"only these partitions are exported: {', '.join(wanted.partitions)}"
+            table = replace(table, ids=info.selected_ids(wanted), notes=(*table.notes, note))
+        yield info, table
 
 
 def _exported(

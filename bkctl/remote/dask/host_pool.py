@@ -31,7 +31,6 @@ from bkctl.storage.url import StorageSpec, open_storage
 CHECK_SECONDS = 45.0
 """How long a host may take to show that it reaches a storage or a cluster."""
 
-_ATTEMPTS = 3
 _STOPPING_SECONDS = 15.0
 _STEP_SECONDS = 0.5
 _QUEUED_PER_WORKER = 8
@@ -77,13 +76,6 @@ class JobQueue(Generic[_T]):
         return job
 
 
-class _Attempts(Struct):
-    """The buffered messages of a running `StoreJob`, and how often its worker has been lost."""
-
-    messages: list[Emitted]
-    lost: int = 0
-
-
 class HostPool:
     """A pool of worker processes on several hosts, with the interface `Workers`.
 
@@ -92,7 +84,7 @@ class HostPool:
     `StoreJob`s run again elsewhere. The messages of a `StoreJob` are therefore delivered only when
     the job ends. All methods must be called from one thread.
 
-    `lost_jobs` counts the jobs that were started again. They may still be running on the lost host.
+    `lost_jobs` counts the jobs of lost hosts, which `JobLoop` repeats. They may still be running.
     """
 
     def __init__(
@@ -113,7 +105,7 @@ class HostPool:
         self._scheduler, self._storage_for, self._warn = scheduler, storage_for, warn
         self._sent = SentJobs(scheduler)
         self._queue: JobQueue[RangeJob | StoreJob] = JobQueue()
-        self._attempts: dict[int, _Attempts] = {}
+        self._messages: dict[int, list[Emitted]] = {}
         self._readable: set[StorageSpec] = set()
         self._stopped_at: float | None = None
         self.lost_jobs = 0
@@ -329,18 +321,14 @@ class HostPool:
         if not isinstance(event.job, StoreJob):
             events.append(event)
             return
-        attempts = self._attempts.setdefault(id(event.job), _Attempts([]))
         if isinstance(event, Emitted):
-            attempts.messages.append(event)
+            self._messages.setdefault(id(event.job), []).append(event)
             return
-        attempts.lost += 1
-        is_host_lost = isinstance(event, JobLost) and event.again is Again.ALL
-        if is_host_lost and attempts.lost < _ATTEMPTS and self._stopped_at is None:
+        messages = self._messages.pop(id(event.job), [])
+        if isinstance(event, JobLost) and event.again is Again.ALL:
             self.lost_jobs += 1
-            attempts.messages.clear()
-            self._queue.add(event.job)
-        else:
-            events += (*self._attempts.pop(id(event.job)).messages, event)
+            messages.clear()
+        events += (*messages, event)
 
     def _require_hosts(self) -> None:
         if not self._agents:

@@ -7,7 +7,7 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.errors import UsageError
+from bkctl.errors import NoSuchTableError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.schema_entries import schema_entries
@@ -152,9 +152,12 @@ def keys_of_tables(tables: Iterable[TableInfo], wanted: TableFilter) -> KeySet:
     for table in tables:
         if wanted.takes(table.database.name, table.name):
             names.append((table.database.name, table.name))
-            found += (KeyRange(table_prefix(id), table_prefix(id + 1)) for id in table.physical_ids)
+            found += (
+                KeyRange(table_prefix(id), table_prefix(id + 1))
+                for id in table.selected_ids(wanted)
+            )
     if not found:
-        raise UsageError(
+        raise NoSuchTableError(
             f"--filter {' '.join(wanted.texts)}: no table fits this filter; use the form db.table"
         )
     wanted.check_used(names)

@@ -11,9 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from bkctl.clients.tikv import StoreClient
-from bkctl.errors import WorkerDiedError
 from bkctl.process.job_loop import JobLoop
-from bkctl.process.pool import Emitted, JobLost
+from bkctl.process.pool import Emitted
 from bkctl.remote.dask.messages import Refused
 from bkctl.remote.read_place import ReadPlace
 from bkctl.remote.topology.backup_hosts import chain_samples
@@ -88,12 +87,9 @@ class HostWork:
             pool.submit(StoreJob(0, "", run_host_job, own), near)
 
         try:
-            for event in JobLoop(pool, has_room=lambda: pool.has_room, submit=submit).run(jobs):
-                if isinstance(event, JobLost):
-                    host = pool.host_of(event.worker)
-                    raise WorkerDiedError(f"host {host}: a worker died: {event.reason}")
-                if isinstance(event, Emitted):
-                    yield event.job.job.argument, self._result(event)
+            loop = JobLoop(pool, has_room=lambda: pool.has_room, submit=submit)
+            for event in loop.results(jobs, lambda worker: f"host {pool.host_of(worker)}: "):
+                yield event.job.job.argument, self._result(event)
         finally:
             if pool.busy:
                 pool.close()

@@ -19,6 +19,7 @@ from bkctl.process import heartbeat
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.restore.cluster.space import Space, stored_size
+from bkctl.restore.cluster.verify import Expected, ExpectedSource, ReadBack, read_with_copies
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.sst_check_and_build import validated
@@ -51,6 +52,7 @@ def load_files(
     what: RestoreRequest,
     workers: Workers,
     space: Space,
+    read_back: ReadBack | None,
 ) -> tuple[Finding, ...]:
     """Have the workers fetch, validate and ingest groups of SST files.
 
@@ -61,14 +63,27 @@ def load_files(
     def job_of(some: Sequence[Group]) -> tuple[bytes, _LoadJob]:
         key = some[0][0].keys.start_key
         space.take(key, stored_size(chain.from_iterable(some)))
-        return key, _LoadJob(some, what.fetching.verify, what.backup.cipher)
+        sources = [
+            [
+                e
+                for own in group
+                for e in read_back.sources_with(own.backup, own.file.name)
+                if own.window is None
+            ]
+            if read_back
+            else []
+            for group in some
+        ]
+        return key, _LoadJob(some, what.fetching.verify, what.backup.cipher, sources)
 
     for stage in _stages(groups):
         jobs = map(job_of, in_jobs(stage, stored_size))
         with closing(workers.run(_load, jobs)) as results:
-            for job, finding in results:
-                if finding is not None:
-                    return (finding,)
+            for job, result in results:
+                if isinstance(result, Finding):
+                    return (result,)
+                if read_back is not None:
+                    read_back.remember(result)
                 for planned in chain.from_iterable(job.groups):
                     on_loaded(planned)
     return ()
@@ -78,13 +93,15 @@ class _LoadJob(Struct, frozen=True):
     groups: Sequence[Group]
     verify: bool
     cipher: Cipher | None
+    sources: Sequence[Sequence[ExpectedSource]]
 
 
-def _load(host: HostContext, job: _LoadJob) -> Finding | None:
+def _load(host: HostContext, job: _LoadJob) -> Finding | list[Expected]:
     fetcher = FileFetcher(
         host.storage, host.local_root, host.folder, verify=job.verify, cipher=job.cipher
     )
-    for group in job.groups:
+    expected: list[Expected] = []
+    for group, sources in zip(job.groups, job.sources, strict=True):
         files = []
         for planned in group:
             heartbeat.beat()
@@ -94,8 +111,9 @@ def _load(host: HostContext, job: _LoadJob) -> Finding | None:
                 return ready.finding
             if ready.path is not None:
                 files.append(RecordFile(ready.path, planned.family, properties.finish()))
+        expected += read_with_copies(sources, host.storage, (each.path for each in files))
         host.loader.load_all(files, " and ".join(each.shown_name for each in group))
-    return None
+    return expected
 
 
 def _stages(groups: Iterable[Group]) -> Iterator[list[Group]]:

@@ -17,7 +17,8 @@ Even after a failure, the stores return to normal mode and PD's schedulers are r
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack
 from functools import cached_property, partial
 from pathlib import Path
@@ -35,8 +36,9 @@ from bkctl.clients.transaction import write_rollback
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile
-from bkctl.maintain.fetch.progress import Advance, FileCounter
+from bkctl.maintain.fetch.progress import RANGE_COST, Advance, FileCounter, as_step
 from bkctl.process import interrupts
+from bkctl.process.events import Routine
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
@@ -49,7 +51,7 @@ from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.keyspaces import check_keyspaces
-from bkctl.restore.cluster.load import in_groups, load_files
+from bkctl.restore.cluster.load import Group, in_groups, load_files
 from bkctl.restore.cluster.other_applications import warn_of_other_application
 from bkctl.restore.cluster.pd_settings import (
     SettingsReport,
@@ -73,7 +75,7 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import Space, SpaceEstimate, stored_size
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.cluster.table_id_guard import TableIds
-from bkctl.restore.cluster.verify import RangeDifference, ReadBack
+from bkctl.restore.cluster.verify import VERIFYING, Compared, RangeDifference, ReadBack
 from bkctl.restore.cluster.workers import LocalWork, Workers, local_pool
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.storage.base import Storage
@@ -221,6 +223,13 @@ class _ClusterRestore:
         return ChainReader(self._plan.loaded, self._request.what.backup.cipher)
 
     @cached_property
+    def _verifier(self) -> ReadBack | None:
+        request, plan = self._request, self._plan
+        if not request.read_back:
+            return None
+        return ReadBack(request.what, plan.loaded, plan.schemas, self._layout)
+
+    @cached_property
     def _is_in_use(self) -> bool:
         return self._request.into_nonempty or has_other_data(
             self._stores, self._layout, self._windows
@@ -309,8 +318,9 @@ class _ClusterRestore:
         if self._settings is not None:
             self._settings.disable_ttl(self._layout)
         result = replace(result, settings=settings)
-        if self._request.read_back:
-            result = self._read_back(workers, result)
+        if self._verifier is not None:
+            self._warn(Routine(f"the data is loaded; {VERIFYING}"))
+            result = _with_comparison(result, self._verifier.run(self._pd, workers, advance))
             if result.differences:
                 return result
         if self._repair is not None:
@@ -399,32 +409,42 @@ class _ClusterRestore:
 
         Stop at the first corrupt file, and return its finding. Return an empty tuple on success.
         """
-        counter = FileCounter(len(self._plan.files), self._plan.size, advance)
-        todo = []
-        for group in in_groups(self._plan.files):
+        files, borders = self._plan.files, choose_split_keys(self._plan, self._request.region_size)
+
+        def work(planned: PlannedFile) -> int:  # A night's small file can span many Regions.
+            keys = planned.keys
+            last = bisect_left(borders, keys.end_key) if keys.end_key else len(borders)
+            return planned.file.size + RANGE_COST * (
+                1 + last - bisect_right(borders, keys.start_key)
+            )
+
+        todo, skipped = list[Group](), list[PlannedFile]()
+        for group in in_groups(files):
             if all(each.number in self._ingested for each in group):
-                for planned in group:
-                    counter.add(planned.file.size)
+                skipped += group
             else:
                 todo.append(group)
+        done, total = sum(map(work, skipped)), max(1, sum(map(work, files)))
+        counter = FileCounter(
+            len(files), self._plan.size, as_step("loading", advance, lambda: done / total)
+        )
+        counter.add(*(each.file.size for each in skipped))
 
         def on_loaded(planned: PlannedFile) -> None:
+            nonlocal done
             with self._checkpoint.changing():
                 self._ingested.add(planned.number)
+            done += work(planned)
             counter.add(planned.file.size)
 
-        return load_files(todo, on_loaded, self._request.what, workers, self._space)
+        return load_files(todo, on_loaded, self._request.what, workers, self._space, self._verifier)
 
-    def _read_back(self, workers: Workers, result: ClusterResult) -> ClusterResult:
-        """Compare the restored data in the cluster with the backup.
 
-        Return a copy of `result` with the differing key ranges and the number of key-value pairs
-        read.
-        """
-        read_back = ReadBack(self._request.what, self._plan, self._layout, self._pd)
-        pairs, differences = 0, list[RangeDifference]()
-        for found, difference in read_back.run(workers):
-            pairs += found
-            differences += [difference] if difference is not None else []
-        differences.sort(key=lambda each: each.keys.start_key)
-        return replace(result, differences=tuple(differences), pairs_read=pairs)
+def _with_comparison(result: ClusterResult, compared: Iterable[Compared]) -> ClusterResult:
+    """Return `result` with the number of compared pairs, and the key ranges that differ."""
+    pairs, differences = 0, list[RangeDifference]()
+    for found, difference in compared:
+        pairs += found
+        differences += [difference] if difference is not None else []
+    differences.sort(key=lambda each: each.keys.start_key)
+    return replace(result, differences=tuple(differences), pairs_read=pairs)

@@ -1,9 +1,10 @@
 """Compares the restored data in the cluster with the backup.
 
-For each key range it computes the totals that backupmeta records: the number of key-value pairs,
-their size, and the XOR of their CRC-64s (of user key and value). The totals in backupmeta are used
-where only the full backup has files for a range. Everywhere else the backups are read again: the
-totals of an incremental backup include its delete records, and RawKV pairs may have expired.
+The keys and the expected totals come from the request and the backups' metadata, never from the
+plan. The totals are the number of pairs, their size, and the XOR of their CRC-64s. backupmeta has
+them where only the full backup has files for a range. Elsewhere the chain is read, if possible
+while the loader has a copy of the largest file, whose SHA-256 is checked again here. The same error
+in an even number of pairs cancels in the XOR, so each range's first pairs are compared too.
 
 TiKV computes its totals itself, from the pairs that a scan would return. The pairs are read back
 instead if it refuses, for RawKV, and from files that were not verified, because a malformed key
@@ -12,30 +13,51 @@ can crash TiKV in that request.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import hashlib
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from itertools import pairwise
+from itertools import chain, groupby, islice, pairwise
+from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.clients.checksum import ASKABLE_KEYS, Checksums, Pacing, Sums
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import API_V2, StoreClient
 from bkctl.codec.tso import physical_ms
-from bkctl.errors import ClusterError
+from bkctl.errors import ClusterError, DamagedBackupError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.maintain.fetch.download import PlannedFile
+from bkctl.maintain.fetch.progress import Advance, RangeCounter
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.process import heartbeat
-from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
+from bkctl.process.phases import phase
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.loaded_chain import LoadedChain
+from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer, Excerpts
+from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import PairBatch, unexpired
+from bkctl.repository.read.repaired_chain import Replacement
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.restore.cluster.workers import Workers, in_jobs
-from bkctl.restore.plan import RestorePlan, RestoreRequest
+from bkctl.restore.plan import RestoreRequest
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import Storage
+
+_FIRST_PAIRS = 32
+VERIFYING = "comparing the restored data with the backup"
+
+
+def _digest_of_first(pairs: Iterable[tuple[bytes, bytes]]) -> bytes:
+    digest = hashlib.sha256()
+    for key, value in islice(pairs, _FIRST_PAIRS):
+        digest.update(b"%d %d %b%b" % (len(key), len(value), key, value))
+    return digest.digest()
 
 
 def _sums_of(batches: Iterable[PairBatch]) -> Sums:
@@ -49,7 +71,7 @@ def _sums_of(batches: Iterable[PairBatch]) -> Sums:
 class RangeDifference(Struct, frozen=True):
     """A restored key range whose data in the cluster does not match the backup.
 
-    The key count, the size or the checksum differs.
+    The key count, the size, the checksum or one of the first pairs differs.
     """
 
     keys: KeyRange
@@ -61,16 +83,24 @@ Compared = tuple[int, RangeDifference | None]
 """The number of pairs that the cluster has in a key range, and the difference if there is one."""
 
 
+class _FilePart(Struct, frozen=True):
+    """The requested `keys` of a file of the chain's backup `number`."""
+
+    number: int
+    file: BackupFile
+    keys: KeyRange
+
+
 class RestoredRange(Struct, frozen=True):
     """A range of raw user keys and the backup files that overlap it, oldest backup first."""
 
     keys: KeyRange
-    files: tuple[PlannedFile, ...]
+    files: tuple[_FilePart, ...]
 
 
-def split_at_file_boundaries(files: Sequence[PlannedFile]) -> Iterator[RestoredRange]:
+def split_at_file_boundaries(files: Sequence[_FilePart]) -> Iterator[RestoredRange]:
     """Split the key space at all file boundaries, and yield each range that has files, in order."""
-    starts = sorted(files, key=lambda planned: planned.keys.start_key)
+    starts = sorted(files, key=lambda each: each.keys.start_key)
     borders = sorted({key for each in files for key in (each.keys.start_key, each.keys.end_key)})
     # An empty end key sorts after all keys.
     is_open = any(not each.keys.end_key for each in files)
@@ -78,7 +108,7 @@ def split_at_file_boundaries(files: Sequence[PlannedFile]) -> Iterator[RestoredR
         borders = [key for key in borders if key] + [b""]
         if any(not each.keys.start_key for each in files):
             borders.insert(0, b"")
-    open_files: list[PlannedFile] = []
+    open_files: list[_FilePart] = []
     first = 0
     for start, end in pairwise(borders):
         open_files = [
@@ -88,20 +118,67 @@ def split_at_file_boundaries(files: Sequence[PlannedFile]) -> Iterator[RestoredR
             open_files.append(starts[first])
             first += 1
         if open_files:
-            ordered = sorted(open_files, key=lambda planned: planned.number)
+            ordered = sorted(open_files, key=lambda each: each.number)
             yield RestoredRange(KeyRange(start, end), tuple(ordered))
+
+
+class Expected(Struct, frozen=True):
+    """The totals of a key range in the backup, and a digest of its first pairs."""
+
+    keys: KeyRange
+    sums: Sums
+    first: bytes
+
+
+class ExpectedSource(Struct, frozen=True):
+    """The files of a key range, and its totals if backupmeta has them."""
+
+    excerpt: ChainExcerpt
+    sums: Sums | None
+
+    def read(self, storage: Storage, now: int = 0) -> Expected:
+        """Read the range, without the RawKV pairs that have expired by the Unix time `now`."""
+        batches = unexpired(self.excerpt.batches(storage, reads_all=self.sums is None), now)
+        head: list[PairBatch] = []
+        while sum(map(len, head)) < _FIRST_PAIRS and (batch := next(batches, None)) is not None:
+            head.append(batch)
+        first = _digest_of_first((e.keys[n], e.values[n]) for e in head for n in range(len(e)))
+        return Expected(self.excerpt.keys, self.sums or _sums_of(chain(head, batches)), first)
+
+
+def read_with_copies(
+    sources: Sequence[ExpectedSource], storage: Storage, paths: Iterable[Path]
+) -> Iterator[Expected]:
+    """Read `sources`, and use the local files `paths` in place of those with the same SHA-256."""
+    copies = {_sha256(path): path for path in paths} if sources else {}
+
+    def local(layer: ExcerptLayer) -> ExcerptLayer:
+        files = tuple(replace(e, cipher_iv=b"") if e.sha256 in copies else e for e in layer.files)
+        own = {e.name: Replacement(copies[e.sha256], e) for e in files if e.sha256 in copies}
+        return replace(layer, files=files, replacements={**layer.replacements, **own})
+
+    for each in sources:
+        excerpt = replace(each.excerpt, layers=tuple(map(local, each.excerpt.layers)))
+        with suppress(DamagedBackupError):  # The loader reports it, or else the comparison.
+            yield replace(each, excerpt=excerpt).read(storage)
+
+
+def _sha256(path: Path) -> bytes:
+    digest = hashlib.sha256()
+    with FileReader(path) as reader:
+        for offset in range(0, reader.size, 1 << 20):
+            digest.update(reader.read_at(offset, min(1 << 20, reader.size - offset)))
+    return digest.digest()
 
 
 class _Comparison(Struct, frozen=True):
     """A job that reads a key range from the cluster as of `ts`, and compares it with the backup.
 
-    `expected` is the backup's key count, size and checksum, or the files to compute them from.
-
     `now` is the Unix time, in seconds, at which RawKV expiry is evaluated.
     """
 
     keys: KeyRange
-    expected: Sums | ChainExcerpt
+    expected: Expected | ExpectedSource
     layout: Layout
     ts: int
     now: int
@@ -109,10 +186,14 @@ class _Comparison(Struct, frozen=True):
 
     def run(self, pd: PdClient, storage: Storage) -> Compared:
         keys, expected = self.keys, self.expected
+        first = _digest_of_first(
+            Reader(self.layout, pd, self.ts).pairs(keys.start_key, keys.end_key)
+        )
         found = self._in_cluster(pd)
-        if isinstance(expected, ChainExcerpt):
-            expected = _sums_of(unexpired(expected.batches(storage), self.now))
-        return found.kvs, None if found == expected else RangeDifference(keys, expected, found)
+        if isinstance(expected, ExpectedSource):
+            expected = expected.read(storage, self.now)
+        is_equal = expected == Expected(keys, found, first)
+        return found.kvs, None if is_equal else RangeDifference(keys, expected.sums, found)
 
     def _in_cluster(self, pd: PdClient) -> Sums:
         layout, rest, found = self.layout, KeySet((self.keys,)), Sums()
@@ -133,51 +214,81 @@ def _compare(host: HostContext, comparisons: Sequence[_Comparison]) -> list[Comp
 
 
 class ReadBack:
-    """Compares the key ranges of the restored files in the cluster with the backup."""
+    """Compares the requested keys of a backup chain with the cluster."""
 
     def __init__(
-        self, what: RestoreRequest, plan: RestorePlan, layout: Layout, pd: PdClient
+        self, what: RestoreRequest, loaded: LoadedChain, schemas: LoadedChain, layout: Layout
     ) -> None:
-        self._layout, now = layout, pd.tso()
+        """Divide the keys into ranges. `schemas` is the chain that has the table names."""
+        self._layout, self._backups = layout, loaded.backups
         self._asks_tikv = what.fetching.verify and not layout.is_raw
-        self._ts, self._now = plan.end_ts or now, physical_ms(now) // 1000
-        self._excerpts = Excerpts(plan.loaded, what.backup.cipher)
-        self._full_backups = {each.name for each in plan.chain if not each.facts.start_ts}
-        self._ranges = list(split_at_file_boundaries(plan.files))
+        self._may_expire = layout.is_raw and bool(layout.api_version)
+        self._excerpts = Excerpts(loaded, what.backup.cipher)
+        self._known: dict[KeyRange, Expected] = {}
+        keys = KeySet.of([what.keys])
+        if what.tables is not None:
+            tables = ChainReader(schemas, what.backup.cipher).tables(what.tables)
+            keys &= keys_of_ids(id for table in tables for id in table.physical_ids)
+        parts = [
+            _FilePart(number, file, own)
+            for number, wanted in enumerate(usable & keys for usable in loaded.coverage.usable)
+            for file in loaded.backups[number].meta.files
+            for own in wanted.within(file.keys).ranges
+        ]
+        segments = list(split_at_file_boundaries(parts))
+        spans = Counter(id(part) for each in segments for part in each.files)
+        self._by_largest_file: dict[tuple[str, str], list[KeyRange]] = {}
+        for largest, some in groupby(
+            segments, lambda e: max(e.files, key=lambda part: part.file.size / spans[id(part)])
+        ):
+            name = self._backups[largest.number].name, largest.file.name
+            self._by_largest_file.setdefault(name, []).extend(
+                KeySet.of(e.keys for e in some).ranges
+            )
 
-    def run(self, workers: Workers) -> Iterator[Compared]:
-        """Compare the restored ranges with the backup in the workers.
+    def sources_with(self, backup: str, file: str) -> list[ExpectedSource]:
+        """Return the ranges that are best read while there is a local copy of this file."""
+        ranges = () if self._may_expire else self._by_largest_file.get((backup, file), ())
+        return [*map(self._source, ranges)]
 
-        Yield (number of key-value pairs read, difference or None) for each range, in any order.
-        """
+    def remember(self, found: Iterable[Expected]) -> None:
+        """Keep the results of `read_with_copies`, so that `run` need not read their ranges."""
+        self._known.update((each.keys, each) for each in found)
+
+    def run(self, pd: PdClient, workers: Workers, advance: Advance) -> Iterator[Compared]:
+        """Compare the ranges in the workers, and yield the result of each, in any order."""
+
+        def sizes(keys: KeyRange) -> Mapping[tuple[str, str], int]:
+            return self._excerpts.of(keys).file_sizes
+
+        ranges, now = [*chain.from_iterable(self._by_largest_file.values())], pd.tso()
+        counter = RangeCounter("verifying", map(sizes, ranges), advance)
         jobs = (
-            (some[0].keys.start_key, [*map(self._comparison, some)])
-            for some in in_jobs(self._ranges, lambda own: sum(each.file.size for each in own.files))
+            (some[0].start_key, [self._comparison(keys, now) for keys in some])
+            for some in in_jobs(ranges, lambda keys: sum(sizes(keys).values()))
         )
-        with closing(workers.run(_compare, jobs)) as results:
-            for _, compared in results:
+        with phase(VERIFYING), closing(workers.run(_compare, jobs)) as results:
+            for comparisons, compared in results:
+                for each in comparisons:
+                    counter.add(sizes(each.keys))
                 yield from compared
 
-    def _comparison(self, segment: RestoredRange) -> _Comparison:
-        expected = self._totals_from_backupmeta(segment) or self._excerpts.of(segment.keys)
-        asks = self._asks_tikv and all(each.repaired is None for each in segment.files)
-        return _Comparison(segment.keys, expected, self._layout, self._ts, self._now, asks)
+    def _comparison(self, keys: KeyRange, now: int) -> _Comparison:
+        source, ts = self._source(keys), self._backups[-1].meta.end_version or now
+        asks = self._asks_tikv and not any(each.replacements for each in source.excerpt.layers)
+        expected = self._known.get(keys, source)
+        return _Comparison(keys, expected, self._layout, ts, physical_ms(now) // 1000, asks)
 
-    def _totals_from_backupmeta(self, segment: RestoredRange) -> Sums | None:
-        """Return a key range's expected key count, size and checksum, taken from backupmeta.
+    def _source(self, keys: KeyRange) -> ExpectedSource:
+        excerpt = self._excerpts.of(keys)
+        return ExpectedSource(excerpt, self._totals_from_backupmeta(excerpt))
 
-        backupmeta has totals only per file. Return None if those cannot be used, for example
-        because only part of a file was restored, several backups overlap, or keys may have expired.
-        """
-        sums = Sums()
-        backups = {each.backup for each in segment.files}
-        is_exact = all(
-            each.window is None and each.repaired is None and each.keys == segment.keys
-            for each in segment.files
-        )
-        may_expire = self._layout.is_raw and self._layout.api_version
-        if len(backups) != 1 or not backups <= self._full_backups or not is_exact or may_expire:
+    def _totals_from_backupmeta(self, excerpt: ChainExcerpt) -> Sums | None:
+        """Return a range's totals if it consists of whole, intact files of the full backup."""
+        if len(excerpt.layers) != 1 or self._may_expire:
             return None
-        for planned in segment.files:
-            sums += Sums(planned.file.crc64xor, planned.file.total_kvs, planned.file.total_bytes)
+        (layer,) = excerpt.layers
+        if layer.number or layer.replacements or any(e.keys != excerpt.keys for e in layer.files):
+            return None
+        sums = sum((Sums(e.crc64xor, e.total_kvs, e.total_bytes) for e in layer.files), Sums())
         return sums if sums.crc64xor or not sums.kvs else None

@@ -15,12 +15,11 @@ from msgspec import Struct
 
 from bkctl.clients.channels import Channels
 from bkctl.clients.pd import PdClient
-from bkctl.errors import WorkerDiedError
 from bkctl.maintain.fetch.download import DEFAULT_JOBS, FetchSettings
 from bkctl.process.capacity import cores, memory
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.job_loop import JobLoop
-from bkctl.process.pool import Emitted, JobLost, WorkerPool
+from bkctl.process.pool import WorkerPool
 from bkctl.process.processes import can_fork
 from bkctl.remote.dask.messages import Refused
 from bkctl.restore.cluster.host_worker import HostContext, HostJob, Target, run_host_job
@@ -100,13 +99,10 @@ class LocalWork(Struct, frozen=True):
         with PrivateFolder("bkctl-restore-", fetching.work_dir) as folder:
             own = (HostJob(storage, target, self.permit, work, job[1], folder) for job in jobs)
             try:
-                for event in JobLoop(pool, has_room=lambda: pool.free > unused).run(own):
-                    if isinstance(event, JobLost):
-                        raise WorkerDiedError(f"a worker of the restore died: {event.reason}")
-                    if isinstance(event, Emitted):
-                        if isinstance(event.event, Refused):
-                            raise event.event.as_error()
-                        yield event.job.argument, event.event
+                for event in JobLoop(pool, has_room=lambda: pool.free > unused).results(own):
+                    if isinstance(event.event, Refused):
+                        raise event.event.as_error()
+                    yield event.job.argument, event.event
             except BaseException:
                 pool.terminate()
                 raise

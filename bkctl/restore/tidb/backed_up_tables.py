@@ -128,7 +128,7 @@ class BackedUpTables:
         for each in self._usable:
             database_id = each.database_info["id"]
             assert isinstance(database_id, int)
-            if finder.affects(database_id, physical_ids(each.table)):
+            if finder.affects(database_id, each.source_ids):
                 damage = self._damage[each.new_name] = finder.examine(database_id, each.table)
                 notes = self.notes[each.new_name]
                 notes += describe_table_damage(each.table, damage)
@@ -144,6 +144,7 @@ class BackedUpTables:
             index
             for index in each.table.indexes
             if (each.table.id, index.id) in self._empty_indexes
+            or (index.is_global and each.partition_ids)
             or (damage is not None and not damage.is_consistent(index))
         ]
 
@@ -165,7 +166,8 @@ class BackedUpTables:
         """
         skipped = {index.id for index in self.unreliable(each)}
         parts = moved_parts(each.table, created)
-        return [part for part in parts if part.old.index_id not in skipped]
+        ids = set(each.source_ids)
+        return [e for e in parts if e.old.index_id not in skipped and e.old.table_id in ids]
 
     def digests(self) -> dict[TableName, str]:
         """Return a digest for each table that changes with its definition or its files."""
@@ -191,7 +193,7 @@ class BackedUpTables:
     def least_size(self) -> int:
         """Return a lower bound for the size of the tables in a store, which gets them in zstd."""
         files, full = [planned for _, planned in self._files()], self._plan.loaded.backups[0]
-        own = keys_of_ids(id for each in self._usable for id in physical_ids(each.table))
+        own = keys_of_ids(id for each in self._usable for id in each.source_ids)
         whole = {
             e.file for e in files if e.backup == full.name and own.has(e.file.keys) and not e.window
         }
@@ -210,7 +212,7 @@ class BackedUpTables:
         owners = sorted(
             (table_prefix(table_id + 1), table_prefix(table_id), each.new_name)
             for each in self._usable
-            for table_id in physical_ids(each.table)
+            for table_id in each.source_ids
         )
         ends = [end for end, _, _ in owners]
         for planned in self._plan.files:
@@ -232,7 +234,7 @@ class BackedUpTables:
         for each in self._usable if self._schemas.databases else ():
             if self.reader.is_partial and each.new_name in self._damage:
                 continue
-            for table_id in physical_ids(each.table) if each.has_rows else ():
+            for table_id in each.source_ids if each.has_rows else ():
                 keys = table_prefix(table_id), table_prefix(table_id + 1)
                 if self.reader.not_covered(*keys) - lost:
                     raise UsageError(

@@ -31,9 +31,10 @@ _SYNTAX_ERROR, _UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1064, 1193, 3822
 _NOT_SUPER = (1227, 8121)
 # Session variables that some TiDB versions require for creating these kinds of tables.
 _ALLOWED = (
-    "tidb_enable_list_partition",
-    "tidb_enable_table_partition",
-    "tidb_enable_global_temporary_table",
+    "tidb_enable_list_partition = 1",
+    "tidb_enable_table_partition = 1",
+    "tidb_enable_global_temporary_table = 1",
+    "sql_require_primary_key = 0",
 )
 
 
@@ -180,9 +181,9 @@ class NewTables:
             del self._made[each.new_name]
 
     def _allow(self) -> None:
-        for variable in _ALLOWED:
+        for setting in _ALLOWED:
             try:
-                self._sql.rows(f"SET SESSION {variable} = 1")
+                self._sql.rows(f"SET SESSION {setting}")
             except SqlError as e:
                 if e.code != _UNKNOWN_VARIABLE:
                     raise

@@ -23,7 +23,7 @@ from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError
 from bkctl.keys import KeyRange
-from bkctl.maintain.fetch.progress import Advance, FileCounter
+from bkctl.maintain.fetch.progress import Advance, RangeCounter
 from bkctl.process.deadline import RetryCause
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
@@ -43,6 +43,7 @@ from bkctl.restore.tidb.rewrite_worker import (
     move_slice,
 )
 from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.verify import TableVerifier
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.rewrite.id_mapping import MovedPart
@@ -148,6 +149,7 @@ class TableLoader(Struct, frozen=True):
     warn: Callable[[str], None]
     advance: Advance
     space: Space
+    verifier: TableVerifier | None
 
     def load(
         self,
@@ -171,9 +173,9 @@ class TableLoader(Struct, frozen=True):
 
         def slice_of(span: _Span) -> Slice:
             moving, keys = span
-            return Slice(
-                excerpts.of(keys), moving.part, moving.chosen.table.name.text, moving.created.id
-            )
+            source, name = excerpts.of(keys), moving.chosen.table.name.text
+            shape = self.verifier.shape_of(source) if self.verifier else None
+            return Slice(source, moving.part, name, moving.created.id, shape)
 
         def job_of(some: Sequence[_Span]) -> tuple[bytes, list[Slice]]:
             key, slices = some[0][0].part.moved(some[0][1].start_key), [*map(slice_of, some)]
@@ -181,7 +183,7 @@ class TableLoader(Struct, frozen=True):
             self.space.take(key, sum(sizes.values()))
             return key, slices
 
-        on_loaded = _reporting(on_loaded, (excerpts.of(keys) for _, keys in spans), self.advance)
+        on_loaded = self._reporting(on_loaded, (excerpts.of(keys) for _, keys in spans))
         # The last Region of a table must not take the rows of another one to other stores.
         split_regions(self.stores, [keys.end_key for keys in windows])
         split_and_scatter(self.stores, _split_keys(spans), self.warn, [*map(table_prefix, ids)])
@@ -211,20 +213,17 @@ class TableLoader(Struct, frozen=True):
             for each in slices:
                 on_loaded(each, move_slice(each, storage, partial(inserter.insert, each.name)))
 
+    def _reporting(self, on_loaded: OnLoaded, wanted: Iterable[ChainExcerpt]) -> OnLoaded:
+        """Wrap `on_loaded`, so that it also informs the verifier and shows the progress."""
+        counter = RangeCounter("loading", (each.file_sizes for each in wanted), self.advance)
 
-def _reporting(on_loaded: OnLoaded, wanted: Iterable[ChainExcerpt], advance: Advance) -> OnLoaded:
-    """Wrap the callback `on_loaded`, so that it also reports progress to `advance`.
+        def report(job: Slice, totals: SliceTotals) -> None:
+            on_loaded(job, totals)
+            if self.verifier is not None and totals.digest is not None:
+                self.verifier.remember(job.source.keys, totals.digest)
+            counter.add(job.source.file_sizes)
 
-    `wanted` are the key ranges to load. A backup file counts as done once any of its ranges is.
-    """
-    left = {name: size for each in wanted for name, size in each.file_sizes.items()}
-    counter = FileCounter(len(left), sum(left.values()), advance)
-
-    def report(job: Slice, totals: SliceTotals) -> None:
-        on_loaded(job, totals)
-        counter.add(*(left.pop(name) for name in job.source.file_sizes if name in left))
-
-    return report
+        return report
 
 
 def _spans(parts: Sequence[PartToLoad], borders: Sequence[bytes]) -> Iterator[_Span]:

@@ -85,6 +85,8 @@ class TablesResult(Struct, frozen=True):
     `taken_up` is the size of the keys and values that an earlier, interrupted restore had loaded.
     `warnings` are about the cluster's log backup tasks and changefeeds. `orphans` has an entry for
     each foreign key between a restored table and a live one. `notes` are further warnings.
+    `pairs_read` counts the pairs that `--verify` compared. `statements` put the rows of single
+    partitions back into the live tables.
     """
 
     plan: RestorePlan
@@ -99,6 +101,8 @@ class TablesResult(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     orphans: tuple[Orphans, ...] = ()
     space: SpaceEstimate | None = None
+    pairs_read: int | None = None
+    statements: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
 
     @property

@@ -11,6 +11,9 @@ from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
 from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
 
+# A missing privilege ends the restore, so that it can be granted before --resume.
+_DENIED = (1044, 1142, 1227, 8121)
+
 
 def publish(
     sql: SqlClient, tables: NewTables, checked: Sequence[ChosenTable], *, is_replicated: bool
@@ -36,7 +39,7 @@ def publish(
     tables.drop_unused_databases()
 
 
-def _enforces_foreign_keys(sql: SqlClient) -> bool:
+def enforces_foreign_keys(sql: SqlClient) -> bool:
     """Return whether TiDB enforces the foreign keys that are added now."""
     setting = sql.rows("SHOW GLOBAL VARIABLES LIKE 'tidb_enable_foreign_key'")
     return bool(setting) and str(setting[0][1]).upper() in ("ON", "1")
@@ -51,7 +54,7 @@ def _add_foreign_keys(
     """
     if not any(each.foreign_keys for each in children):
         return
-    will_enforce, names = _enforces_foreign_keys(sql), {each.new_name for each in children}
+    will_enforce, names = enforces_foreign_keys(sql), {each.new_name for each in children}
     keys = [
         e for e in plan_own_keys(tables, will_enforce=will_enforce) if e.table.new_name in names
     ]
@@ -68,6 +71,8 @@ def _add_foreign_keys(
                 if not _has_key(tables.published.get(each.new_name), key):
                     sql.rows(statement)
             except StatementRejectedError as e:
+                if e.code in _DENIED:
+                    raise
                 yield each, f"{what} is left out: {e}"
                 continue
             if key.is_enforced and not will_enforce:
@@ -85,6 +90,8 @@ def _create_views(sql: SqlClient, tables: NewTables) -> None:
             try:
                 sql.rows(create_statement(each.table, quoted(*each.new_name)))
             except StatementRejectedError as e:
+                if e.code in _DENIED and "CREATE VIEW command" in str(e):
+                    raise
                 failed.append((each, e))
         if len(failed) == len(waiting):
             for each, error in failed:

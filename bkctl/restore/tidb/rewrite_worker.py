@@ -11,6 +11,7 @@ from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
+from bkctl.restore.tidb.verify import Digest, Shape
 from bkctl.storage.base import Storage
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 
@@ -24,14 +25,16 @@ class Slice(Struct, frozen=True):
     - `source`: the range as it is in the backup, and its files.
     - `part`: how to rewrite it.
     - `name`, `table_id`: the table's name in the backup, and its ID in the target cluster.
+    - `shape`: with `--verify`, how to hash the range before it is rewritten.
 
-    It has no table definitions, because those grow with the number of partitions.
+    It has no partition definitions, because there can be thousands.
     """
 
     source: ChainExcerpt
     part: MovedPart
     name: str
     table_id: int
+    shape: Shape | None = None
 
 
 class SliceTotals(Struct, frozen=True):
@@ -39,6 +42,7 @@ class SliceTotals(Struct, frozen=True):
 
     rows: int
     size: int
+    digest: Digest | None = None
 
 
 def load_slices(host: HostContext, slices: Sequence[Slice]) -> list[SliceTotals]:
@@ -64,9 +68,13 @@ def move_slice(
     part, pairs, size = job.part, 0, 0
     step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1
 
+    batches, digests = job.source.batches(storage), list[Digest]()
+    if job.shape is not None:
+        batches = job.shape.hashing(batches, digests)
+
     def moved() -> Iterator[PairBatch]:
         nonlocal pairs, size
-        for batch in job.source.batches(storage):
+        for batch in batches:
             pairs, size = pairs + len(batch), size + batch.size
             for first in range(0, len(batch), step):
                 heartbeat.beat()
@@ -74,4 +82,4 @@ def move_slice(
                 yield PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))
 
     write(moved())
-    return SliceTotals(pairs if part.has_rows else 0, size)
+    return SliceTotals(pairs if part.has_rows else 0, size, *digests)

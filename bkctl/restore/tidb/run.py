@@ -5,7 +5,8 @@
              find out what can be kept of an earlier run, and what the cluster's subscribers need
 3. create    create the tables in TiDB under temporary names, and read their new IDs from TiKV
 4. load      rewrite rows and indexes with the new IDs, and ingest or insert them
-5. finish    have TiDB check the indexes, count the rows and analyze them, then rename the tables
+5. verify    with `read_back`: compare the new tables with the backup
+6. finish    have TiDB check the indexes, count the rows and analyze them, then rename the tables
 
 Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them.
 
@@ -21,15 +22,19 @@ from contextlib import ExitStack
 from functools import cached_property
 
 from bkctl.clients.pd import PdClient
-from bkctl.clients.release import INGEST_RACE
+from bkctl.clients.release import INGEST_RACE, oldest_release
 from bkctl.clients.safe_point import fetch_gc_services
 from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
-from bkctl.errors import UsageError
+from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.keys import NO_KEYS
 from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
+from bkctl.process.events import Routine
 from bkctl.process.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
 from bkctl.restore.cluster.fencing import Fence
@@ -37,6 +42,7 @@ from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.preflight import check_layout, choose_split_keys, warn_of_ingest_race
 from bkctl.restore.cluster.space import Space
 from bkctl.restore.cluster.subscribers import find_subscribers, unlisted_subscriber_warnings
+from bkctl.restore.cluster.verify import VERIFYING
 from bkctl.restore.cluster.workers import LocalWork, local_pool
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
@@ -46,6 +52,7 @@ from bkctl.restore.tidb.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.load_methods import LoadMethods
 from bkctl.restore.tidb.model import Orphans, RestoredTable, TablesRequest, TablesResult
 from bkctl.restore.tidb.next_ids import find_low_counters
+from bkctl.restore.tidb.privileges import check_grants
 from bkctl.restore.tidb.progress import (
     Progress,
     Slicing,
@@ -55,6 +62,7 @@ from bkctl.restore.tidb.progress import (
     digest_of,
 )
 from bkctl.restore.tidb.publish_tables import publish
+from bkctl.restore.tidb.put_back import describe_lost_columns, put_back_statements
 from bkctl.restore.tidb.references import (
     Reference,
     count_orphans,
@@ -62,18 +70,24 @@ from bkctl.restore.tidb.references import (
     references_to_live_parents,
 )
 from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_objects, load_remaining
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable
 from bkctl.restore.tidb.session import RestoreSession, sql_phase
+from bkctl.restore.tidb.verify import TableVerifier
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.schema.restore_marks import LoadedTables
-from bkctl.tidb.schema.table_info import Table
+from bkctl.tidb.schema.table_info import PUBLIC, Table
+from bkctl.tidb.table_filter import TableFilter
 
 Warn = Callable[[str], None]
 
+_NO_USERS = Routine(
+    "--tidb does not restore users and grants. To read them, restore --filter 'mysql.*' --rename "
+    "mysql=mysql_old; a restore into an empty cluster, without --tidb, includes them"
+)
 OPTIONAL_STEP_SECONDS = 60.0
 """How long all tables together wait for ANALYZE, and how long for the counts of orphans."""
 
@@ -128,7 +142,9 @@ class _TableRestore:
         self._pd = stack.enter_context(PdClient(into.pd, into.tls))
         self._stores = StoreClient(self._pd)
         self._sql = stack.enter_context(RestoreSession(request.sql))
-        names = [(each.table.id, each.old_name, each.new_name) for each in chosen]
+        names = [
+            (each.table.id, each.old_name, each.new_name, *each.partition_ids) for each in chosen
+        ]
         digest = digest_of((self._pd.cluster_id, plan.end_ts, names))
         description = f"{selection_of(into.what, plan)} with --tidb ({len(chosen):,} selected)"
         self._checkpoint = stack.enter_context(
@@ -150,9 +166,11 @@ class _TableRestore:
         self._stale: list[ChosenTable] = []
         self._changed: list[str] = []
         self._notes: list[str] = []
+        self._statements: list[str] = []
         self._orphans: list[Orphans] = []
         self._continues = False
         self._taken_up = 0
+        self._pairs_read: int | None = None
         self._check_seconds = 0.0
         self._route = ReadPlace()
         self._hosts: HostWork | None = None
@@ -194,6 +212,9 @@ class _TableRestore:
         )
         self._source.check_collations(in_cluster=bool(found) and str(found[0][0]).lower() == "true")
         self._tables.check_privileges()
+        check_grants(self._sql, self._tables)
+        if into.what.tables is None or into.what.tables.texts[0] == "*.*":
+            self._notes.append(_NO_USERS)
         warn_of_stopped_stores(into.pd, into.tls, self._warn)
         if self._checkpoint.state is not None:
             self._take_over()
@@ -302,7 +323,7 @@ class _TableRestore:
         """
         known = KnownSizes(self._plan)
         for each in self._tables.remaining:
-            if each.has_rows and (size := known.of(physical_ids(each.table))) is not None:
+            if each.has_rows and (size := known.of(each.source_ids)) is not None:
                 self._sizes[each.new_name] = size
 
     def restore(self, pool: WorkerPool, advance: Advance) -> None:
@@ -319,14 +340,29 @@ class _TableRestore:
             workers = self._hosts or LocalWork(
                 into, pool, self._pd.cluster_id, LAYOUT, permit, is_in_use
             )
+            verifier = self._verifier(created) if into.read_back else None
             loader = TableLoader(
-                into, self._plan, self._stores, workers, guard, self._warn, advance, self._space
+                into,
+                self._plan,
+                self._stores,
+                workers,
+                guard,
+                self._warn,
+                advance,
+                self._space,
+                verifier,
             )
             load_remaining(loader, self._unloaded, self._borders, self._checkpoint)
+            if verifier is not None:
+                self._warn(Routine(f"the tables are loaded; {VERIFYING}"))
+                verifier.run(workers, self._borders, advance)
+                self._problems |= verifier.problems
+                self._pairs_read = verifier.pairs
             self._complete_tables(created)
             self._check_renames()
             self._record_logged(created)
             self._mark_as_loaded(created, is_finished=True)
+            self._plan_put_back()
             interrupts.settle()
             self._publish()
         except BaseException as e:
@@ -345,6 +381,27 @@ class _TableRestore:
             )
         else:
             self._checkpoint.finish()
+
+    def _verifier(self, created: dict[TableName, Table]) -> TableVerifier:
+        """Return a verifier for the tables that the request selects in the backup."""
+        what, plan = self._request.into.what, self._plan
+        verifier = TableVerifier(what, plan.loaded)
+        loaded = {each.new_name for each in self._tables.with_rows}
+        excluded = NO_KEYS if what.tables else plan.loaded.coverage.excluded
+        wanted = what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
+        for info in ChainReader(plan.schemas, what.backup.cipher).tables(wanted):
+            name = self._request.renames.of(info.database.name, info.name)
+            if info.problem or info.document.get("state") != PUBLIC or is_excluded(info, excluded):
+                continue
+            if name not in self._records:
+                raise DamagedBackupError(f"--verify: the restore lacks the table {info.full_name}")
+            if name in loaded:
+                verifier.add(name, info, created[name], self._records[name].rebuilt)
+            elif name in self._tables.published:
+                self._notes.append(
+                    f"--verify skips {'.'.join(name)}, which an earlier run finished"
+                )
+        return verifier
 
     def _advice(self) -> str:
         """Return advice on how to resume the restore, and how to abandon it."""
@@ -435,6 +492,8 @@ class _TableRestore:
             children = find_live_children(self._pd, self._tables.remaining)
         for each in self._tables.with_rows:
             name, doubted = each.new_name, self._source.has_doubted_counters(each)
+            if name in self._problems:
+                continue
             own = [reference for reference in children if reference.parent == name]
             with sql_phase(f"TiDB is checking {each.display_name} and its indexes"):
                 problem = completer.complete(each, self._records[name], created[name], doubted, own)
@@ -507,6 +566,22 @@ class _TableRestore:
             record = LoadedTables(self._pd.tso(), self._plan.end_ts, ids, is_finished)
             Transaction(self._stores, record.ts, [record.pair], 1).run()
 
+    def _plan_put_back(self) -> None:
+        """Write the statements that copy restored partitions into the live tables."""
+        copies = [
+            e
+            for e in self._tables.remaining
+            if e.partition_ids and e.new_name not in self._problems
+        ]
+        live = read_tables(self._pd, (each.old_name for each in copies)) if copies else {}
+        for each in copies:
+            if each.old_name in live:
+                release = oldest_release(self._pd.stores())
+                self._statements += put_back_statements(each, live[each.old_name], release)
+                self._tables.notes[each.new_name] += describe_lost_columns(
+                    each, live[each.old_name]
+                )
+
     def _publish(self) -> None:
         finished = [e for e in self._tables.unpublished if e.new_name not in self._problems]
         for each in finished:
@@ -553,5 +628,7 @@ class _TableRestore:
             warnings=(*early, *self._methods.gap_warnings()),
             orphans=tuple(self._orphans),
             space=self._estimate,
+            pairs_read=self._pairs_read,
+            statements=tuple(self._statements),
             notes=tuple(self._notes),
         )

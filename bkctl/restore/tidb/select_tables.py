@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import UsageError
+from bkctl.errors import NoSuchTableError, UsageError
 from bkctl.keys import KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.read.table_key_ranges import is_excluded, tables_at_end
@@ -41,6 +41,7 @@ class ChosenTable(Struct, frozen=True):
     - `table`: the definition; empty if `refusal` is set.
     - `notes`: messages about table features that the restore omits.
     - `refusal`: the reason why the table cannot be restored, or empty if it can.
+    - `partition_ids`: the only partitions to load, or none for all.
     """
 
     old_name: TableName
@@ -50,6 +51,12 @@ class ChosenTable(Struct, frozen=True):
     foreign_keys: tuple[ForeignKey, ...] = ()
     notes: tuple[str, ...] = ()
     refusal: str = ""
+    partition_ids: tuple[int, ...] = ()
+
+    @property
+    def source_ids(self) -> tuple[int, ...]:
+        """The table and partition IDs whose keys are read from the backup."""
+        return self.partition_ids or (self.table.id, *(each.id for each in self.table.partitions))
 
     @property
     def display_name(self) -> str:
@@ -94,7 +101,7 @@ def choose_tables(
             lambda one: one.document,
         )
     if not found:
-        raise UsageError(
+        raise NoSuchTableError(
             f"--filter {' '.join(wanted.texts)}: no table fits this filter in the backup. "
             "Specify tables as db.table; * is a wildcard"
         )
@@ -123,8 +130,20 @@ def choose_tables(
             continue
         kept, notes = _strip_cluster_features(with_read_time(_with_new_names(model, moved), end_ts))
         notes += [*describe_read_time(model, end_ts), *describe_omissions(table.document)]
-        chosen.append(ChosenTable(*about, kept, tuple(model.foreign_keys), tuple(notes)))
+        own = ChosenTable(*about, kept, tuple(model.foreign_keys), tuple(notes))
+        chosen.append(_with_only_partitions(own, table, wanted) if wanted.partitions else own)
     return tuple(chosen)
+
+
+def _with_only_partitions(each: ChosenTable, info: TableInfo, wanted: TableFilter) -> ChosenTable:
+    if not each.is_copy:
+        name = each.display_name
+        raise UsageError(
+            f"table {name}: --partition restores only some of its rows, so the copy needs another "
+            f"name; add --rename {name}={name}_restored"
+        )
+    note = f"it has only the rows of these partitions: {', '.join(wanted.partitions)}"
+    return replace(each, partition_ids=info.selected_ids(wanted), notes=(*each.notes, note))
 
 
 def _with_new_names(table: Table, names: Mapping[TableName, TableName]) -> Table:

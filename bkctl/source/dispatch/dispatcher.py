@@ -25,7 +25,7 @@ from bkctl.errors import (
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock import BlockingLock
 from bkctl.process.events import DoneRange, Listener
-from bkctl.process.job_loop import JobLoop, Runner
+from bkctl.process.job_loop import JobLoop, Runner, may_repeat
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKeys
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 
 DEFAULT_BATCH_SIZE = 8
-_MAX_DISPATCHES = 3
 _SHARES = 2
 # Limits on the count and total bytes of a batch that is extended with small ranges.
 _MOST_SMALL = 512
@@ -158,7 +157,7 @@ class BackupRun:
         self._batch_size = batch_size
         self._is_cancelled = is_cancelled
         poll = None if needed is None else needed.poll
-        self._loop = JobLoop(pool, is_cancelled=is_cancelled, each_round=poll)
+        self._loop = JobLoop(pool, is_cancelled=is_cancelled, each_round=poll, repeats=False)
         self._open: dict[int, _PendingRange] = {}
         self._outages: dict[int, str] = {}
         self._numbers = numbers or itertools.count()
@@ -370,13 +369,13 @@ class BackupRun:
         unfinished = self._unfinished(lost.job)
         in_progress = [number for number in unfinished if self._open[number].started][-1:]
         for number in unfinished:
-            is_first_loss = self._open[number].dispatches == 1
-            may_retry = lost.again is Again.ALL or number not in in_progress or is_first_loss
             if lost.again is Again.NOTHING:
                 self._fail(
                     lost.worker, number, "other", lost.reason, is_host_lost=lost.is_host_lost
                 )
-            elif not may_retry or self._open[number].dispatches >= _MAX_DISPATCHES:
+            elif not may_repeat(
+                lost, self._open[number].dispatches, has_begun=number in in_progress
+            ):
                 message = f"the worker process died: {lost.reason}"
                 error = BkctlError if lost.is_crash else WorkerDiedError
                 self._fail(lost.worker, number, "other", message, error=error)

@@ -442,7 +442,7 @@ def _partition(partition: Partition) -> str:
     has_more = any(each.comment or each.policy for each in definitions)
     if partition.type in (HASH, KEY) and is_numbered and not has_more:
         return f"\nPARTITION BY {by} PARTITIONS {len(definitions)}"
-    parts = ",\n ".join(_definition(partition.type, each) for each in definitions)
+    parts = ",\n ".join(partition_definition(partition.type, each) for each in definitions)
     return f"\nPARTITION BY {by}\n({parts})"
 
 
@@ -456,7 +456,8 @@ def _without_outer_parentheses(expression: str) -> str:
     return expression
 
 
-def _definition(kind: int, each: PartitionDefinition) -> str:
+def partition_definition(kind: int, each: PartitionDefinition) -> str:
+    """Return the clause that defines one partition, for the partitioning type `kind`."""
     line = f"PARTITION {quoted(each.name.text)}"
     if kind == RANGE:
         line += f" VALUES LESS THAN ({', '.join(each.less_than or ())})"

@@ -25,7 +25,7 @@ import lz4.block
 from msgspec import Struct, structs
 
 from bkctl.codec.json_text import loads
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, NoSuchTableError
 from bkctl.tidb.schema.counters import KINDS, with_counters
 from bkctl.tidb.schema.table_info_header import PUBLIC, Named, peek_name, read_head, read_name
 from bkctl.tidb.table_filter import TableFilter
@@ -135,6 +135,17 @@ class TableInfo(Struct, frozen=True, dict=True):
         """
         is_unnamed = bool(self.problem) and read_name(self.stored) is None
         return is_unnamed or wanted.takes(self.database.name, self.name)
+
+    def selected_ids(self, wanted: TableFilter) -> tuple[int, ...]:
+        """Return the IDs of the `wanted` partitions, or else all `physical_ids`.
+
+        Raise NoSuchTableError if the table lacks one of those partitions.
+        """
+        ids = {each.name.lower(): each.id for each in self.partitions}
+        for name in wanted.partitions:
+            if name not in ids:
+                raise NoSuchTableError(f"table {self.full_name}: it has no partition {name!a}")
+        return tuple(sorted(ids[name] for name in wanted.partitions)) or self.physical_ids
 
     def column_id(self, name: str) -> int:
         """Return the ID of the column with this lower-case name, or raise CorruptionError."""

@@ -63,13 +63,15 @@ class TransferLine:
     def show(self, progress: FetchProgress) -> None:
         """Display the files and bytes transferred so far, unless the last update was too recent."""
         now = self._clock()
-        if self._first is None or self._first[1].total_size != progress.total_size:
+        first = self._first and (self._first[1].step, self._first[1].total_size)
+        if first != (progress.step, progress.total_size):
             self._first = now, progress
         if self._is_silent or now < self._due:
             return
         self._due = now + (_LIVE_SECONDS if self._is_live else PERIOD_SECONDS)
         if log.is_json():
-            log.detail("progress", self._format_progress(progress), **asdict(progress))
+            fields = {name: v for name, v in asdict(progress).items() if v not in ("", None)}
+            log.detail("progress", self._format_progress(progress), **fields)
             return
         self._write(self._format_progress(progress))
         if self._is_live and now >= self._next_record:
@@ -92,10 +94,11 @@ class TransferLine:
         if moved > 0 and elapsed >= 1:
             parts.append(f"{format_size(moved / elapsed)}/s")
             # The first files are often those of tiny tables, which say nothing about the speed.
-            if moved >= progress.total_size / 20 or elapsed >= 60:
-                left = elapsed * (progress.total_size - progress.size) / moved
+            done = _share(progress) - _share(self._first[1])
+            if done >= 0.05 or (done > 0 and elapsed >= 60):
+                left = elapsed * max(0.0, 1 - _share(progress)) / done
                 parts.append(f"{format_duration(left)} left")
-        return ", ".join(parts)
+        return f"{progress.step}: " * bool(progress.step) + ", ".join(parts)
 
     def _write(self, text: str) -> None:
         if self._stream is None:
@@ -105,3 +108,7 @@ class TransferLine:
             self._stream.flush()
         else:
             self._stream.line(text)
+
+
+def _share(progress: FetchProgress) -> float:
+    return progress.size / max(1, progress.total_size) if progress.share is None else progress.share

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from bkctl.codec.memcomparable import encode
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.job_loop import JobLoop, Runner
-from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent, WorkerPool
+from bkctl.process.pool import JobDone, JobLost, PoolEvent, WorkerPool
 from bkctl.raft.open_store import OpenStore
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
@@ -135,23 +135,16 @@ class _VerifyRun:
     def run(self, pool: Runner, size: int, sent: Sequence[VerifyJob | StoreJob]) -> list[JobResult]:
         """Run the jobs on a pool of `size` workers, and return their results by job number.
 
-        The job of a dead worker is repeated once. Raise WorkerDiedError if no worker process can
-        be started.
+        Raise WorkerDiedError if no worker process can be started.
         """
         jobs = [*map(_unwrap, sent)]
         self._listener.started(len(jobs), sum(map(_expected_kvs, jobs)) or None, size)
         poll = None if self._reads is None else self._reads.needed.poll
-        loop, repeated = JobLoop(pool, each_round=poll, has_room=lambda: True), set[int]()
+        loop = JobLoop(pool, each_round=poll, has_room=lambda: True)
         try:
             # Queue all jobs at once, so that a busy store does not hold up the other stores' jobs.
             for event in loop.run(sent):
-                number = _unwrap(event.job).number
-                has_died = isinstance(event, JobLost) and event.again is Again.UNBEGUN
-                if has_died and number not in repeated and number not in self._results:
-                    repeated.add(number)
-                    loop.submit(event.job)
-                else:
-                    self._handle(event)
+                self._handle(event)
         finally:
             self._listener.finished()
         return [self._results[number] for number in sorted(job.number for job in jobs)]
@@ -166,7 +159,7 @@ class _VerifyRun:
             self._listener.range_started(worker, as_range(job, self._is_raw))
         elif isinstance(message, JobAdvanced):
             self._listener.advanced(worker, message.kvs, message.plain_bytes)
-        elif isinstance(message, JobResult):
+        elif isinstance(message, JobResult) and job.number not in self._results:
             self._end(worker, job, message)
 
     def _end(self, worker: int, job: VerifyJob, result: JobResult) -> None:

@@ -9,6 +9,8 @@ import pytest
 from bkctl.clients.checksum import Checksums
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.cluster.verify import ExpectedSource
+from bkctl.ui.progress.transfer import TransferLine
 from examples.tikv_store import TikvStore
 from tests.restore.into_cluster import Archive, restore
 from tests.support.fake_cluster.cluster import Cluster
@@ -86,3 +88,20 @@ def test_a_store_that_answers_before_its_first_heartbeat_is_not_called_down(chai
         cluster.state.stores[1].state_name = "Down"
         done = restore(chain, cluster, tmp_path)
     assert (done.code, "is Down" in done.stderr) == (0, False)
+
+
+def test_the_full_backup_is_not_read_again_and_progress_is_shown(archive, tmp_path, monkeypatch):
+    read, late, shown = ExpectedSource.read, [], []
+
+    def counted(self, storage, now=0):
+        late.append(bool(now) or not any(each.replacements for each in self.excerpt.layers))
+        return read(self, storage, now)
+
+    monkeypatch.setattr(ExpectedSource, "read", counted)
+    monkeypatch.setattr(TransferLine, "show", lambda self, progress: shown.append(progress))
+    with Cluster(tmp_path, stores=1) as cluster:
+        assert restore(archive, cluster, tmp_path, "--verify").code == 0
+    assert set(late) == {False}
+    for step in ("loading", "verifying"):
+        shares = [each.share for each in shown if each.step == step]
+        assert (shares[0], shares[-1], shares) == (0, pytest.approx(1), sorted(set(shares)))

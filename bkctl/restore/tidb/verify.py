@@ -1,0 +1,211 @@
+"""Compares the loaded tables with the backup, without the code that plans or rewrites them.
+
+Partitions, indexes and columns are matched by name. Both sides are reduced to a SHA-256 of the keys
+after their prefix, and of the rows' decoded columns. Index values can contain IDs, so they are
+compared only if those are unchanged; ADMIN CHECK TABLE compares them with the rows in any case.
+
+The backup's side is computed while the loader reads it, if that reads exactly the same files and
+keys. Any other range is downloaded again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_left, bisect_right
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from itertools import pairwise
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.clients.reading import pages_at
+from bkctl.clients.tikv import StoreClient
+from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.keys import KeyRange
+from bkctl.maintain.fetch.progress import Advance, RangeCounter
+from bkctl.process import heartbeat
+from bkctl.process.phases import phase
+from bkctl.repository.catalog.loaded_chain import LoadedChain
+from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
+from bkctl.repository.read.pair_batches import PairBatch
+from bkctl.restore.cluster.host_worker import HostContext
+from bkctl.restore.cluster.verify import VERIFYING
+from bkctl.restore.cluster.workers import Workers, in_jobs
+from bkctl.restore.plan import RestoreRequest
+from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.row.cells import DamagedRowError
+from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.schema.table_info import Table
+from bkctl.tidb.tablecodec import TablePart, part_of
+from bkctl.tidb.values.encode_default import with_read_time
+from bkctl.tidb.values.supported_features import read_known_model
+from bkctl.tidb.values.table_decoder import TableRows
+
+
+class Digest(Struct, frozen=True):
+    """The number of pairs in a range, and a hash that does not depend on IDs or batch sizes."""
+
+    pairs: int
+    sha256: bytes
+
+
+class Shape(Struct, frozen=True):
+    """How to hash the pairs of a `part`: rows by the definition `table`, and entries as bytes."""
+
+    part: TablePart
+    table: Table | None = None
+    with_values: bool = True
+
+    def hashing(self, batches: Iterable[PairBatch], found: list[Digest]) -> Iterator[PairBatch]:
+        """Yield `batches`, and append their digest to `found` after the last one."""
+        pairs, hashes = 0, defaultdict[object, "hashlib._Hash"](hashlib.sha256)
+        for batch in batches:
+            heartbeat.beat()
+            pairs += len(batch)
+            for name, strings, is_null in self._columns(batch):
+                lengths = np.where(is_null, -1, strings.lengths).astype(np.int64)
+                hashes[name, 0].update(lengths.tobytes())
+                hashes[name, 1].update(strings.side_by_side().tobytes())
+            yield batch
+        named = sorted(f"{name!a}{each.hexdigest()}" for name, each in hashes.items())
+        found.append(Digest(pairs, hashlib.sha256("".join(named).encode()).digest()))
+
+    def digest(self, batches: Iterable[PairBatch]) -> Digest:
+        """Return the digest of all `batches`."""
+        found: list[Digest] = []
+        deque(self.hashing(batches, found), maxlen=0)
+        return found[0]
+
+    def _columns(self, batch: PairBatch) -> Iterator[tuple[int | str, ByteStrings, Mask | bool]]:
+        suffixes = batch.keys.trimmed(len(self.part.prefix), 0)
+        yield 0, suffixes, False
+        if self.table is None:
+            if self.with_values:
+                yield 1, batch.values, False
+            return
+        rows = TableRows(self.table, suffixes, batch.values)
+        for column in self.table.columns:
+            if not (column.is_virtual or column.hidden):
+                cells = rows.cells(column)
+                yield column.name.folded, cells.values, cells.is_null
+
+
+class _Part(Struct, frozen=True):
+    """The rows or one index of a table or partition, in the backup and in the cluster."""
+
+    table: TableName
+    label: str
+    old: Shape
+    new: Shape
+
+
+class _Comparison(Struct, frozen=True):
+    part: _Part
+    source: ChainExcerpt
+    expected: Digest | None
+
+    @property
+    def bounds(self) -> tuple[bytes, bytes]:
+        """The range's keys in the cluster."""
+        old, new, keys = self.part.old.part, self.part.new.part, self.source.keys
+        start, end = (new.prefix + key[len(old.prefix) :] for key in (keys.start_key, keys.end_key))
+        return start, new.end if keys.end_key == old.end else end
+
+    def run(self, host: HostContext) -> tuple[int, str]:
+        """Return the number of pairs in the cluster, and how they differ from the backup, or ""."""
+        part, pd = self.part, host.loader.stores.pd
+        expected = self.expected or part.old.digest(self.source.batches(host.storage))
+        pages = pages_at(StoreClient(pd, is_background=True), pd.tso(), *self.bounds)
+        try:
+            found = part.new.digest(PairBatch.of_columns(*page) for page in pages)
+        except DamagedRowError as e:
+            return 0, f"the {part.label} differ from the backup: one cannot be decoded: {e}"
+        if found == expected:
+            return found.pairs, ""
+        how = f"{found.pairs:,} instead of {expected.pairs:,}"
+        how = "other values" if found.pairs == expected.pairs else how
+        return found.pairs, f"the {part.label} differ from the backup: a key range has {how}"
+
+
+def _compare(host: HostContext, comparisons: Sequence[_Comparison]) -> list[tuple[int, str]]:
+    return [each.run(host) for each in comparisons]
+
+
+class TableVerifier:
+    """Compares new tables with a chain. `problems` says how they differ, by their final names."""
+
+    def __init__(self, what: RestoreRequest, chain: LoadedChain) -> None:
+        self._excerpts = Excerpts(chain, what.backup.cipher)
+        self._end_ts = chain.backups[-1].meta.end_version
+        self._partitions = what.tables.partitions if what.tables else ()
+        self._parts: dict[TablePart, _Part] = {}
+        self._known: dict[KeyRange, Digest] = {}
+        self.problems: dict[TableName, str] = {}
+        self.pairs = 0
+
+    def add(self, name: TableName, info: TableInfo, new: Table, rebuilt: Collection[int]) -> None:
+        """Expect the backup's table `info` in `new`, except for the indexes that TiDB builds."""
+        old = with_read_time(read_known_model(info.document), self._end_ts)
+        models = replace(old, partition=None), replace(new, partition=None)
+        new_ids = {each.name.folded: each.id for each in new.partitions}
+        whole = [("", old.id, new.id)]
+        places = [
+            (f" of partition {each.name.text}", each.id, new_ids.get(each.name.folded, 0))
+            for each in old.partitions
+            if not self._partitions or each.name.folded in self._partitions
+        ] or whole
+        for where, old_id, new_id in places:
+            shapes = Shape(TablePart(old_id), models[0]), Shape(TablePart(new_id), models[1])
+            self._parts[shapes[0].part] = _Part(name, f"rows{where}", *shapes)
+        old_ids, ids = ([(e.name.folded, e.id) for e in one.columns] for one in models)
+        indexes = {each.name.folded: each.id for each in new.indexes}
+        for index in old.indexes:
+            if index.id in rebuilt or index.name.folded not in indexes:
+                continue  # A missing index is among the table's notes.
+            is_same = old_ids == ids and not index.is_global
+            for where, old_id, new_id in whole if index.is_global else places:
+                parts = TablePart(old_id, index.id), TablePart(new_id, indexes[index.name.folded])
+                label = f"entries of index {index.name.text!a}{where}"
+                self._parts[parts[0]] = _Part(
+                    name, label, *(Shape(e, None, is_same) for e in parts)
+                )
+
+    def shape_of(self, source: ChainExcerpt) -> Shape | None:
+        """Return how to hash what the loader reads, or None if that is of no use."""
+        own = part_of(source.keys.start_key)
+        part = self._parts.get(own) if own else None
+        return part.old if part and source == self._excerpts.of(source.keys) else None
+
+    def remember(self, keys: KeyRange, digest: Digest) -> None:
+        """Keep the digest of a range of the backup, so that `run` need not download it."""
+        self._known[keys] = digest
+
+    def run(self, workers: Workers, borders: Sequence[bytes], advance: Advance) -> None:
+        """Compare all tables, in ranges between the sorted keys `borders` of the backup."""
+        ranges = []
+        for own, part in self._parts.items():
+            cuts = borders[bisect_right(borders, own.prefix) : bisect_left(borders, own.end)]
+            ranges += [(part, KeyRange(*each)) for each in pairwise((own.prefix, *cuts, own.end))]
+
+        def sizes(each: tuple[_Part, KeyRange]) -> Mapping[tuple[str, str], int]:
+            return self._excerpts.of(each[1]).file_sizes
+
+        counter = RangeCounter("verifying", map(sizes, ranges), advance)
+        groups = (
+            [
+                _Comparison(part, self._excerpts.of(keys), self._known.get(keys))
+                for part, keys in some
+            ]
+            for some in in_jobs(ranges, lambda each: sum(sizes(each).values()))
+        )
+        jobs = ((some[0].bounds[0], some) for some in groups)
+        with phase(VERIFYING), closing(workers.run(_compare, jobs)) as results:
+            for comparisons, found in results:
+                for each, (pairs, problem) in zip(comparisons, found, strict=True):
+                    counter.add(each.source.file_sizes)
+                    self.pairs += pairs
+                    if problem:
+                        self.problems.setdefault(each.part.table, problem)

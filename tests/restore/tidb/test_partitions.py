@@ -1,0 +1,126 @@
+"""Single partitions are restored and exported, and a dropped table is found in older backups."""
+
+import random
+import re
+import shlex
+
+import pytest
+
+from bkctl.restore.tidb.put_back import _partition_changes
+from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.storage.local import LocalStorage
+from bkctl.tidb.schema.ddl import RANGE
+from bkctl.tidb.schema.table_info import Name, Partition, PartitionDefinition, Table
+from tests.restore.tidb.test_run import Made, in_use, restore
+from tests.support.console import bkctl
+from tests.support.inline_execution import inline
+from tests.support.take_backup import backup
+from tests.tidb.made import number, partitioned, row_key, row_v2
+from tests.tidb.stores import opened
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once", "one_process")]
+ONE = ("--filter", "shop.days", "--partition", "P7")
+COPY = ("--rename", "shop.days=old.days")
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory):
+    """Back up 100 equal partitions on Monday, and the database without them on Tuesday."""
+    folder, draw = tmp_path_factory.mktemp("partitions"), random.Random(1)
+    store, tidb = opened(folder / "store")
+    with store:
+        tidb.create_database("shop")
+        ids = [tidb.new_id() for _ in range(100)]
+        table = tidb.create_table("shop", "days", partition=partitioned(ids))
+        for handle in range(500):
+            value = draw.randbytes(8000).hex().encode()
+            tidb.put(row_key(ids[handle % 100], number(handle)), row_v2({2: value}))
+        monday = tidb.mark()
+        tidb.drop_table("shop", "days")
+        tuesday = tidb.mark()
+    with inline():
+        backup(folder / "store", folder / "backups", end_ts=monday, name="monday")
+        backup(
+            folder / "store", folder / "backups", start_ts=monday, end_ts=tuesday, name="tuesday"
+        )
+    return Made(folder / "backups", [table])
+
+
+def test_one_partition_is_read_into_a_copy(made, tmp_path, monkeypatch):
+    files, plain = set(), LocalStorage.open
+    monkeypatch.setattr(
+        LocalStorage, "open", lambda self, name: files.add(name) or plain(self, name)
+    )
+    with in_use(made, tmp_path) as (cluster, _, sql):
+        assert "--rename shop.days=" in restore(made, cluster, sql, "monday", *ONE).stderr
+        done = restore(made, cluster, sql, "monday", *ONE, *COPY, "--verify", "--json")
+    assert (done.code, done.document["pairs_read_back"]) == (0, 5), done.stderr
+    assert done.document["tables"][0]["rows"] == 5
+    sizes = {f"monday/{e.name}": e.stat().st_size for e in made.repository.glob("monday/*.sst")}
+    assert 0 < sum(sizes.get(name, 0) for name in files) < 0.03 * sum(sizes.values())
+
+
+def test_the_advised_command_exports_the_partition_of_a_dropped_table(made, tmp_path):
+    done = bkctl(
+        "export", "--storage", made.repository, *ONE, "--format", "csv", "--to", tmp_path / "to"
+    )
+    command = shlex.split(done.stderr.partition("run: bkctl ")[2])
+    assert (done.code, command[:2]) == (2, ["export", "monday"])
+    assert bkctl(*command).code == 0
+    lines = [line for e in (tmp_path / "to").glob("*.csv") for line in e.read_text().splitlines()]
+    assert [line.split(",")[0] for line in lines[1:]] == ["7", "107", "207", "307", "407"]
+
+
+def test_a_partition_that_no_backup_has_is_named(made, tmp_path):
+    done = bkctl(
+        "export",
+        "monday",
+        "--storage",
+        made.repository,
+        *ONE[:3],
+        "p7, px",
+        "--to",
+        tmp_path / "to",
+    )
+    assert (done.code, "no partition 'px'" in done.stderr) == (2, True)
+
+
+def ranged(*bounds):
+    parts = [PartitionDefinition(n, Name(f"p{n}"), [str(n)]) for n in bounds]
+    return Table(1, Name("t"), partition=Partition(RANGE, "`a`", enable=True, definitions=parts))
+
+
+@pytest.mark.parametrize(
+    ("live", "expected"),
+    [
+        ((9, 20, 100), []),
+        ((9,), ["ADD", "20"]),
+        ((9, 100), ["REORGANIZE", "20", "100"]),
+        ((5, 15, 200, 300), ["REORGANIZE", "20", "200"]),
+    ],
+)
+def test_a_dropped_partition_returns_to_its_place(live, expected):
+    copy = ChosenTable(("a", "t"), ("a", "u"), {}, ranged(9, 20, 100), partition_ids=(20,))
+    changes = "".join(_partition_changes(copy, ranged(*live)))
+    assert re.findall(r"^\w+|(?<=THAN \()\d+", changes) == expected
+
+
+@pytest.mark.parametrize(
+    ("grant", "lacks"),
+    [
+        ("ALL PRIVILEGES ON *.*", ""),
+        ("SELECT,INSERT,CREATE,DROP,ALTER ON `sh%`.*", ""),
+        ("SELECT,INSERT,CREATE,DROP ON shop.*", "ALTER"),
+        ("ALL PRIVILEGES ON `sho\\_`.*", "ALTER, CREATE, DROP, INSERT, SELECT"),
+    ],
+)
+def test_privileges_are_checked_first(made, tmp_path, grant, lacks):
+    with in_use(made, tmp_path) as (cluster, tidb, sql):
+        grants = [(f"GRANT {grant} TO 'dba'@'%'",)]
+        sql.answer = lambda statement: (
+            grants if statement == "SHOW GRANTS" else tidb.answer(statement)
+        )
+        done = restore(made, cluster, sql, "monday", "--dry-run", "--update", "--ssh-user", "dba")
+    assert done.code == (2 if lacks else 0)
+    assert (f"privileges {lacks} ON `shop`.*" if lacks else "users and grants") in done.stderr
+    assert set(re.findall(r"(\S+) has no effect", done.stderr)) == {"--update", "--ssh-user"}
