@@ -1,4 +1,4 @@
-"""A recovery on three stores does no new harm, proves itself, and brings back only what was lost."""
+"""A recovery does no new harm, proves itself, and brings back only what was lost."""
 
 import os
 import re

@@ -21,6 +21,7 @@ from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
+from bkctl.process.events import Routine
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.reports.read_places import read_place_fields, route_line
@@ -148,6 +149,11 @@ class IntoCluster(OptionGroup, frozen=True):
         )
 
 
+def tell_of_cluster(message: str) -> None:
+    """Log a message of a running restore, as a warning unless it is `Routine`."""
+    (log.info if isinstance(message, Routine) else log.warning)("cluster", message)
+
+
 def record_restore_result(
     document: object, plan: RestorePlan, findings: Sequence[Finding], failures: Sequence[str] = ()
 ) -> None:
@@ -180,12 +186,10 @@ def into_cluster(
     from bkctl.ui.progress.transfer import TransferLine
 
     if dry_run:
-        result = plan_into_cluster(request, lambda message: log.warning("cluster", message))
+        result = plan_into_cluster(request, tell_of_cluster)
     else:
         with closing(TransferLine(progress.value)) as line:
-            result = restore_into_cluster(
-                request, lambda message: log.warning("cluster", message), line.show
-            )
+            result = restore_into_cluster(request, tell_of_cluster, line.show)
             interrupts.settle()
     damage_report.warn_of_damage(request.what, result.plan)
     damage_report.warn_of_gaps(request.what, result.plan)

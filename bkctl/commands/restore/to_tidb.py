@@ -14,10 +14,11 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.restore import damage_report
-from bkctl.commands.restore.to_cluster import record_restore_result
+from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
+from bkctl.process.events import Routine
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log, redaction
@@ -100,7 +101,7 @@ def into_tidb(
         result = plan_tables(tables)
     else:
         with closing(TransferLine(progress.value)) as line:
-            result = restore_tables(tables, lambda text: log.warning("cluster", text), line.show)
+            result = restore_tables(tables, tell_of_cluster, line.show)
             interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
     damage_report.warn_of_scope(what, result.plan)
@@ -114,7 +115,7 @@ def into_tidb(
     else:
         _print(Page.of_stdout(), request, result, dry_run=dry_run)
     for message in (*result.problems, *result.notes):
-        log.warning("note", message)
+        (log.info if isinstance(message, Routine) else log.warning)("note", message)
     for message in filter(None, (each.warning for each in result.orphans)):
         log.warning("orphans", message)
     for message in result.warnings:

@@ -35,6 +35,8 @@ from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.process import heartbeat
 from bkctl.process.phases import phase
+from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.loaded_chain import LoadedChain
@@ -150,7 +152,17 @@ def read_with_copies(
     sources: Sequence[ExpectedSource], storage: Storage, paths: Iterable[Path]
 ) -> Iterator[Expected]:
     """Read `sources`, and use the local files `paths` in place of those with the same SHA-256."""
-    copies = {_sha256(path): path for path in paths} if sources else {}
+    copies: dict[bytes, Path] = {}
+    files = {file for each in sources for layer in each.excerpt.layers for file in layer.files}
+    for path in paths if sources else ():
+        with FileReader(path) as reader:
+            size = reader.size
+        for file in (each for each in files if each.size == size):
+            with Replacement(path, file).open() as copy:
+                # In CTR mode, decrypting the plaintext gives the stored bytes again.
+                views = copy, plain_reader(copy, file, sources[0].excerpt.cipher)
+                if any(HashingReader(each).digest() == file.sha256 for each in views):
+                    copies[file.sha256] = path
 
     def local(layer: ExcerptLayer) -> ExcerptLayer:
         files = tuple(replace(e, cipher_iv=b"") if e.sha256 in copies else e for e in layer.files)
@@ -161,14 +173,6 @@ def read_with_copies(
         excerpt = replace(each.excerpt, layers=tuple(map(local, each.excerpt.layers)))
         with suppress(DamagedBackupError):  # The loader reports it, or else the comparison.
             yield replace(each, excerpt=excerpt).read(storage)
-
-
-def _sha256(path: Path) -> bytes:
-    digest = hashlib.sha256()
-    with FileReader(path) as reader:
-        for offset in range(0, reader.size, 1 << 20):
-            digest.update(reader.read_at(offset, min(1 << 20, reader.size - offset)))
-    return digest.digest()
 
 
 class _Comparison(Struct, frozen=True):
