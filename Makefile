@@ -9,7 +9,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
 AZURITE := $(CACHE)/azurite
 GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 
-.PHONY: lock gcs-emulator azurite dist sweep mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
+.PHONY: lock gcs-emulator azurite dist sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -65,6 +65,13 @@ soak: $(STAMP)  ## run all tests with every combination and more random rounds (
 sweep: $(STAMP) gcs-emulator  ## fail each file call and request in turn (hours); options go in SWEEP
 	rm -rf dist/sweep
 	$(BIN)/python -m tests.sweep dist/sweep $(SWEEP)
+
+REGIONS ?= 100000
+SST_FILES ?= 40000
+
+scale: $(STAMP) gcs-emulator  ## rehearse the tutorial's schedule with a large cluster's counts (hours)
+	rm -rf dist/scale
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.rehearsal dist/scale $(REGIONS) $(SST_FILES)
 
 SAMPLE ?= 200
 # A regular expression for the modules to draw from.

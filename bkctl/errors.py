@@ -192,6 +192,8 @@ class RepositoryLockedError(BkctlError):
     """Another bkctl process, which the message names, holds the backup repository's lock."""
 
     exit_code = 6
+    lock = ""
+    """The name of the lock's object, if it is known."""
 
 
 class WorkerDiedError(BkctlError):

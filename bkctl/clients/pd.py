@@ -19,6 +19,7 @@ from bkctl.clients.messages import read_region
 from bkctl.codec.proto import metapb_pb2, pdpb_pb2
 from bkctl.codec.tso import compose
 from bkctl.errors import ClusterError, UsageError
+from bkctl.process import progress
 from bkctl.process.deadline import FIRST_CONTACT_SECONDS, Deadline, RetryCause
 from bkctl.process.threads import Threads
 from bkctl.regions.region import Region
@@ -356,7 +357,9 @@ class PdClient:
         while True:
             leader = self._leader
             try:
-                return send(self._channels.to(leader), min(_TRY_SECONDS, max(deadline.left, 0.1)))
+                answer = send(self._channels.to(leader), min(_TRY_SECONDS, max(deadline.left, 0.1)))
+                progress.made()
+                return answer
             except grpc.RpcError as e:
                 refused = self._channels.tls_problem(leader, min(_TLS_SECONDS, deadline.left))
                 problem = f"PD at {leader} does not answer ({refused or describe_rpc_error(e)})"

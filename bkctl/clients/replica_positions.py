@@ -18,6 +18,7 @@ from msgspec import Struct
 from bkctl.clients.pd import PdClient, describe_rpc_error
 from bkctl.codec.proto import debug_service_pb2, raft_serverpb_pb2
 from bkctl.errors import CancelledError, ClusterError
+from bkctl.process import progress
 
 if TYPE_CHECKING:
     from bkctl.codec.proto.debug_service_pb2_grpc import DebugStub
@@ -75,6 +76,7 @@ class PositionReader:
         found: dict[int, ReplicaPosition] = {}
         try:
             for region_id, call in self._calls(self._stub(store_id), region_ids):
+                progress.made()
                 if call.code() == grpc.StatusCode.NOT_FOUND:
                     continue
                 if (position := parse_position(call.result(), store_id)) is not None:

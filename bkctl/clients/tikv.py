@@ -160,7 +160,6 @@ class StoreClient:
             try:
                 timeout = min(_TRY_SECONDS, max(deadline.left, 0.1))
                 response = self.try_region(region, method, request_for(region), timeout)
-                progress.made()
                 return response, region
             except RegionRefusedError as e:
                 deadline.wait(e.cause, str(e), e.at_least)
@@ -201,6 +200,7 @@ class StoreClient:
             raise RegionRefusedError(problem, RetryCause.UNREACHABLE) from None
         error = _region_error(response)
         if error is None:
+            progress.made()
             return response
         self._learn(error, region, peer)
         raise refusal_of(error, region, peer.store_id)

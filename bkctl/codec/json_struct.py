@@ -6,6 +6,7 @@ A field of type Hex is a hexadecimal string in JSON and ordinary bytes in memory
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Collection
 from functools import cache
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
@@ -92,6 +93,7 @@ def read_struct(
     list_bytes: int,
     needed: Collection[str] = (),
     shape: Callable[[Any], object] = lambda value: value,
+    unread: bytes = b"",
 ) -> _T:
     """Parse a JSON object from a stream into a msgspec struct, with bounded memory use.
 
@@ -100,6 +102,7 @@ def read_struct(
       list_bytes  a size limit; a list whose JSON text is larger is left empty
       needed      the names of fields that must be present even if they have a default
       shape       a function that may convert each parsed value before its type is checked
+      unread      as for `read_members`
 
     Raises CorruptionError if the JSON is invalid. The message names `source` and the invalid field.
     """
@@ -116,13 +119,14 @@ def read_struct(
     found: dict[str, object] = {}
     name = ""
     try:
-        for name, value in read_members(stream, list_bytes):
+        for name, value in read_members(stream, list_bytes, unread):
             if name not in fields:
                 continue
             kind = fields[name].type
             if isinstance(value, RawList):
-                # Convert one entry at a time to limit memory use.
-                entries = (convert([shape(each)], kind)[0] for each in value.values())
+                entries = (
+                    e for some in value.batches() for e in convert([*map(shape, some)], kind)
+                )
                 found[fields[name].name] = (*convert([], kind), *entries)
             else:
                 found[fields[name].name] = convert(shape(value), kind)
@@ -130,7 +134,7 @@ def read_struct(
             if fields[name].name not in found and (fields[name].required or name in needed):
                 raise FieldError("the field is missing from the JSON document")
     except FieldError as e:
-        field_problem = str(e).replace("$[0]", "$[...]")[:_MAX_WHY]
+        field_problem = re.sub(r"\$\[\d+]", "$[...]", str(e))[:_MAX_WHY]
         raise CorruptionError(f"{source}: field {name} is corrupt ({field_problem})") from None
     except ValueError as e:
         exceeded_limit = f" ({e})" if isinstance(e, JsonLimitError) else ""

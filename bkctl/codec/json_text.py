@@ -27,6 +27,10 @@ _MAX_MEMBERS = 1000
 _STRING = rb'"[^"\\]*(?:\\.[^"\\]*)*"'
 # An object without nested objects or lists, which is what most list entries are.
 _FLAT = re.compile(rb'\{[^{}\[\]"]*(?:' + _STRING + rb'[^{}\[\]"]*)*\}', re.DOTALL)
+# Consecutive entries of that kind, which are parsed together.
+_FLAT_RUN = re.compile(_FLAT.pattern + rb"(?:\s*,\s*" + _FLAT.pattern + rb"){0,255}", re.DOTALL)
+_RUN_BYTES = 64 << 10
+_NUMBERS = re.compile(rb"[\d\s,]*")
 # A lone quote begins a string that has not ended yet.
 _TOKEN = re.compile(_STRING + rb'|[{}\[\],:"]', re.DOTALL)
 _SPACE = b" \t\r\n"
@@ -74,41 +78,48 @@ class RawList:
     def __init__(self) -> None:
         self._written = bytearray()
         self._ends = array("Q")
+        self._count = 0
 
     def __len__(self) -> int:
-        return len(self._ends)
+        return self._count
 
-    def append(self, written: bytes) -> None:
-        """Append the JSON text of one list entry, without parsing it."""
+    def append(self, written: bytes, count: int) -> None:
+        """Append the JSON text of `count` list entries, without parsing it."""
         self._written += written
         self._ends.append(len(self._written))
+        self._count += count
 
     def clear(self) -> None:
         self._written.clear()
         del self._ends[:]
+        self._count = 0
 
     @property
     def size(self) -> int:
         """The total length in bytes of the JSON text of this list's entries."""
         return len(self._written)
 
-    def values(self) -> Iterator[object]:
-        """Parse each entry of this JSON list, and yield it as a Python value."""
-        start = 0
-        for end in self._ends:
-            yield loads(bytes(self._written[start:end]))
-            start = end
+    def batches(self) -> Iterator[list[object]]:
+        """Parse the entries of this JSON list, a few at a time."""
+        for start, end in itertools.pairwise(itertools.chain([0], self._ends)):
+            batch = loads(b"[%b]" % self._written[start:end])
+            if not (isinstance(batch, list) and batch):
+                raise ValueError("invalid JSON: a list has an empty entry")
+            yield batch
 
 
-def read_members(stream: ByteStream, list_bytes: int) -> Iterator[tuple[str, object]]:
+def read_members(
+    stream: ByteStream, list_bytes: int, unread: bytes = b""
+) -> Iterator[tuple[str, object]]:
     """Read a JSON object from `stream`, and yield the name and value of each field.
 
     A list is yielded unparsed, as a RawList. It is left empty if it is larger than `list_bytes`.
 
     Raises ValueError if the stream is not exactly one JSON object, or if the lists that are kept
-    have more than MAX_ENTRIES entries in total.
+    have more than MAX_ENTRIES entries in total. Within a value, a list of numbers that follows the
+    text `unread` is left empty too.
     """
-    text, entries = _Text(stream), 0
+    text, entries = _Text(stream, unread), 0
     text.expect(b"{")
     if text.next_byte() == b"}":
         text.expect(b"}")
@@ -141,12 +152,12 @@ def _read_list(text: _Text, list_bytes: int, entries: int) -> RawList:
         text.expect(b"]")
         return kept
     while True:
-        written = text.value()
+        written, count = text.entries()
         if is_kept and kept.size + len(written) > list_bytes:
             is_kept = False
             kept.clear()
         if is_kept:
-            kept.append(written)
+            kept.append(written, count)
             if len(kept) > entries:
                 raise JsonLimitError(
                     f"the JSON document's lists have more than {MAX_ENTRIES} entries"
@@ -158,8 +169,8 @@ def _read_list(text: _Text, list_bytes: int, entries: int) -> RawList:
 class _Text:
     """A reader that steps through the JSON text in a stream, buffering only as much as it needs."""
 
-    def __init__(self, stream: ByteStream) -> None:
-        self._stream = stream
+    def __init__(self, stream: ByteStream, unread: bytes) -> None:
+        self._stream, self._unread = stream, unread
         self._data, self._at = b"", 0
 
     def next_byte(self) -> bytes:
@@ -177,6 +188,23 @@ class _Text:
             raise ValueError(f"invalid JSON: expected one of the characters {wanted.decode()!r}")
         self._at += 1
         return found
+
+    def entries(self) -> tuple[bytes, int]:
+        """Consume one or more list entries, and return their text and at least their number."""
+        self.next_byte()
+        if (run := _FLAT_RUN.match(self._data, self._at, self._at + _RUN_BYTES)) is None:
+            return self.value(), 1
+        self._at = run.end()
+        return run[0], run[0].count(b"{")
+
+    def _drop_numbers(self, at: int) -> int:
+        """Remove the numbers at position `at` from the buffer, and return that position."""
+        offset = at - self._at
+        while numbers := _NUMBERS.match(self._data, self._at + offset):
+            self._data = self._data[: numbers.start()] + self._data[numbers.end() :]
+            if numbers.start() < len(self._data) or not self._read_more():
+                break
+        return self._at + offset
 
     def value(self) -> bytes:
         """Consume the next JSON value and return its text without parsing or validating it."""
@@ -209,6 +237,8 @@ class _Text:
             at, found = token.end(), token.group()
             if found in (b"{", b"["):
                 depth += 1
+                if self._unread and self._data.endswith(self._unread, 0, at):
+                    at = self._drop_numbers(at)
                 if depth > _MAX_DEPTH:
                     raise JsonLimitError("the JSON document is nested far too deeply")
             elif found in (b"}", b"]"):

@@ -54,8 +54,9 @@ class Heartbeats:
         self._owner = self._steps_seen = 0
 
     def step(self) -> None:
-        """Count a step of progress; the worker calls this."""
+        """Count a step of progress, which in the worker's main thread is a heartbeat too."""
         self._shared.steps += 1
+        self.beat()
 
     def has_progressed(self) -> bool:
         """Return whether the worker has counted a step since the parent's last call."""

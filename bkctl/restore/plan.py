@@ -18,7 +18,7 @@ from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import ChainHole
 from bkctl.repository.catalog.file_stats import file_column_family
-from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.catalog.listing import read_catalog_for
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.restore_checks import gap_refusal, partial_refusal
 from bkctl.repository.catalog.summary import BackupSummary
@@ -155,8 +155,8 @@ def make_restore_plan(
 
     Raise UsageError for an unusable backup or key range, and StorageError if the storage fails.
     """
-    catalog = read_catalog(storage)
     name, at, store_id = request.backup.name, request.backup.at, request.backup.store_id
+    catalog = read_catalog_for(storage, lambda each: each.resolve(name, at, store_id=store_id))
     chain = catalog.resolve(name, at, store_id=store_id)
     if (refusal := partial_refusal(chain)) and not request.partial:
         raise UsageError(f"{storage.url}: {refusal}. Add --partial to restore the remaining keys")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import ClusterError, GcPassedError, UsageError
+from bkctl.process import progress
 from bkctl.process.deadline import ELECTION_SECONDS
 
 if TYPE_CHECKING:
@@ -265,6 +266,7 @@ class GcHold:
             self._held_until = requested_at + HELD_SECONDS - _MARGIN_SECONDS
 
     def _renew(self) -> None:
+        progress.ignore_this_thread()
         has_warned = False
         while not self._ended.wait(HELD_SECONDS / 3):
             try:

@@ -315,6 +315,7 @@ class LocalStorage(Storage):
             try:
                 with self._folder(parts) as fd:
                     for leaf in os.listdir(fd):
+                        progress.made()
                         if not is_temporary(leaf):
                             if parts and _is_directory(fd, leaf):
                                 self.discard_staging("/".join((*parts, leaf)))

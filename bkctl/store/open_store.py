@@ -242,6 +242,7 @@ class Source:
             raise
         snapshot = self._view
         self._guard = snapshot.guard
+        self._sent_needs = Needs()
         self.damage = snapshot.damage
         self.db_dir, self.path, self.manifest = snapshot.db_dir, snapshot.source, snapshot.manifest
         self.is_live, self.lineage = snapshot.is_live, snapshot.lineage
@@ -391,6 +392,11 @@ class Source:
         """
         self._guard.keep_only(needs)
         return self._guard.release
+
+    def change_needs(self, change: Needs) -> ReleaseCause | None:
+        """Do as `keep_only` does, given only the spans that differ from those of the last call."""
+        self._sent_needs = change.toggled(self._sent_needs.spans)
+        return self.keep_only(self._sent_needs)
 
     def moves_since(self, earlier: Lineage) -> list[Span] | None:
         return self.lineage.moves_since(earlier, self._view.edits)

@@ -29,7 +29,9 @@ def members(data: bytes, list_bytes: int = 1 << 20, piece: int = 1 << 20) -> dic
 
     stream = ByteStream(read_at, 0, len(data), piece_size=piece)
     return {
-        name: list(value.values()) if isinstance(value, RawList) else value
+        name: [each for some in value.batches() for each in some]
+        if isinstance(value, RawList)
+        else value
         for name, value in read_members(stream, list_bytes)
     }
 

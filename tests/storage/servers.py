@@ -52,10 +52,12 @@ def gcs_emulator() -> str:
 
 
 @contextmanager
-def gcs_server() -> Iterator[str]:
+def gcs_server(folder: Path | None = None) -> Iterator[str]:
     """Run fake-gcs-server with a bucket `bucket`; give its endpoint."""
     port = free_port()
-    command = [gcs_emulator(), "-scheme", "http", "-backend", "memory", "-host", "127.0.0.1"]
+    command = [gcs_emulator(), "-scheme", "http", "-host", "127.0.0.1", "-log-level", "error"]
+    # In memory, each request searches all objects.
+    command += ["-filesystem-root", str(folder)] if folder else ["-backend", "memory"]
     with running([*command, "-port", str(port)], port) as endpoint:
         _request("POST", f"{endpoint}/storage/v1/b?project=p", b'{"name": "bucket"}')
         yield endpoint

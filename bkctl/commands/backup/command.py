@@ -12,14 +12,17 @@ from msgspec import structs
 
 from bkctl.commands.backup.executors import dask_workers, local_workers
 from bkctl.commands.backup.options import BackupOptions
+from bkctl.commands.framework.declare import waits_for_turn
 from bkctl.commands.options.region_map import naming_region_map
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
+from bkctl.commands.options.time_range import Window
 from bkctl.commands.options.topology import pd_of_topology
 from bkctl.commands.runtime.backup_reporting import OutcomeReporter, early_failure_report
 from bkctl.commands.runtime.job_count import bounded_jobs
-from bkctl.errors import UsageError
+from bkctl.errors import RepositoryLockedError, UsageError
 
 if TYPE_CHECKING:
+    from bkctl.backup.request import BackupRequest
     from bkctl.commands.backup.executors import RemoteStoreSet
 
 HELP = """\
@@ -83,12 +86,11 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
     with (
         OutcomeReporter("backup", options.hooks, failed, is_raw=options.raw.raw) as watch,
         naming_region_map(options.regions_from),
-        ExitStack() as stack,
     ):
-        from bkctl.backup.incremental.early_hold import holding_gc
         from bkctl.backup.request import check_salvage
-        from bkctl.commands.backup.run import run_backup, run_part
-        from bkctl.storage.url import load_backend
+        from bkctl.commands.backup.run import run_part
+        from bkctl.repository.locking.liveness import await_turn
+        from bkctl.storage.url import load_backend, open_storage
 
         parts.check()
         options.window.check()
@@ -106,8 +108,34 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
                 )
             run_part(ctx, options, request, watch)
             return
+        while True:
+            try:
+                _run(options, request, remote, watch)
+                return
+            except RepositoryLockedError as e:
+                is_fixed = options.window.end_ts is not None or options.output.json
+                if is_fixed or not waits_for_turn(options.wait_lock):
+                    raise
+                watch.report = None
+                with open_storage(request.storage) as storage:
+                    await_turn(storage, e)
+            # It has held neither GC nor files meanwhile, and now ends at a new time.
+            options = structs.replace(options, window=Window(options.window.start_ts))
+            request = options.request(remote, jobs)
+
+
+def _run(
+    options: BackupOptions,
+    request: BackupRequest,
+    remote: RemoteStoreSet | None,
+    watch: OutcomeReporter,
+) -> None:
+    from bkctl.backup.incremental.early_hold import holding_gc
+    from bkctl.commands.backup.run import run_backup
+
+    with ExitStack() as stack:
         if remote is None:
-            workers = stack.enter_context(local_workers(request, jobs))
+            workers = stack.enter_context(local_workers(request, request.jobs))
         request = options.with_final_end(request, remote)
         stack.enter_context(holding_gc(request, watch.listener()))
         if remote is not None:

@@ -26,7 +26,7 @@ from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
 from bkctl.process.events import Routine
-from bkctl.ui.terminal import log
+from bkctl.ui.terminal import log, quiet
 
 _T = TypeVar("_T")
 
@@ -204,6 +204,11 @@ def is_dry_run() -> bool:
         return False
     is_review = ctx.info_name == "undo" and not ctx.params["apply"]
     return is_review or ctx.info_name == "ranges" or bool(ctx.params.get("dry_run"))
+
+
+def waits_for_turn(wait_lock: int | None) -> bool:
+    """Return whether this is a scheduled run without --wait-lock, which waits for other runs."""
+    return wait_lock is None and quiet.shows_warnings()
 
 
 def notify(message: str) -> None:

@@ -91,7 +91,10 @@ WaitLock = Annotated[
         "--wait-others",
         metavar="SPAN",
         parser=_parse_span,
-        help="How long to wait if another bkctl run holds the repository lock, such as 30m.",
+        help=(
+            "How long to wait if another bkctl run holds the repository lock, such as 30m. With "
+            "--warnings-only, backup and prune by default wait for as long as that run works."
+        ),
     ),
     Printed("{}s".format),
 ]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Annotated, Any
 
 from bkctl.commands.framework import declare as options
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.signals import Stop, stop_on_signal
-from bkctl.errors import CancelledError
+from bkctl.errors import CancelledError, RepositoryLockedError
 from bkctl.process import interrupts
 from bkctl.ui.terminal import log
 
@@ -45,6 +46,7 @@ def remove(
     "delete", and `document` is a function that builds the JSON output. A dry run only prints the
     plan, and does not lock the repository.
     """
+    from bkctl.repository.locking.liveness import await_turn
     from bkctl.repository.locking.lock import repository_lock
     from bkctl.repository.retention.prune import execute_plan
     from bkctl.ui.reports import prunes
@@ -67,16 +69,25 @@ def remove(
         return
     removed: list[str] = []
     storage.list_folders()  # fail on a mistyped path before the lock creates it
-    with (
-        stop_on_signal() as stop,
-        repository_lock(
-            storage,
-            command,
-            notify=options.notify,
-            wait=wait_lock or 0,
-            is_cancelled=stop.is_asked,
-        ) as lock,
-    ):
+    with ExitStack() as stack:
+        while True:
+            try:
+                stop = stack.enter_context(stop_on_signal())
+                lock = stack.enter_context(
+                    repository_lock(
+                        storage,
+                        command,
+                        notify=options.notify,
+                        wait=wait_lock or 0,
+                        is_cancelled=stop.is_asked,
+                    )
+                )
+                break
+            except RepositoryLockedError as e:
+                stack.close()
+                if command != "prune" or not options.waits_for_turn(wait_lock):
+                    raise
+                await_turn(storage, e)
         plan = announced_plan()
         try:
             for decision in execute_plan(storage, plan, lambda: _check(lock, stop)):

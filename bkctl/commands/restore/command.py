@@ -227,7 +227,7 @@ def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes
     name, at, store_id = request.backup.name, request.backup.at, request.backup.store_id
     with open_storage(request.backup.storage) as storage:
         if not keys.named:
-            chain = read_catalog(storage).resolve(name, at, store_id=store_id)
+            chain = read_catalog(storage, may_be_brief=True).resolve(name, at, store_id=store_id)
             return keys.window_of(None, None, is_raw=chain[-1].facts.mode == "raw")
         reader = request.backup.open(storage)
         work_dir = request.fetching.work_dir

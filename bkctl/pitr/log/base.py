@@ -8,7 +8,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.repository.catalog.latest import series_key
-from bkctl.repository.catalog.listing import Catalog, read_catalog
+from bkctl.repository.catalog.listing import Catalog, read_catalog, read_catalog_for
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.storage.base import Storage
@@ -31,8 +31,8 @@ def open_base(
     The chain must be of the log's cluster, and end between the log's start and `ts`. Raise
     UsageError if there is none, DamagedBackupError if it is corrupt, or StorageError.
     """
-    try:
-        catalog = read_catalog(storage)
+
+    def choose(catalog: Catalog) -> list[BackupSummary]:
         usable = [each for each in usable_bases(catalog, log) if (each.facts.end_ts or 0) <= ts]
         if not usable:
             # This raises the more specific error if there is no backup at all before `ts`.
@@ -51,7 +51,10 @@ def open_base(
         if catalog.chains.problem(chosen):
             key = series_key(chosen)
             chosen = chains.latest_of(e for e in intact if series_key(e) == key) or chosen
-        chain = catalog.chains.chain_of(chosen)
+        return catalog.chains.chain_of(chosen)
+
+    try:
+        chain = choose(catalog := read_catalog_for(storage, choose))
         passed_over = catalog.passed_over(chain, at=ts, store_id=store_id)
         return ChainReader(load_chain(storage, chain), cipher, passed_over, catalog.access_warnings)
     except CorruptionError as e:
@@ -60,7 +63,7 @@ def open_base(
 
 def earliest_base_end(storage: Storage, log: LogBackup, store_id: int | None = None) -> int:
     """Return the end timestamp of the oldest backup onto which `log` can be replayed, or 0."""
-    bases = usable_bases(read_catalog(storage), log)
+    bases = usable_bases(read_catalog(storage, may_be_brief=True), log)
     ends = (each.facts.end_ts or 0 for each in bases if store_id is None or each.is_of(store_id))
     return min(ends, default=0)
 

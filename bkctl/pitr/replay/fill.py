@@ -197,7 +197,7 @@ def _find_older(
     storage = stack.enter_context(open_storage(request.older))
     if request.older_name is not None:
         return storage, [request.older_name]
-    known = read_catalog(storage).chains.oldest_first
+    known = read_catalog(storage, may_be_brief=True).chains.oldest_first
     if len(known) == 1 and known[0].facts.start_ts:
         # The URL is that of an incremental backup, whose base backups are next to it.
         spec, name = _split_url(request.older)
@@ -237,7 +237,7 @@ def _choose_older(storage: Storage, base: ChainReader, *, is_same: bool) -> list
 
     Backups that cover all keys are preferred. `is_same` means that `base` is also in `storage`.
     """
-    chains, cluster_id = read_catalog(storage).chains, base.newest[1].cluster_id
+    chains, cluster_id = read_catalog(storage, may_be_brief=True).chains, base.newest[1].cluster_id
     own = base.backups if is_same else ()
 
     def fits(backup: BackupSummary) -> bool:

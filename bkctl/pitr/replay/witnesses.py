@@ -71,7 +71,7 @@ def later_backup(
     Prefer the first backup at or after the end of `log`, or else the newest backup. It serves only
     as a cross-check, so a failure to read it is passed to `warn` and not raised.
     """
-    catalog = read_catalog(storage)
+    catalog = read_catalog(storage, may_be_brief=True)
     later = sorted(
         (
             (each.facts.end_ts or 0, each.name, each)

@@ -25,6 +25,7 @@ from bkctl.errors import (
     UsageError,
     WorkerDiedError,
 )
+from bkctl.process.threads import Threads
 from bkctl.raft.lending import share_entries
 from bkctl.raft.regions import ClusterRegions
 from bkctl.raft.replica_choice import Choice
@@ -209,7 +210,7 @@ class RemoteOpener:
                 raise no_raft_log(Path(stores[number].label))
             return sources[number]
 
-        with futures.ThreadPoolExecutor(len(stores)) as threads:
+        with Threads(len(stores)) as threads:
 
             def each(ask: Callable[[int], _T], numbers: Sequence[int], /) -> list[_T]:
                 return list(threads.map(lambda n: self._ask(stores[n], partial(ask, n)), numbers))

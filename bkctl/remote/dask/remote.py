@@ -138,6 +138,7 @@ class RemoteSource:
 
     lineage = None
     _is_lost = False
+    _sent_spans: Sequence[tuple[bytes, bytes]] = ()
 
     def __init__(self, agent: RemoteAgent, options: SourceOptions, alone_because: str = "") -> None:
         """Ask the remote agent to snapshot the store, and raise its error if that fails.
@@ -278,7 +279,8 @@ class RemoteSource:
         if not self.is_live or self._is_lost:
             return None
         try:
-            return self.run_on_host(Source.keep_only, needs)
+            change, self._sent_spans = needs.toggled(self._sent_spans), needs.spans
+            return self.run_on_host(Source.change_needs, change)
         except (WorkerDiedError, CancelledError):
             # The executor reports that, and a lost agent holds no files.
             self._is_lost = True

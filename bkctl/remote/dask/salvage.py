@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from concurrent import futures
 from pathlib import Path
 from typing import TypeVar
 
 from bkctl.errors import AccessError, CorruptionError, SourceError
+from bkctl.process.threads import Threads
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.salvaged_stores import Inspection, LeftOut, SalvagedStores, UnelectableError
 from bkctl.raft.stores import Stores
@@ -45,7 +45,7 @@ class RemoteSalvagedStores(SalvagedStores):
             found: _T = source.agent.ask(WorkerStore.inspect, inspection)
             return found
 
-        with futures.ThreadPoolExecutor(len(self.sources)) as threads:
+        with Threads(len(self.sources)) as threads:
             return list(threads.map(ask, self._proxies))
 
     def close(self) -> None:

@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from bkctl.errors import BkctlError
+from bkctl.process.events import Routine
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.names import META_NAME
 
@@ -90,11 +91,15 @@ class BackupHosts:
             return
         self._checked.update((spec, name) for name in names)
         if problem:
-            self._give_up(f"no host can use the storage ({problem})")
+            # The hosts need not mount a directory of this machine.
+            self._give_up(
+                f"no host can use the storage ({problem})", is_routine=spec.scheme == "local"
+            )
 
-    def _give_up(self, obstacle: str) -> None:
+    def _give_up(self, obstacle: str, *, is_routine: bool = False) -> None:
         self._obstacle = obstacle
-        self._notify(f"the backup is read on this machine, because {obstacle}")
+        message = f"the backup is read on this machine, because {obstacle}"
+        self._notify(Routine(message) if is_routine else message)
         self.close()
 
     def note_local_work(self, reason: str) -> None:

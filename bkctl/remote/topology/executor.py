@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 from uuid import uuid4
@@ -14,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, SourceError, WorkerDiedError, missing_library
+from bkctl.process.threads import Threads
 from bkctl.raft.stores import Stores
 from bkctl.remote.dask.cluster_file import ClusterStore, StoreLocation
 from bkctl.remote.dask.executor import DaskExecutor
@@ -151,7 +151,7 @@ class TopologyExecutor(DaskExecutor):
                     own = replace(for_agent(options), path=store.path)
                     found[store.location] = agent.ask(WorkerStore.call, function, own)
 
-        with ThreadPoolExecutor(len(self._stores)) as threads:
+        with Threads(len(self._stores)) as threads:
             list(threads.map(call, self._stores))
         self._stores = [store for store in self._stores if store.location in found]
         return found

@@ -26,12 +26,14 @@ from msgspec.structs import replace
 
 from bkctl.codec.json_struct import decode
 from bkctl.codec.proto import backup_pb2
+from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.mvcc.format.lock_summary import without_keys
 from bkctl.process import interrupts
 from bkctl.repository.backup_dir.encryption import ends_as_sst, without_unused_ivs
 from bkctl.repository.backup_dir.own_files import select_own_files
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backup_dir.report_file import ReportChecksum, read_head
 from bkctl.repository.backupmeta.br_compat import is_own
 from bkctl.repository.backupmeta.encrypted_meta import (
     IV_SIZE,
@@ -218,10 +220,13 @@ class BackupDir:
         if self._may_replace():
             self._store_report(report)
 
-    def _store_report(self, report: Report) -> None:
+    def _store_report(self, report: Report, *, is_final: bool = False) -> None:
         if report.decided_locks and KEY_CHECK_SETTING.encode() in (self.read_claim() or b""):
             report = replace(report, decided_locks=without_keys(report.decided_locks))
-        self._storage.write(self.object_name(REPORT_NAME), report.to_json())
+        data = report.to_json()
+        if is_final:
+            _parse_report(StoredObject.of_bytes(data), f"{self.where}: {REPORT_NAME} to be written")
+        self._storage.write(self.object_name(REPORT_NAME), data)
 
     def publish(
         self, meta: BackupMeta, report: Report, check: Callable[[], None] = lambda: None
@@ -233,7 +238,7 @@ class BackupDir:
         backupmeta starts.
 
         Raise StorageError or CorruptionError if a file listed in `meta` is missing or has the wrong
-        size, or if `meta` cannot be decoded again. The backup then stays unfinished.
+        size, or if the metadata cannot be read again. The backup then stays unfinished.
         """
         data = encode_meta(meta)
         written = StoredObject.of_bytes(data)
@@ -242,7 +247,7 @@ class BackupDir:
         if not self._storage.discards:
             self._check_files(meta)
         report = replace(report, backupmeta_sha256=hashlib.sha256(data).digest())
-        self._store_report(report)
+        self._store_report(report, is_final=True)
         check()
         self._retain_files(meta, check)
         # This must be the last step: a later failure would report a valid backup as failed.
@@ -440,9 +445,20 @@ class BackupDir:
         name, where = self.object_name(REPORT_NAME), f"{self.where}: {REPORT_NAME}"
         try:
             with open_stored(self._storage, name, _MAX_REPORT_BYTES) as stored:
-                return Report.read(stored.stream(), where, figures_only=figures_only)
+                return _parse_report(stored, where, figures_only=figures_only)
         except NotFoundError:
             return None
+
+    def read_report_head(self, size: int) -> Report | None:
+        """Read only the short fields of a report of `size` bytes; return None if that fails."""
+        with (
+            suppress(NotFoundError, CorruptionError),
+            self.open_file(REPORT_NAME, 1, size) as reader,
+        ):
+            reader.expect(0, 0)
+            if head := read_head(reader.read_at):
+                return Report.read(StoredObject.of_bytes(head).stream(), self.where)
+        return None
 
     def list_files(self) -> tuple[ObjectInfo, ...]:
         """List all objects in the backup directory, with their storage object names."""
@@ -521,6 +537,17 @@ class BackupDir:
         claim = self._read_claim_fields()
         if DELETED_FIELD not in claim:
             self._storage.write(lock, json.dumps({**claim, DELETED_FIELD: True}).encode())
+
+
+def _parse_report(stored: StoredObject, where: str, *, figures_only: bool = False) -> Report:
+    if stored.size > _MAX_REPORT_BYTES:
+        raise CorruptionError(f"{where}: the file is larger than {_MAX_REPORT_BYTES} bytes")
+    checksum = ReportChecksum()
+    stream = ByteStream(stored.read_at, 0, stored.size, checksum.update)
+    report = Report.read(stream, where, figures_only=figures_only)
+    if checksum.is_wrong:
+        raise CorruptionError(f"{where}: the file does not match its SHA-256, so it is corrupt")
+    return report
 
 
 class BackupEntry(Struct, frozen=True):

@@ -66,7 +66,6 @@ the report is stored.
 
 from __future__ import annotations
 
-import json
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct, structs
@@ -87,6 +86,7 @@ from bkctl.repository.backup_dir.report_fields import (
     format_time,
     written,
 )
+from bkctl.repository.backup_dir.report_file import encode_report
 from bkctl.repository.backup_dir.report_replica import ReplicaNote as ReplicaNote
 from bkctl.repository.backup_dir.report_throughput import Pace
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
@@ -96,6 +96,8 @@ MODES = frozenset({"txn", "raw"})
 
 _CRC_DIGITS = 16
 _SHORT_LIST = 64 << 10
+# Earlier releases listed each store's SST files in `lineages`, beyond the limits of a JSON value.
+_STORE_FILES = b'"files": ['
 # Fields that every report has, even if the run ended before anything was counted.
 _NEEDED = (
     *("store_id", "cluster_id", "ranges", "files", "total_kvs", "total_bytes", "crc64xor", "size"),
@@ -320,7 +322,7 @@ class Report(Struct, frozen=True):
                 {"store_id": each.store_id, **each.lineage.to_json_dict()} for each in self.lineages
             ],
             sequences=list(map(structs.asdict, self.store_sequences)),
-            contents=[written(each) | {"digest": each.digest.hex()} for each in self.contents],
+            contents=list(map(_written_digest, self.contents)),
             pace=None if self.pace is None else self.pace.to_json_dict(),
             confirmation=self.confirmation and self.confirmation.to_json_dict(),
             held_back_bytes=self.held_back_bytes,
@@ -354,8 +356,13 @@ class Report(Struct, frozen=True):
         )
 
     def to_json(self) -> bytes:
-        """Return the report as indented JSON."""
-        return json.dumps(self.to_json_dict(), indent=2, ensure_ascii=False).encode() + b"\n"
+        """Return the contents of report.json. The longest lists are converted entry by entry."""
+        document = structs.replace(self, replicas=(), contents=()).to_json_dict()
+        if self.replicas and self.covered is not None:
+            document["replicas"] = iter(self.replicas)
+        if self.contents:
+            document["contents"] = map(_written_digest, self.contents)
+        return encode_report(document)
 
     @classmethod
     def read(cls, stream: ByteStream, source: str, *, figures_only: bool = False) -> Report:
@@ -365,7 +372,12 @@ class Report(Struct, frozen=True):
         ranges are large. Do not base decisions on the lists of such a report.
         """
         list_bytes = _SHORT_LIST if figures_only else stream.end
-        return read_struct(stream, cls, source, list_bytes, _NEEDED, _nested)
+        return read_struct(stream, cls, source, list_bytes, _NEEDED, _nested, _STORE_FILES)
+
+
+def _written_digest(each: ContentDigest) -> dict[str, object]:
+    start, end = (key.hex().upper() for key in (each.keys.start_key, each.keys.end_key))
+    return {"start_key": start, "end_key": end, "digest": each.digest.hex()}
 
 
 def _nested(entry: Any) -> Any:

@@ -13,7 +13,7 @@ from msgspec import Struct
 from bkctl.codec.json_struct import Count
 
 
-class ReplicaNote(Struct, frozen=True):
+class ReplicaNote(Struct, frozen=True, gc=False):
     """The entry of a backup report that says how up to date the backed-up replica of a Region was.
 
     - `replica`: whether it had every acknowledged write: `complete`, `unknown` or `behind`.

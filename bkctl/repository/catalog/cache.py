@@ -40,7 +40,7 @@ _FORMAT = b"bkctl cache 2"
 _MIN_METADATA_BYTES = 10 << 10
 _MAX_ENTRY_BYTES = 64 << 20
 _CHECKSUM_SIZE = 16
-# The end of a report has the SHA-256 of backupmeta.
+# The end of a report has its own SHA-256, or that of backupmeta.
 _TAIL_BYTES = 128
 
 

@@ -13,6 +13,7 @@ from msgspec import Struct
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import BkctlError
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
+from bkctl.repository.backupmeta.names import PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, replicas_subject
 from bkctl.repository.catalog.latest import replaced_clusters, series_key
@@ -21,11 +22,15 @@ from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.catalog.missing_files import find_unreadable_file
 from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data, partial_refusal
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
-from bkctl.storage.base import Storage, read_many
+from bkctl.repository.locking.liveness import is_store_backup_running, working_holder
+from bkctl.repository.locking.lock import of_store
+from bkctl.repository.locking.owner import format_time
+from bkctl.storage.base import DeniedError, Storage, read_many
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
+_OPENING_SECONDS = 3600
 _LEVELS = ("size", "sha256", "deep", "rows")
 
 
@@ -77,6 +82,7 @@ class ChainHealth(Struct, frozen=True):
     - `chain`: the latest restorable backup and its base backups, in restore order.
     - `age`: the seconds since that chain's recovery point, or None if that is unknown.
     - `warnings`: the reasons for the condition other than `problems`, and other hazards.
+    - `running_since`: when the backup that is being taken was started, or "".
     """
 
     condition: Condition
@@ -87,6 +93,7 @@ class ChainHealth(Struct, frozen=True):
     verified: Verified | None
     problems: tuple[Problem, ...]
     warnings: tuple[str, ...]
+    running_since: str = ""
 
     @property
     def size(self) -> int:
@@ -180,6 +187,9 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             outvoted = records.findings(replicas_subject(newest.facts.cluster_id or 0))
             problems += (Problem("", each, True) for each in outvoted)
         age, staleness = (None, "") if best is None else _age(best, request)
+        running = _running_since(storage, catalog, newest, request.now)
+        if best is not None and staleness and _is_on_schedule(best, running, request):
+            staleness = ""
         # Another job may use another key, so only the chain of `latest` must fit this one.
         key_refusal = "" if found else checks.key_refusal(chain, request.cipher)
         forgery, plaintext = checks.plaintext(chain, request.cipher)
@@ -211,6 +221,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
                 _last_verified(records, chains, restorable) if records else None,
                 tuple(problems),
                 () if condition is Condition.ARCHIVED else tuple(filter(None, warnings)),
+                running,
             )
         )
     return found
@@ -245,6 +256,33 @@ def _age(backup: BackupSummary, request: StatusRequest) -> tuple[float | None, s
         f"backup {backup.name} has no writes after {format_ts(known_ts)}, which is older than "
         "--max-age; check that it reads the current stores, and add --pd if they are only idle"
     )
+
+
+def _running_since(storage: Storage, catalog: Catalog, newest: BackupSummary, now: float) -> str:
+    """Return when a working backup of the same stores as `newest` was started, or ""."""
+    ids = newest.facts.cluster_id or 0, newest.facts.store_id or 0
+    with suppress(DeniedError):
+        if holder := working_holder(storage, of_store(*ids).name):
+            return holder.started_at
+    for each in catalog.backups:
+        if each.state is BackupState.UNFINISHED and each.claim and each.claim.is_parted:
+            parts = storage.list(f"{each.name}/{PARTS_FOLDER}")
+            if each.claim.cluster_id == ids[0] and is_store_backup_running(parts, now):
+                return each.claim.started_at
+    return ""
+
+
+def _is_on_schedule(backup: BackupSummary, running_since: str, request: StatusRequest) -> bool:
+    """Return whether a backup is too old only because it, or the next one, takes long."""
+    started, limit = backup.claim.started_at if backup.claim else "", request.max_age
+    if limit is None or backup.is_in_future(request.now):
+        return False
+    was_current = "" < started <= format_time(physical_ms(backup.facts.reach) / 1000 + limit)
+    if running_since:
+        return was_current and running_since <= format_time(backup.created + limit)
+    # The run that has waited for it needs some time to take the lock.
+    is_long = started <= format_time(backup.created - limit / 2)
+    return was_current and is_long and request.now - backup.created <= min(limit, _OPENING_SECONDS)
 
 
 def _incompleteness(backups: Sequence[BackupSummary], newest: BackupSummary, now: float) -> str:

@@ -263,6 +263,7 @@ def read_catalog(
     to_show: bool = False,
     fills_cache: bool = False,
     trusts_cache: bool = False,
+    may_be_brief: bool = False,
 ) -> Catalog:
     """List the backups of a repository and read a summary of each.
 
@@ -276,6 +277,7 @@ def read_catalog(
 
     Credentials that cannot change a backup can still forge the cache, so only listings and the
     scheduled commands, which run with those credentials, may rely on one that `trusts_cache`.
+    The others can have large backups summarized briefly; see `read_catalog_for`.
     """
     names = storage.list_folders()
     folders = [BackupDir(storage, name) for name in names if is_backup_name(name)]
@@ -291,7 +293,13 @@ def read_catalog(
             f"the limit is {MAX_FOLDERS}. Specify the URL of a subdirectory"
         )
     summaries = _Summaries(
-        partial(summarize, storage, fills_cache=fills_cache, trusts_cache=trusts_cache)
+        partial(
+            summarize,
+            storage,
+            fills_cache=fills_cache,
+            trusts_cache=trusts_cache,
+            may_be_brief=may_be_brief,
+        )
     )
     backups = read_many(
         summaries.summarize_or_report if to_show else summaries.summarize_or_raise, folders
@@ -307,6 +315,25 @@ def read_catalog(
         suspects = _suspects(storage, [each for each in backups if each.is_complete])
         return replace(Catalog.of(storage.url, backups), checks_error=str(e), suspects=suspects)
     return Catalog.of(storage.url, _with_findings(backups, findings))
+
+
+def read_catalog_for(
+    storage: Storage, choose: Callable[[Catalog], Iterable[BackupSummary]]
+) -> Catalog:
+    """Read a catalog without the cache, and with all metadata only of the backups to be used.
+
+    `choose` returns those, and is called again until none of them has turned out to be corrupt.
+    """
+    catalog = read_catalog(storage, may_be_brief=True)
+    summaries = _Summaries(partial(summarize, storage, trusts_cache=False))
+
+    def in_full(brief: BackupSummary) -> BackupSummary:
+        found = summaries.summarize_or_raise(BackupDir(storage, brief.name))
+        return replace(found, findings=brief.findings, former_subjects=brief.former_subjects)
+
+    while briefs := {each.name: each for each in choose(catalog) if each.is_brief}:
+        catalog = catalog.updated(read_many(in_full, briefs.values()))
+    return catalog
 
 
 def matches_metadata(storage: Storage, backups: Iterable[BackupSummary]) -> bool:

@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 
+_MANY_FILES = 20_000
+
+
 class LoadedBackup(Struct, frozen=True):
     """The metadata and the report of one backup. A backup that br took has no report."""
 
@@ -151,16 +154,21 @@ def load_chain(
     `load` returns None is left out.
 
     The data digests in the reports (`contents`) are dropped, because they are large and only a new
-    incremental backup needs them. `with_contents` keeps the digests of the last backup.
+    incremental backup needs them. `with_contents` keeps the digests of the last backup. Of the
+    `replicas`, only those stay that may lack writes.
     """
     names = [each if isinstance(each, str) else each.name for each in backups]
 
     def load_one(name: str) -> LoadedBackup | None:
         backup = load(open_backup(storage, name))
-        if backup is None or backup.report is None or (with_contents and name == names[-1]):
+        if backup is None or (report := backup.report) is None:
             return backup
-        return replace(backup, report=replace(backup.report, contents=()))
+        contents = report.contents if with_contents and name == names[-1] else ()
+        replicas = tuple(e for e in report.replicas if e.above or e.replica != "complete")
+        return replace(backup, report=replace(report, contents=contents, replicas=replicas))
 
-    loaded = read_many(load_one, names)
+    # Threads would hold several large reports in memory at once.
+    is_large = any(not isinstance(e, str) and e.facts.files > _MANY_FILES for e in backups)
+    loaded = list(map(load_one, names)) if is_large else read_many(load_one, names)
     summaries = (each for each in backups if not isinstance(each, str))
     return LoadedChain(storage, [each for each in loaded if each is not None], summaries)

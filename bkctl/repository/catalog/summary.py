@@ -61,6 +61,7 @@ MAX_CLOCK_SKEW = 3600
 """The seconds by which the clocks of two machines may differ."""
 
 _LARGE_META = 1 << 20
+_LARGE_REPORT = 16 << 10
 _reading_large = threading.Lock()
 # The longest strings in backup.lock are hexadecimal keys, and TiKV keys have at most 8 KiB.
 _MAX_TEXT = 32 << 10
@@ -238,6 +239,8 @@ class BackupSummary(Struct, frozen=True):
     - `fingerprint`: the key of the backup's cache entries, or empty if it is not cached.
     - `gap`: the keys that its chain has left out, if `RestoreChecks` has found any.
     - `is_failing`: whether it is unreadable because of an I/O error, and not by a refusal.
+    - `is_brief`: whether backupmeta was not read, so that it may be corrupt, and `layout`,
+      `least_br` and `api_version` are unknown.
     """
 
     name: str
@@ -253,6 +256,7 @@ class BackupSummary(Struct, frozen=True):
     fingerprint: bytes = b""
     gap: str = ""
     is_failing: bool = False
+    is_brief: bool = False
 
     @property
     def subject(self) -> str:
@@ -354,7 +358,12 @@ def damaged(name: str, remark: str) -> BackupSummary:
 
 
 def summarize(
-    storage: Storage, backup_dir: BackupDir, *, fills_cache: bool = False, trusts_cache: bool = True
+    storage: Storage,
+    backup_dir: BackupDir,
+    *,
+    fills_cache: bool = False,
+    trusts_cache: bool = True,
+    may_be_brief: bool = False,
 ) -> BackupSummary:
     """Return the summary of a backup directory, from the cache or else from its metadata.
 
@@ -368,7 +377,8 @@ def summarize(
     name = cache.entry_name(backup_dir.name, "summary")
     summary = cache.read_entry(storage, name, key, BackupSummary) if trusts_cache else None
     if summary is None or (summary.name, summary.fingerprint) != (backup_dir.name, key):
-        summary = _read_summary(backup_dir, meta_info, read_claim)
+        brief = _read_brief(backup_dir, read_claim()) if may_be_brief and key else None
+        summary = brief or _read_summary(backup_dir, meta_info, read_claim)
         # The tables of a backup that br took may be encrypted.
         if summary.is_complete and summary.facts.br_tables is None:
             summary = replace(summary, fingerprint=key)
@@ -387,6 +397,29 @@ def cache_summary(backup_dir: BackupDir) -> BackupSummary | None:
     with contextlib.suppress(StorageError):
         return summarize(backup_dir.storage, backup_dir, fills_cache=True)
     return None
+
+
+def _read_brief(backup_dir: BackupDir, claimed: bytes | None) -> BackupSummary | None:
+    """Summarize a large, ordinary backup from the head of its report, or else return None."""
+    info, claim = backup_dir.storage.stat(backup_dir.object_name(REPORT_NAME)), parse_claim(claimed)
+    if info is None or info.size < _LARGE_REPORT or claim is None or claim.window is None:
+        return None
+    report = backup_dir.read_report_head(info.size)
+    if not (report and report.complete_through and report.started_at and report.backupmeta_sha256):
+        return None
+    if (report.status, report.mode) != ("ok", "txn") or not (
+        report.store_id or claim.is_of_several
+    ):
+        return None
+    facts = replace(
+        _with_report(_facts_from_run(report, claim), report, claim),
+        sha256=report.backupmeta_sha256,
+        through=report.complete_through,
+    )
+    created = report.started_at + report.seconds
+    return BackupSummary(
+        backup_dir.name, BackupState.COMPLETE, "", claim, facts, created, is_brief=True
+    )
 
 
 def _read_summary(
@@ -631,9 +664,7 @@ def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | Non
     window = claim.window or meta.window or _requested_range(report)
     # A backup of several stores may happen to have files from only one of them.
     named = None if claim.is_of_several else meta.store_id
-    base = (report.base if report else "") or claim.base
-    confirmation = (report and report.confirmation) or Confirmation()
-    return BackupFacts(
+    facts = BackupFacts(
         mode="raw" if meta.head.is_raw_kv else "txn",
         start_ts=meta.start_ts,
         end_ts=meta.head.end_version,
@@ -648,18 +679,28 @@ def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | Non
         layout=layout,
         least_br=least_br(layout, has_bare_database=meta.has_bare_database),
         is_partial=meta.head.backup_result == PARTIAL_RESULT,
-        base=base if meta.start_ts else "",
+        sha256=meta.sha256,
+        through=_recovery_point(report, meta),
+        api_version=meta.head.api_version,
+        br_tables=meta.tables,
+    )
+    return _with_report(facts, report, claim)
+
+
+def _with_report(facts: BackupFacts, report: Report | None, claim: Claim) -> BackupFacts:
+    """Add the facts of a published backup that backupmeta does not have."""
+    base = (report.base if report else "") or claim.base
+    confirmation = (report and report.confirmation) or Confirmation()
+    return replace(
+        facts,
+        base=base if facts.start_ts else "",
         base_end_ts=report.base_end_ts if report else 0,
         base_sha256=report.base_sha256 if report else b"",
-        sha256=meta.sha256,
         is_merged=bool(claim.merged or (report and report.merged_from)),
         merged_sha256=report.merged_sha256 if report else b"",
         same_as=_other_names(report, claim),
-        through=_recovery_point(report, meta),
         filter_rules=claim.filter_rules or _normalized(report.filter if report else ()),
         key_check=claim.key_check,
-        api_version=meta.head.api_version,
-        br_tables=meta.tables,
         sequences=report.store_sequences if report else (),
         confirmed=confirmation.share,
         difference=confirmation.difference,

@@ -238,9 +238,11 @@ class RepositoryLock:
         return True
 
     def _locked(self, holder: Holder) -> RepositoryLockedError:
-        return RepositoryLockedError(
+        error = RepositoryLockedError(
             f"{self._storage.url}: {self.of.what} is in use by {holder.describe()}{ADVICE}"
         )
+        error.lock = self.of.name
+        return error
 
     def renew(self) -> None:
         """Renew the repository lock by writing a heartbeat. Raise LockLostError if it was lost."""

@@ -1,4 +1,4 @@
-"""Determine whether the process that writes an unfinished backup is still running.
+"""Determine whether the process that writes a backup, or holds a lock, is still running.
 
 `backup.lock` only names the process that started the backup. A run that resumed it is known only
 from the store's repository lock, whose heartbeat also works across hosts.
@@ -6,14 +6,22 @@ from the store's repository lock, whose heartbeat also works across hosts.
 
 from __future__ import annotations
 
+import random
+import re
 import time
+from collections.abc import Iterable
 
+from bkctl.errors import RepositoryLockedError
+from bkctl.process import idle
+from bkctl.repository.backupmeta.names import PARTS_FOLDER
 from bkctl.repository.locking.lease import WHOLE_REPOSITORY, Timing
 from bkctl.repository.locking.lock import of_store
 from bkctl.repository.locking.owner import Holder, Life, format_time, parse_holder
-from bkctl.storage.base import NotFoundError, Storage
+from bkctl.storage.base import NotFoundError, ObjectInfo, Storage
 from bkctl.storage.stored import open_stored
 
+PART_LOCK = re.compile(rf"/{PARTS_FOLDER}/store-[0-9]+\.lock$")
+ACTIVE_PART_SECONDS = 600
 _MAX_LOCK_BYTES = 64 << 10
 # Allow for clock skew between hosts; an older heartbeat does not prove that a run is alive.
 _RECENT = 3 * Timing().dead_after
@@ -37,6 +45,40 @@ def is_running(storage: Storage, claim: bytes, cluster_id: int, store_id: int) -
     if any(_process(each) == _process(starter) and each.heartbeat_at > since for each in holders):
         return True
     return None if holders else False
+
+
+def is_store_backup_running(objects: Iterable[ObjectInfo], now: float) -> bool:
+    """Return whether one of the stores of a backup is still being backed up.
+
+    `objects` are the files in the backup's directory. A recently renewed lock file among them shows
+    that a run is active.
+    """
+    return any(
+        PART_LOCK.search(info.name) and abs(now - info.modified) < ACTIVE_PART_SECONDS
+        for info in objects
+    )
+
+
+def working_holder(storage: Storage, lock: str) -> Holder | None:
+    """Return a lock's holder, unless it has ended or sends no heartbeats.
+
+    A scheduled command that only makes no progress ends itself (`bkctl.process.watchdog`).
+    """
+    holder, now = _holder(storage, lock), time.time()
+    if holder is None or holder.life() is Life.GONE:
+        return None
+    is_recent = format_time(now - _RECENT) < holder.heartbeat_at < format_time(now + _RECENT)
+    return holder if is_recent else None
+
+
+def await_turn(storage: Storage, refusal: RepositoryLockedError) -> None:
+    """Wait while a run works under the lock of a `refusal`; raise that if its holder is stuck."""
+    if not refusal.lock or (
+        not working_holder(storage, refusal.lock) and _holder(storage, refusal.lock)
+    ):
+        raise refusal
+    while working_holder(storage, refusal.lock):
+        idle.pause(Timing().poll * random.uniform(0.5, 1.5))
 
 
 def _holder(storage: Storage, lock: str) -> Holder | None:

@@ -33,10 +33,12 @@ from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.listing import (
+    Catalog,
     RootBackupDir,
     backup_folders,
     matches_metadata,
     read_catalog,
+    read_catalog_for,
     root_name,
     skipped_warning,
 )
@@ -387,11 +389,11 @@ def open_chain(
             return ChainReader(loaded, cipher, (), loaded.check_plaintext(cipher))
         # A choice by time depends on all backups, but a choice by name only on its chain.
         is_named = at is None and name not in (None, "", LATEST)
-        catalog = read_catalog(storage, trusts_cache=is_named)
-        chain = catalog.resolve(name, at, store_id=store_id, tables=tables)
-        if is_named and not matches_metadata(storage, chain):
-            catalog = read_catalog(storage)
-            chain = catalog.resolve(name, at, store_id=store_id, tables=tables)
+        choose = partial(Catalog.resolve, name=name, at=at, store_id=store_id, tables=tables)
+        catalog = read_catalog(storage, trusts_cache=True) if is_named else None
+        if catalog is None or not matches_metadata(storage, choose(catalog)):
+            catalog = read_catalog_for(storage, choose)
+        chain = choose(catalog)
         passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
         warnings = catalog.choice_warnings(chain[-1], name, at, store_id=store_id, tables=tables)
         loaded = load_chain(storage, chain)

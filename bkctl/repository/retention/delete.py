@@ -16,6 +16,7 @@ from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.latest import concurrent_clusters
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.locking.liveness import is_store_backup_running
 from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import possible_bases, why_not_restorable
 from bkctl.repository.retention.prune import (
@@ -26,7 +27,6 @@ from bkctl.repository.retention.prune import (
     check_is_unfinished,
     classify_finished,
     classify_unfinished,
-    is_store_backup_running,
     list_removal,
 )
 from bkctl.storage.base import Storage

@@ -15,7 +15,6 @@ next prune finishes the deletion.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -28,20 +27,18 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.process import interrupts
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
-from bkctl.repository.backupmeta.names import META_NAME, PARTS_FOLDER
+from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.latest import concurrent_clusters
-from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog
+from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog, read_catalog_for
 from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.locking.liveness import ACTIVE_PART_SECONDS, PART_LOCK
 from bkctl.repository.retention.dropped_tables import DropHistory
 from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import RetentionDecision, RetentionPolicy, judge
 from bkctl.storage.base import DeniedError, NoSpaceError, ObjectInfo, Storage
-
-_PART_LOCK = re.compile(rf"/{PARTS_FOLDER}/store-[0-9]+\.lock$")
-_ACTIVE_PART_SECONDS = 600
 
 
 class DirectoryKind(str, Enum):
@@ -125,8 +122,13 @@ def plan_prune(
     catalog = read_catalog(storage, trusts_cache=True)
     plan = plan_from(catalog)
     if plan.removals and any(each.fingerprint for each in catalog.backups):
-        return plan_from(read_catalog(storage))
+        return plan_from(read_catalog_for(storage, _newest_chains))
     return plan
+
+
+def _newest_chains(catalog: Catalog) -> Iterator[BackupSummary]:
+    for backups in catalog.chains.series():
+        yield from catalog.chains.ancestry(catalog.chains.latest_of(backups))
 
 
 def _plan(
@@ -286,9 +288,9 @@ def _judge_unfinished(
     elif kind is DirectoryKind.LEFTOVER:
         age = now - max((info.modified for info in objects), default=0.0)
         # Per-store backups do not hold the repository lock, but send heartbeats to their own locks.
-        has_parts = any(_PART_LOCK.search(info.name) for info in objects)
+        has_parts = any(PART_LOCK.search(info.name) for info in objects)
         is_kept = age < (
-            max(leftovers_after, _ACTIVE_PART_SECONDS) if has_parts else leftovers_after
+            max(leftovers_after, ACTIVE_PART_SECONDS) if has_parts else leftovers_after
         )
         why = "can be resumed; will be pruned when it is older" if is_kept else "was not resumed"
         if backup.claimed_by:
@@ -316,18 +318,6 @@ def check_is_unfinished(
             f"{storage.url}: {meta_name} was missing a moment ago, but now exists; nothing was "
             "removed. Run the command again"
         )
-
-
-def is_store_backup_running(objects: Iterable[ObjectInfo], now: float) -> bool:
-    """Return whether one of the stores of a backup is still being backed up.
-
-    `objects` are the files in the backup's directory. A recently renewed lock file among them shows
-    that a run is active.
-    """
-    return any(
-        _PART_LOCK.search(info.name) and abs(now - info.modified) < _ACTIVE_PART_SECONDS
-        for info in objects
-    )
 
 
 def classify_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str]:

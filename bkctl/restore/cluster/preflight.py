@@ -13,6 +13,8 @@ Source: `currentBootstrapVersion` and the ranges reserved for patches in TiDB's 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import groupby
 
 from msgspec import Struct
 
@@ -27,10 +29,8 @@ from bkctl.errors import UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
-from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.plan import RestorePlan
-from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tidb.schema.meta_reader import Records
 from bkctl.tidb.schema.restore_marks import mark_range
@@ -63,10 +63,10 @@ class Layout(Struct, frozen=True):
     family: str
 
     @classmethod
-    def of(cls, plan: RestorePlan, storage: Storage) -> Layout:
+    def of(cls, plan: RestorePlan) -> Layout:
         """Return the storage format of the newest backup in a restore plan."""
         newest = plan.chain[-1]
-        api_version = open_backup(storage, newest.name).read_meta().api_version
+        api_version = plan.loaded.backups[-1].meta.api_version
         return cls(api_version, newest.facts.mode == "raw", newest.facts.cf or "default")
 
     @property
@@ -210,13 +210,21 @@ def check_empty(
     For transactional API V1 data, the MVCC records of deleted keys also count as data.
     """
     reader = Reader(layout, pd, pd.tso())
+    raw = StoreClient(pd, is_raw=True)
+    if layout.is_raw or layout.api_version == API_V2:
+        # The ranges of other keyspaces may be in use, and locked.
+        spans = [KeySet.of(own) for _, own in groupby(windows, lambda keys: keys.start_key[:4])]
+        windows = [keys for own in spans for keys in _with_keys(own.ranges, reader.pairs, bytes)]
+    else:
+        scans = (partial(_raw_pairs, raw, family) for family in (WRITE, "lock"))
+        windows = [keys for scan in scans for keys in _with_keys(windows, scan, stores.region_key)]
     for keys in windows:
         for key, _ in reader.pairs(keys.start_key, keys.end_key):
             raise _not_empty(f"already contains key {key.hex().upper()}")
         if layout.is_raw or layout.api_version == API_V2:
             continue
         start, end = stores.region_key(keys.start_key), stores.region_key(keys.end_key)
-        for key, value in pairs_of(raw_pages(StoreClient(pd, is_raw=True), WRITE, start, end)):
+        for key, value in _raw_pairs(raw, WRITE, start, end):
             if parse_write(value).write_type in (PUT, DELETE):
                 committed = key[:-TS_SIZE].hex().upper()
                 raise _not_empty(f"still has MVCC versions of deleted key {committed}")
@@ -226,12 +234,35 @@ def has_other_data(stores: StoreClient, layout: Layout, windows: Sequence[KeyRan
     """Return whether the cluster may have data outside the key ranges, and so may be in use."""
     if layout.api_version == API_V2:
         return True  # It allows no scan across its key modes.
-    raw, bound = StoreClient(stores.pd, is_raw=True), stores.region_key
+    raw = StoreClient(stores.pd, is_raw=True)
+    others = (ALL_KEYS - KeySet.of([*windows, mark_range()])).ranges
     return any(
-        next(raw_pages(raw, family, bound(keys.start_key), bound(keys.end_key)), None)
+        any(_with_keys(others, partial(_raw_pairs, raw, family), stores.region_key))
         for family in ((WRITE, DEFAULT) if layout.api_version == API_V1 else (DEFAULT,))
-        for keys in (ALL_KEYS - KeySet.of([*windows, mark_range()])).ranges
     )
+
+
+def _raw_pairs(raw: StoreClient, family: str, start: bytes, end: bytes) -> Pairs:
+    return pairs_of(raw_pages(raw, family, start, end))
+
+
+def _with_keys(
+    ranges: Sequence[KeyRange],
+    scan: Callable[[bytes, bytes], Pairs],
+    bound: Callable[[bytes], bytes],
+) -> Iterator[KeyRange]:
+    """Yield those of the sorted `ranges` in which `scan` finds a key, as `bound` encodes keys.
+
+    A scan runs up to the next key, so one passes any number of empty ranges.
+    """
+    key = None
+    for each in ranges:
+        if key is None or key < bound(each.start_key):
+            key = next(scan(bound(each.start_key), bound(ranges[-1].end_key)), (None,))[0]
+        if key is None:
+            return
+        if not each.end_key or key < bound(each.end_key):
+            yield each
 
 
 def _not_empty(has_existing_data: str) -> UsageError:

@@ -180,16 +180,15 @@ class _ClusterRestore:
         self._request, self._plan = request, plan
         self._pd = pd = stack.enter_context(PdClient(request.pd, request.tls))
         self._warn: Warn = warn or (lambda message: None)
-        self._layout = Layout.of(plan, storage)
+        self._layout = Layout.of(plan)
         self._stores: StoreClient = self._layout.connect(pd)
         self._table_ids = TableIds.of(plan, storage, request.what.backup.cipher)
         self._windows = planned_key_ranges(plan)
+        bound = self._stores.region_key
+        encoded = KeySet.of(KeyRange(bound(e.start_key), bound(e.end_key)) for e in self._windows)
+        found = pd.scan_regions(encoded.span.start_key, encoded.span.end_key) if encoded else ()
         self._regions = {
-            region.start_key
-            for keys in self._windows
-            for region in pd.scan_regions(
-                self._stores.region_key(keys.start_key), self._stores.region_key(keys.end_key)
-            )
+            e.start_key for e in found if encoded.meets(KeyRange(e.start_key, e.end_key))
         }
         self._borders = [
             key

@@ -116,13 +116,13 @@ class Lineage(Struct, frozen=True):
     newest: Newest | None = None
 
     def to_json_dict(self) -> dict[str, object]:
-        """Return the state as a JSON object, with `files` as a flat list of numbers and sizes."""
+        """Return the state as a JSON object, without the files, which no later run needs."""
         return {
             "manifest": self.manifest,
             "edits": self.edits,
             "checksum": self.checksum,
             "last_sequence": self.last_sequence,
-            "files": [number for file in sorted(self.files.items()) for number in file],
+            "files": [],
             "outline": self.outline,
             **({} if self.newest is None else {"newest": structs.asdict(self.newest)}),
         }

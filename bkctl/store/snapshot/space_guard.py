@@ -14,12 +14,13 @@ import os
 import threading
 import time
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, LowSpaceError, ShortageError, TempSpaceError
 from bkctl.process.files.reads import is_dir
@@ -60,6 +61,13 @@ class Needs(Struct, frozen=True):
     whole_families: tuple[str, ...] = ()
     outputs: tuple[Path, ...] = ()
     is_everything: bool = False
+
+    def toggled(self, spans: Iterable[tuple[bytes, bytes]]) -> Needs:
+        """Return a copy without those of `spans` that it has, and with the others.
+
+        This both computes and applies the difference to an earlier message.
+        """
+        return replace(self, spans=sorted(set(self.spans).symmetric_difference(spans)))
 
     def include(self, family: str, smallest_key: bytes, largest_key: bytes) -> bool:
         """Return whether the command still has to read a file with this CF and key range.

@@ -80,6 +80,7 @@ def _chain_document(status: RepositoryStatus, chain: ChainHealth) -> dict[str, o
         "restorable": [{"name": e.name, "end_ts": e.facts.end_ts} for e in chain.restorable],
         "with_log": times and {"start_ts": times.start_ts, "end_ts": times.end_ts},
         "age_seconds": None if chain.age is None else round(chain.age),
+        "running_since": chain.running_since or None,
         "restore": {"backups": [each.name for each in chain.chain], "size": chain.size},
         "verified": _verified_document(chain.verified),
         "confirmed": [{"name": e.name, "share": e.facts.confirmed} for e in chain.chain],
@@ -185,6 +186,8 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
         yield "confirmed", _confirmed_text([each.facts.confirmed for each in chain.chain])
     else:
         yield "restorable", "no complete backup"
+    if chain.running_since:
+        yield "running", f"a backup, since {chain.running_since}"
     if status.log is not None:
         times = chain.times_with(status.log)
         span = times and f"from {_time(times.start_ts)} to {_time(times.end_ts)}"
@@ -228,6 +231,8 @@ def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
     if current:
         return "run the scheduled backup now, and repeat the check that failed", ""
     if chain.condition is Condition.STALE:
+        if chain.running_since:
+            return "let the running backup finish, and find out why it is late", ""
         if chain is status.chains[0]:
             return "find the cause of the warning, and run the scheduled backup", ""
         return "run the scheduled backup now; or, if that job has ended", command("pin", name)

@@ -98,7 +98,7 @@ def test_a_tidb_that_starts_during_the_restore_is_reported(tables: Archive, tmp_
     spec = parse_storage(str(tables.repository))
     with Cluster(tmp_path, stores=1) as cluster, open_storage(spec) as storage:
         plan = make_restore_plan(RestoreRequest(BackupChoice(spec, "all"), Path()), storage)
-        ids, layout = TableIds.of(plan, storage, None), Layout.of(plan, storage)
+        ids, layout = TableIds.of(plan, storage, None), Layout.of(plan)
         with PdClient(cluster.pd_address) as pd:
             ids.check(pd, layout)
             cluster.commit(value_key(b"NextGlobalID"), cluster.now(), cluster.now(), b"1")

@@ -70,6 +70,7 @@ class Regions:
 
     def __init__(self, regions: Iterable[Region]) -> None:
         self._regions = list(regions)
+        self._by_id = None
 
     def __iter__(self) -> Iterator[Region]:
         return iter(tuple(self._regions))
@@ -79,7 +80,9 @@ class Regions:
 
     def find(self, region_id: int) -> Region | None:
         """Return the Region with this ID, or None."""
-        return next((region for region in self._regions if region.id == region_id), None)
+        if self._by_id is None:
+            self._by_id = {region.id: region for region in self._regions}
+        return self._by_id.get(region_id)
 
     def at(self, key: bytes) -> Region:
         """Return the Region that contains `key`."""
@@ -88,7 +91,7 @@ class Regions:
     def scan(self, start: bytes, end: bytes, limit: int) -> list[Region]:
         """Return the Regions that overlap [start, end) in order; at most `limit`, if positive."""
         found: list[Region] = []
-        for region in self._regions[self._index(start) :]:
+        for region in map(self._regions.__getitem__, range(self._index(start), len(self))):
             if (end and region.start >= end) or (limit > 0 and len(found) >= limit):
                 break
             found.append(region)
@@ -162,6 +165,11 @@ class RegionMap(Regions):
         return new
 
     def _change(self, old: Sequence[Region], new: Sequence[Region]) -> None:
-        self.earlier.append(Regions(self._regions))
-        at = self._regions.index(old[0])
+        if len(self) < 1000:  # Large clusters have no faults, which need these copies.
+            self.earlier.append(Regions(self._regions))
+        if self._by_id is not None:
+            for region in old:
+                del self._by_id[region.id]
+            self._by_id.update((region.id, region) for region in new)
+        at = self._index(old[0].start)
         self._regions[at : at + len(old)] = new

@@ -1,0 +1,93 @@
+"""Lay out report.json so that its short fields can be read, and checked, without the long ones.
+
+    {
+      "min_format": 9,
+      "name": ...,                     the head: all fields that describe the backup as a whole
+      "head_sha256":"<hex>",           of all bytes before this line
+      "replicas": [ ... ],             the lists that grow with the cluster, one entry per line
+      "sha256":"<hex>"                 of all bytes before this line
+    }
+
+Reports before format 10 have neither this order nor the checksums.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from bkctl.codec.stream import ReadAt
+
+FORMAT = 10
+"""The version of the repository's format that this release writes and understands."""
+MIN_FORMAT = 9
+"""The oldest version whose readers restore this release's backups correctly."""
+_START = b'{\n  "min_format": '
+_HEAD_END = re.compile(rb'  "head_sha256":"([0-9a-f]{64})",\n')
+_END = re.compile(rb'  "sha256":"([0-9a-f]{64})"\n}\n')
+_END_BYTES = 80
+_NEVER_IN_HEAD = ("replicas", "contents", "lineages", "skipped", "decided_locks", "pace", "notes")
+_MOST_HEAD_ENTRIES = 1000
+_HEAD_STEP, _MAX_HEAD = 4 << 10, 1 << 20
+
+
+def encode_report(document: Mapping[str, object]) -> bytes:
+    """Return the file for a report's fields. A long list may be an iterator."""
+    head: dict[str, object] = {"min_format": MIN_FORMAT}
+    rest: dict[str, object] = {}
+    for name, value in document.items():
+        is_long = isinstance(value, list) and len(value) > _MOST_HEAD_ENTRIES
+        (rest if is_long or name in _NEVER_IN_HEAD else head)[name] = value
+    data = bytearray(json.dumps(head, indent=2, ensure_ascii=False).encode()[:-2] + b",\n")
+    data += b'  "head_sha256":"%b",\n' % _hex_digest(data)
+    for name, value in rest.items():
+        data += b'  "%b": ' % name.encode()
+        if isinstance(value, list | Iterator):
+            data += b"["
+            for number, entry in enumerate(value):
+                data += (b",\n" if number else b"\n") + msgspec.json.encode(entry)
+            data += b"],\n"
+        else:
+            data += msgspec.json.encode(value) + b",\n"
+    data += b'  "sha256":"%b"\n}\n' % _hex_digest(data)
+    return bytes(data)
+
+
+def read_head(read_at: ReadAt) -> bytes | None:
+    """Return the head as a JSON object, or None unless the report has an intact one."""
+    data = read_at(0, _HEAD_STEP)
+    while data.startswith(_START) and len(data) <= _MAX_HEAD:
+        if end := _HEAD_END.search(data):
+            head = data[: end.start()]
+            return head[:-2] + b"}" if _hex_digest(head) == end[1] else None
+        if not (more := read_at(len(data), len(data))):
+            break
+        data += more
+    return None
+
+
+class ReportChecksum:
+    """Checks a report's last line against the bytes that are passed to `update`."""
+
+    def __init__(self) -> None:
+        self._hash, self._end = hashlib.sha256(), b""
+
+    def update(self, data: bytes | memoryview) -> None:
+        """Take the file's next bytes."""
+        joined = self._end + data
+        self._hash.update(joined[:-_END_BYTES])
+        self._end = joined[-_END_BYTES:]
+
+    @property
+    def is_wrong(self) -> bool:
+        """Whether the file ends with a checksum that does not match."""
+        end = _END.fullmatch(self._end)
+        return end is not None and end[1].decode() != self._hash.hexdigest()
+
+
+def _hex_digest(data: bytes | bytearray) -> bytes:
+    return hashlib.sha256(data).hexdigest().encode()

@@ -1,0 +1,21 @@
+"""The rehearsal passes at two small sizes, and no command's requests in sequence grow much."""
+
+import pytest
+
+from tests.rehearsal.steps import Rehearsal
+
+pytestmark = pytest.mark.thorough
+
+
+def test_the_counts_do_not_grow_with_the_cluster(tmp_path):
+    small, large = Rehearsal(tmp_path / "small"), Rehearsal(tmp_path / "large")
+    small.schedule(100, 21)
+    large.schedule(400, 21)
+    large.rescue(400)
+    assert small.problems + large.problems == []
+    growth = {
+        name: large.figures[name]["requests"] - e["requests"] for name, e in small.figures.items()
+    }
+    # A backup asks about three replicas of each Region, and for its checksum.
+    assert max(growth.pop("full backup"), growth.pop("night")) <= 7 * 300
+    assert max(growth.values()) <= 40, growth
