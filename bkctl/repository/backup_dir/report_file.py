@@ -1,7 +1,7 @@
 """Lay out report.json so that its short fields can be read, and checked, without the long ones.
 
     {
-      "min_format": 9,
+      "format": 10,
       "name": ...,                     the head: all fields that describe the backup as a whole
       "head_sha256":"<hex>",           of all bytes before this line
       "replicas": [ ... ],             the lists that grow with the cluster, one entry per line
@@ -22,11 +22,8 @@ import msgspec
 
 from bkctl.codec.stream import ReadAt
 
-FORMAT = 10
-"""The version of the repository's format that this release writes and understands."""
-MIN_FORMAT = 9
-"""The oldest version whose readers restore this release's backups correctly."""
-_START = b'{\n  "min_format": '
+_FORMAT = 10
+_START = b'{\n  "format": '
 _HEAD_END = re.compile(rb'  "head_sha256":"([0-9a-f]{64})",\n')
 _END = re.compile(rb'  "sha256":"([0-9a-f]{64})"\n}\n')
 _END_BYTES = 80
@@ -37,7 +34,7 @@ _HEAD_STEP, _MAX_HEAD = 4 << 10, 1 << 20
 
 def encode_report(document: Mapping[str, object]) -> bytes:
     """Return the file for a report's fields. A long list may be an iterator."""
-    head: dict[str, object] = {"min_format": MIN_FORMAT}
+    head: dict[str, object] = {"format": _FORMAT}
     rest: dict[str, object] = {}
     for name, value in document.items():
         is_long = isinstance(value, list) and len(value) > _MOST_HEAD_ENTRIES

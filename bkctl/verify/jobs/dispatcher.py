@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -26,12 +26,13 @@ from bkctl.verify.jobs.messages import (
     StoreReadJob,
     VerifyJob,
 )
-from bkctl.verify.jobs.worker import run_verify_job
+from bkctl.verify.jobs.worker import Checks, run_checks, run_verify_job
 
 if TYPE_CHECKING:
     from bkctl.remote.topology.backup_hosts import BackupHosts
     from bkctl.storage.url import StorageSpec
 
+_MOST_JOINED, _JOBS_PER_WORKER = 64, 8
 _MOST_NAMED = 8
 
 
@@ -60,8 +61,8 @@ class VerifyWorkers:
         run = _VerifyRun(has_plain_keys_in(meta), listener)
         if hosts is None or not jobs:
             return self._run_here(run, jobs)
-        sent = [StoreJob(0, "", run_verify_job, job) for job in jobs]
-        return run.run(hosts, hosts.staff(len(jobs)), sent)
+        size = hosts.staff(len(jobs))
+        return run.run(hosts, size, list(_for_hosts(jobs, size)))
 
     def run_on_stores(
         self,
@@ -137,7 +138,7 @@ class _VerifyRun:
 
         Raise WorkerDiedError if no worker process can be started.
         """
-        jobs = [*map(_unwrap, sent)]
+        jobs = [job for each in sent for job in _unwrap(each)]
         self._listener.started(len(jobs), sum(map(_expected_kvs, jobs)) or None, size)
         poll = None if self._reads is None else self._reads.needed.poll
         loop = JobLoop(pool, each_round=poll, has_room=lambda: True)
@@ -150,12 +151,15 @@ class _VerifyRun:
         return [self._results[number] for number in sorted(job.number for job in jobs)]
 
     def _handle(self, event: PoolEvent) -> None:
-        worker, job = event.worker, _unwrap(event.job)
+        worker, jobs = event.worker, _unwrap(event.job)
         if isinstance(event, JobLost | JobDone):
-            if job.number not in self._results:
-                reason = event.reason if isinstance(event, JobLost) else "it returned no result"
+            reason = event.reason if isinstance(event, JobLost) else "it returned no result"
+            for job in (each for each in jobs if each.number not in self._results):
                 self._end(worker, job, self._lost(job, reason))
-        elif isinstance(message := event.event, JobStarted):
+            return
+        position, message = event.event if len(jobs) > 1 else (0, event.event)
+        job = jobs[position]
+        if isinstance(message, JobStarted):
             self._listener.range_started(worker, as_range(job, self._is_raw))
         elif isinstance(message, JobAdvanced):
             self._listener.advanced(worker, message.kvs, message.plain_bytes)
@@ -213,8 +217,21 @@ def as_range(job: VerifyJob, is_raw: bool) -> BackupRange:
     return BackupRange(region, start_key, end_key, is_raw)
 
 
-def _unwrap(job: VerifyJob | StoreJob) -> VerifyJob:
-    return job.job if isinstance(job, StoreJob) else job
+def _for_hosts(jobs: Sequence[VerifyJob], workers: int) -> Iterator[StoreJob]:
+    """Join the checks of many files, because each job for a host costs milliseconds here."""
+    step = max(1, min(_MOST_JOINED, len(jobs) // (_JOBS_PER_WORKER * max(1, workers))))
+    for first in range(0, len(jobs), step):
+        some = jobs[first : first + step]
+        checks = [each for each in some if isinstance(each, CheckJob)]
+        if len(checks) == len(some) > 1:
+            yield StoreJob(0, "", run_checks, Checks(checks[0].storage, checks))
+        else:
+            yield from (StoreJob(0, "", run_verify_job, each) for each in some)
+
+
+def _unwrap(sent: VerifyJob | StoreJob) -> Sequence[VerifyJob]:
+    job = sent.job if isinstance(sent, StoreJob) else sent
+    return job.jobs if isinstance(job, Checks) else [job]
 
 
 def _region_id(file_name: str) -> int:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, DamagedBackupError, UsageError
 from bkctl.pitr.log.part_reader import DamagedLogError
@@ -14,7 +18,7 @@ from bkctl.process import heartbeat
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.storage.base import DeniedError
-from bkctl.storage.url import OpenedStorage
+from bkctl.storage.url import OpenedStorage, StorageSpec
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
 from bkctl.verify.against.compare_backup import compare_segment
@@ -97,6 +101,20 @@ class _Meter:
         if now - self._reported_at >= _REPORT_SECONDS:
             self._reported_at = now
             self._emit(JobAdvanced(self.kvs, self.plain_bytes))
+
+
+class Checks(Struct, frozen=True):
+    """Several jobs for one host. `storage` is adapted to that host, and replaces theirs."""
+
+    storage: StorageSpec
+    jobs: Sequence[CheckJob]
+
+
+def run_checks(checks: Checks, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
+    """Run the jobs in turn, and emit each of their messages with the job's position."""
+    for position, job in enumerate(checks.jobs):
+        numbered = partial(lambda *pair: emit(pair), position)
+        run_verify_job(replace(job, storage=checks.storage), numbered, cancelled)
 
 
 def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) -> None:

@@ -1,0 +1,76 @@
+"""Large reports stay readable, and the choice of a backup needs only their heads."""
+
+import json
+import random
+from contextlib import suppress
+
+import pytest
+from msgspec.structs import replace
+
+from bkctl.errors import CorruptionError
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report_replica import ReplicaNote
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.repository.catalog.listing import Catalog, read_catalog, read_catalog_for
+from bkctl.storage.local import LocalStorage
+from examples.make_store import END_TS, MID_TS, make_store
+from tests.support.console import bkctl
+from tests.support.take_backup import backup
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+
+@pytest.fixture
+def storage(tmp_path):
+    """Return a repository with two full backups, whose reports have many replicas."""
+    make_store(tmp_path / "store", 20, 1)
+    with LocalStorage(tmp_path / "backups") as storage:
+        for name, ts in (("old", MID_TS), ("new", END_TS)):
+            backup(tmp_path / "store", tmp_path / "backups", end_ts=ts, name=name)
+            replicas = tuple(ReplicaNote(n, "complete") for n in range(600))
+            report = replace(BackupDir(storage, name).read_report(), replicas=replicas)
+            storage.write(f"{name}/report.json", report.to_json())
+            assert (
+                json.loads(report.to_json()).items()
+                >= json.loads(json.dumps(report.to_json_dict())).items()
+            )
+        yield storage
+
+
+def test_an_earlier_releases_list_of_a_stores_files_is_skipped(storage):
+    report = BackupDir(storage, "new").read_report()
+    document = report.to_json_dict()
+    document["lineages"][0]["files"] = list(range(10**7, 10**7 + 400_000))
+    storage.write("new/report.json", json.dumps(document, indent=2).encode())
+    assert BackupDir(storage, "new").read_report() == report
+    assert bkctl("verify", "--storage", storage.url).code == 0
+
+
+def test_a_report_that_cannot_be_read_is_not_published(storage):
+    report, new = BackupDir(storage, "new").read_report(), BackupDir(storage, "next")
+    with pytest.raises(CorruptionError, match="to be written"):
+        new.publish(BackupMeta(1, "", (), 0, END_TS), replace(report, notes=("x" * (3 << 20),)))
+    assert not new.is_complete()
+
+
+def test_only_the_chosen_backup_is_read_in_full(storage):
+    new, old = read_catalog_for(storage, Catalog.resolve).backups
+    full = read_catalog(storage).backups
+    assert (new, old.is_brief, old.created) == (full[0], True, full[1].created)
+    assert old.facts == replace(full[1].facts, layout="", least_br="", api_version=None)
+    storage.write("new/backupmeta", storage.read("new/backupmeta") + b"\xff")
+    catalog = read_catalog_for(storage, Catalog.resolve)
+    assert (catalog.resolve(), catalog.passed_over([full[1]])) == ([full[1]], ("new",))
+
+
+def test_a_flipped_bit_is_reported_or_changes_nothing(storage):
+    folder, draw = BackupDir(storage, "new"), random.Random(1)
+    data = replace(folder.read_report(), replicas=()).to_json()
+    storage.write("new/report.json", data)
+    report, head = folder.read_report(), folder.read_report_head(len(data))
+    for at in [*draw.sample(range(len(data)), 150), *range(len(data) - 90, len(data))]:
+        flipped = bytes([data[at] ^ 1 << draw.randrange(8)])
+        storage.write("new/report.json", data[:at] + flipped + data[at + 1 :])
+        assert folder.read_report_head(len(data)) in (None, head)
+        with suppress(CorruptionError):
+            assert folder.read_report() == report
