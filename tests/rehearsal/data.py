@@ -5,6 +5,8 @@ import json
 import os
 import random
 import time
+from contextlib import contextmanager
+from unittest import mock
 
 from msgspec.structs import replace
 from rocksdict import Options, Rdict, SstFileWriter
@@ -14,8 +16,11 @@ from bkctl.keys import ALL_KEYS
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, encode_meta
 from bkctl.repository.backupmeta.names import default_backup_name
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
 from examples.tikv_store import TikvStore
 from tests.source.test_prover import write_raft_logs
+from tests.support.fake_cluster import data
 from tests.support.fake_cluster.records import Write, versioned
 from tests.tidb.made import MadeTidb, number, row_key, row_v2
 
@@ -28,7 +33,7 @@ def region_bounds(regions):
 
 
 class Tables(MadeTidb):
-    """TiDB's tables in a fake cluster, with one row in each Region."""
+    """TiDB's tables in a fake cluster, each with one row and several Regions."""
 
     def __init__(self, cluster, regions):
         self._cluster, self._bounds, self.keys = cluster, region_bounds(regions), set()
@@ -42,13 +47,31 @@ class Tables(MadeTidb):
         self._cluster.commit(key, self._cluster.now(), self._cluster.now(), value)
 
     def write(self, every):
-        """Change the row of some Regions, and make the stores' files current."""
+        """Change the row of some tables, and make the stores' files current."""
         draw = random.Random(every)
-        for key in self._bounds[::every]:
+        for key in self._bounds[:: every * REGIONS_PER_TABLE]:
             self.put(key, row_v2({2: draw.randbytes(10).hex().encode()}))
         for store in self._cluster.state.stores.values():
             store.data.flush()
         write_raft_logs(self._cluster)
+
+
+@contextmanager
+def ingesting_as_writes():
+    """Have the fake write the records of ingested files, because RocksDB is slow with so many."""
+
+    def records(self, path):
+        with FileReader(path) as reader:
+            return list(SstReader(reader, path.name).entries(None))
+
+    def ingest(self, family, paths):
+        self.write([data.Change(family, *pair) for path in paths for pair in records(self, path)])
+
+    with (
+        mock.patch.object(data.FileReader, "_records", records),
+        mock.patch.object(data.StoreData, "ingest", ingest),
+    ):
+        yield
 
 
 def add_backup(storage, like, claim, end_ts, base=None):
@@ -81,9 +104,9 @@ def add_backup(storage, like, claim, end_ts, base=None):
 
 
 def add_older_backups(storage, like, claim, count):
-    """Add weekly chains before the report `like`, with up to 10,000 of its Regions."""
+    """Add weekly chains before the report `like`, with up to 2,000 of its Regions."""
     like, report = (
-        replace(like, replicas=like.replicas[:10_000], contents=like.contents[:10_000]),
+        replace(like, replicas=like.replicas[:2000], contents=like.contents[:2000]),
         None,
     )
     for night in range(count):

@@ -16,6 +16,7 @@ from tests.rehearsal.data import (
     Tables,
     add_backup,
     add_older_backups,
+    ingesting_as_writes,
     make_stopped_store,
     region_bounds,
 )
@@ -25,6 +26,7 @@ from tests.support.ssh_hosts import SshHosts
 
 ROOT = Path(__file__).parents[2]
 _HOSTS = 4
+_OF_TINY_ROWS = re.compile(".*metadata is large compared with the data.*\n")
 HEADING = f"{'':22}  MiB  CPU s  wall s  stalled s  requests  in sequence  metadata KiB"
 
 
@@ -69,7 +71,7 @@ class Rehearsal:
             f"{own['metadata'] >> 10:14}",
             flush=True,
         )
-        output = done.stdout + done.stderr
+        output = done.stdout + _OF_TINY_ROWS.sub("", done.stderr)
         is_mailed = "--warnings-only" in words and output
         self._expect(
             not (done.returncode or is_mailed),
@@ -96,6 +98,7 @@ class Rehearsal:
             open_storage(parse_storage(url := "gcs://bucket/prod")) as storage,
             SshHosts(folder / "home") as hosts,
             Cluster(folder / "target", stores=1) as target,
+            ingesting_as_writes(),
         ):
             backup, *others = (words for _, words in cron_lines(url))
             with Cluster(

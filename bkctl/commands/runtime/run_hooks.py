@@ -65,8 +65,9 @@ def run_hook(
     except (OSError, ValueError) as e:
         _warn(option, f"cannot be run ({e})")
         return
-    text = json.dumps(redaction.document(exact(report.to_json_dict())), indent=2)
-    document = secrets.mask(text).encode() + b"\n"
+    text = io.StringIO()  # `dumps` would keep an object for each token of a large report.
+    json.dump(redaction.document(exact(report.to_json_dict())), text, indent=2)
+    document = secrets.mask(text.getvalue()).encode() + b"\n"
     try:
         # The finished run ignores signals, but the user must be able to interrupt the hook.
         with interrupts.handled_by(_interrupt) if is_main else contextlib.nullcontext():

@@ -185,6 +185,19 @@ class Scheduler:
         """
         is_done = threading.Event()
         future.add_done_callback(lambda _: is_done.set())
+        self._await(is_done, future, worker, is_cancelled)
+        # The transfer has no fixed limit either, because a result can list all Regions of a store.
+        transfer, has_arrived = run_in_daemon_thread(future.result), threading.Event()
+        transfer.add_done_callback(lambda _: has_arrived.set())
+        self._await(has_arrived, future, worker, is_cancelled)
+        try:
+            return transfer.result()
+        except (Exception, asyncio.CancelledError) as e:  # noqa: BLE001
+            raise self._lost(worker, f"{type(e).__name__}: {e}") from None
+
+    def _await(
+        self, is_done: threading.Event, future: Any, worker: str, is_cancelled: Callable[[], bool]
+    ) -> None:
         while not is_done.wait(_ANSWER_SECONDS):
             self.report_waiting([worker])
             if is_cancelled():
@@ -192,10 +205,6 @@ class Scheduler:
                 raise CancelledError(0)
             if self.is_lost or worker not in self.present:
                 raise self._lost(worker, "the scheduler no longer lists it")
-        try:
-            return future.result(timeout=_CALL_SECONDS)
-        except (Exception, asyncio.CancelledError) as e:  # noqa: BLE001
-            raise self._lost(worker, f"{type(e).__name__}: {e}") from None
 
     def _lost(self, worker: str, why: str) -> BkctlError:
         if self.is_lost:

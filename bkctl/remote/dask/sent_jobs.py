@@ -13,7 +13,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
+from bkctl.process import progress
+from bkctl.process.pool import Again, Emitted, JobDone, JobLost, PoolEvent
 from bkctl.remote.dask.remote import RemoteAgent
 from bkctl.remote.dask.scheduler import Scheduler
 from bkctl.repository.backupmeta.names import MAX_WRITER
@@ -118,6 +119,8 @@ class SentJobs:
                 return
             if not isinstance(event, Emitted):
                 self._end(token).future.release()
+            if isinstance(event, JobDone):
+                progress.made()
             worker = sent.agent.first_worker + event.worker
             events.append(replace(event, worker=worker, job=sent.job))
 

@@ -119,7 +119,7 @@ def plan_prune(
         )
     check_is_repository(storage)
     plan_from = partial(_plan, storage, policy, leftovers_after, now, store_id, assume_dropped)
-    catalog = read_catalog(storage, trusts_cache=True)
+    catalog = read_catalog(storage, trusts_cache=True, may_be_brief=True)
     plan = plan_from(catalog)
     if plan.removals and any(each.fingerprint for each in catalog.backups):
         return plan_from(read_catalog_for(storage, _newest_chains))

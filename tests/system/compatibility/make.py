@@ -18,6 +18,7 @@ The machine's host name and directory names are removed.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -202,6 +203,10 @@ def pack(folder: Path, target: Path) -> None:
     """Archive `folder` as `target`, without host names, paths and other traces of this machine."""
     for note in (*folder.rglob("backup.lock"), *folder.rglob("report.json")):
         text = note.read_text().replace(str(folder), "").replace(socket.gethostname(), "host")
+        for name in ("head_sha256", "sha256"):
+            before, field, rest = text.partition(f'  "{name}":"')
+            if field:
+                text = before + field + hashlib.sha256(before.encode()).hexdigest() + rest[64:]
         note.write_text(text)
 
     def neutral(info: tarfile.TarInfo) -> tarfile.TarInfo | None:
