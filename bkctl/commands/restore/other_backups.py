@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -27,7 +28,7 @@ def naming_other_backup(
     """Turn a NoSuchTableError into the command for the newest backup that has the tables."""
     try:
         yield
-    except NoSuchTableError:
+    except NoSuchTableError as e:
         from bkctl.repository.read.table_search import newest_with_tables
 
         wanted, cipher = (
@@ -48,6 +49,7 @@ def naming_other_backup(
             *arguments_for(type(options), typed, explicit=typed),
         ]
         words += ["--config", str(config)] if (config := typed_config(ctx)) else []
+        missing = re.sub(r"(?<=this filter).*", "", str(e))
         what = "partition" if wanted.partitions else "table"
         log_advice = (
             ". For later rows, keep --log, and specify an --at before that change"
@@ -55,7 +57,7 @@ def naming_other_backup(
             else ""
         )
         raise UsageError(
-            f"the {what} did not exist at the selected time, so it may have been dropped or "
+            f"{missing} at the selected time, so the {what} may have been dropped or "
             f"renamed{log_advice}. The newest backup that has it is {found.name}, as of "
             f"{format_ts(found.facts.end_ts or 0)}; run: {shell_command(words)}"
         ) from None

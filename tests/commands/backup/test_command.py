@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from tests.store.test_open_store import largest_sst, listing
 from tests.support.console import Outcome, bkctl
 from tests.support.generated_stores import generated_stores
 from tests.support.oracles import read_oracle
+from tests.support.stored_report import report_fields
 
 pytestmark = pytest.mark.thorough
 
@@ -57,7 +57,7 @@ def test_a_backup_by_the_stores_own_regions(store: TikvStore) -> None:
     assert len(report["crc64xor"]) == 16
     folder = store.path.parent / "repo" / report["name"]
     assert report.pop("repository_bytes_read") > 0
-    assert exact(json.loads((folder / "report.json").read_text())) == report
+    assert exact(report_fields((folder / "report.json").read_text())) == report
     assert not (folder / "checkpoint").exists()
 
 

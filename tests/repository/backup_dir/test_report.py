@@ -12,6 +12,7 @@ from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError
 from bkctl.repository.backup_dir.report_throughput import Pace, RangeTimings, SlowRange
 from tests.support.plain_readers import decode_report
 from tests.support.soak import rounds
+from tests.support.stored_report import report_fields
 
 U64 = st.integers(0, 2**64 - 1)
 KEY = st.binary(max_size=30)
@@ -71,7 +72,7 @@ REPORT = Report(
 
 
 def test_the_document_has_the_promised_fields() -> None:
-    assert json.loads(REPORT.to_json()) == {
+    assert report_fields(REPORT.to_json()) == {
         "name": "n",
         "status": "partial",
         "mode": "txn",

@@ -11,6 +11,7 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.summary import BackupState
+from bkctl.repository.locking.liveness import is_store_backup_running
 from bkctl.repository.retention import prune
 from bkctl.repository.retention.policy import RetentionPolicy
 from bkctl.repository.retention.prune import DirectoryKind, execute_plan, plan_prune
@@ -172,7 +173,7 @@ def test_an_interrupted_deletion_is_finished(storage):
 def test_a_recent_lock_shows_that_a_store_is_being_backed_up(name, age, is_running):
     for modified in 1000 - age, 1000 + age:
         objects = [ObjectInfo(f"left/{name}", 0, modified)]
-        assert prune.is_store_backup_running(objects, 1000) is is_running
+        assert is_store_backup_running(objects, 1000) is is_running
 
 
 @pytest.fixture

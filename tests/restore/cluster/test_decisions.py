@@ -1,5 +1,6 @@
 """The checks of a cluster before and after a restore."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -10,14 +11,16 @@ from bkctl.codec.crc64 import crc64
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import UsageError
-from bkctl.keys import KeyRange
+from bkctl.keys import ALL_KEYS, KeyRange
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.read.chain_excerpt import ChainExcerpt
+from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer
+from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster import preflight, verify
 from bkctl.restore.cluster.preflight import Layout, check_clock, check_empty
-from bkctl.restore.cluster.verify import RangeDifference, RestoredRange
+from bkctl.restore.cluster.verify import RangeDifference
+from bkctl.restore.plan import RestoreRequest
 
 TXN = Layout(0, False, "default")
 
@@ -27,7 +30,8 @@ def pd(monkeypatch):
     """Return a PD whose cluster has the keys c and m, and had g. gRPC would not survive a fork."""
     pd = SimpleNamespace(tso=lambda: 5)
     visible = {b"c": b"value", b"m": b"value"}
-    records = {encode(key) + bytes(8): kind + b"\1" for key, kind in ((b"e", b"R"), (b"g", b"D"))}
+    kinds = {b"c": b"P", b"e": b"R", b"g": b"D", b"m": b"P"}
+    records = {encode(key) + bytes(8): kind + b"\1" for key, kind in kinds.items()}
 
     def pages(pairs, start, end):
         assert isinstance(end, bytes)
@@ -82,8 +86,14 @@ def test_each_total_is_compared(pd, wrong):
     found = Sums(crc64(b"cvalue"), 1, 6)
     expected = replace(found, **wrong)
     difference = RangeDifference(keys("a-d"), expected, found) if wrong else None
-    assert verify._Comparison(keys("a-d"), expected, TXN, 5, 0).run(pd, None) == (1, difference)
-    assert verify._Comparison(keys("d-f"), Sums(), TXN, 5, 0).run(pd, None) == (0, None)
+
+    def compare(text, sums, *pairs):
+        known = verify.Expected(keys(text), sums, verify._digest_of_first(pairs))
+        return verify._Comparison(keys(text), known, TXN, 5, 0).run(pd, None)
+
+    assert compare("a-d", expected, (b"c", b"value")) == (1, difference)
+    assert compare("a-d", found, (b"c", b"other"))[1] is not None
+    assert compare("d-f", Sums()) == (0, None)
 
 
 @pytest.mark.parametrize(
@@ -105,9 +115,17 @@ def test_every_restored_key_is_in_one_range(files, ranges):
 
 def test_only_whole_files_of_a_full_backup_give_the_totals():
     def totals(*files, layout=TXN):
-        check = verify.ReadBack.__new__(verify.ReadBack)
-        check._layout, check._full_backups = layout, {"full", "other"}
-        return check._totals_from_backupmeta(RestoredRange(keys("a-c"), files))
+        what = RestoreRequest(BackupChoice(None), Path())
+        chain = SimpleNamespace(backups=(), coverage=SimpleNamespace(usable=()))
+        layers = []
+        for name in dict.fromkeys(each.backup for each in files):
+            own = tuple(each.file for each in files if each.backup == name)
+            copies = {each.file.name: each.repaired for each in files if each.repaired}
+            layers.append(
+                ExcerptLayer(int(name != "full"), name, False, None, own, ALL_KEYS, copies)
+            )
+        excerpt = ChainExcerpt(keys("a-c"), tuple(layers), None)
+        return verify.ReadBack(what, chain, chain, layout)._totals_from_backupmeta(excerpt)
 
     one, two = planned("a-c", totals=(3, 1, 10)), planned("a-c", totals=(5, 2, 20))
     for layout in TXN, Layout(2, False, "default"), Layout(0, True, "default"):
@@ -119,7 +137,7 @@ def test_only_whole_files_of_a_full_backup_give_the_totals():
     for other in (
         planned("a-d"),
         planned("a-c", backup="other"),
-        planned("a-c", window=(b"a", b"b")),
+        planned("a-b"),
         planned("a-c", repaired="copy"),
     ):
         assert totals(one, other) is None
@@ -127,7 +145,7 @@ def test_only_whole_files_of_a_full_backup_give_the_totals():
 
 def test_a_chain_is_read_for_its_totals_without_expired_pairs(pd, monkeypatch):
     batch = PairBatch.of_columns(ByteStrings.of([b"c"]), ByteStrings.of([b"value"]))
-    monkeypatch.setattr(ChainExcerpt, "batches", lambda _, storage: storage)
-    monkeypatch.setattr(verify, "unexpired", lambda batches, now: batches[now:])
-    chain = ChainExcerpt(keys("a-d"), (), None)
+    monkeypatch.setattr(ChainExcerpt, "batches", lambda _, storage, reads_all: storage)
+    monkeypatch.setattr(verify, "unexpired", lambda batches, now: iter(batches[now:]))
+    chain = verify.ExpectedSource(ChainExcerpt(keys("a-d"), (), None), None)
     assert verify._Comparison(keys("a-d"), chain, TXN, 5, 1).run(pd, [batch] * 2) == (1, None)
