@@ -25,6 +25,7 @@ from tests.support.generated_stores import generated_stores
 from tests.support.oracles import read_oracle
 from tests.support.plain_readers import decode_report
 from tests.support.soak import rounds, some
+from tests.support.stored_report import report_fields
 
 FULL = "20230310T164636.878Z-full"
 
@@ -69,7 +70,7 @@ def test_a_merge_reports_the_new_backup(week: Path) -> None:
 def test_json_is_the_report(week: Path) -> None:
     done = bkctl("merge", "--storage", week, "--json", "--name", "m", "--compression", "lz4")
     assert done.code == 0, done.stderr
-    assert done.document == exact(json.loads((week / "m" / "report.json").read_text()))
+    assert done.document == exact(report_fields((week / "m" / "report.json").read_text()))
     assert_exact(done.document)
     assert done.document["merged_from"] == [f"b{number}" for number in range(7)]
     assert done.document["codec"] == "lz4"
