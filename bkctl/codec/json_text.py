@@ -102,7 +102,7 @@ class RawList:
     def batches(self) -> Iterator[list[object]]:
         """Parse the entries of this JSON list, a few at a time."""
         for start, end in itertools.pairwise(itertools.chain([0], self._ends)):
-            batch = loads(b"[%b]" % self._written[start:end])
+            batch = loads(b"[%b]" % bytes(self._written[start:end]))
             if not (isinstance(batch, list) and batch):
                 raise ValueError("invalid JSON: a list has an empty entry")
             yield batch
@@ -116,8 +116,8 @@ def read_members(
     A list is yielded unparsed, as a RawList. It is left empty if it is larger than `list_bytes`.
 
     Raises ValueError if the stream is not exactly one JSON object, or if the lists that are kept
-    have more than MAX_ENTRIES entries in total. Within a value, a list of numbers that follows the
-    text `unread` is left empty too.
+    have more than MAX_ENTRIES entries in total. Within a value, a long list of numbers that follows
+    the text `unread` is left empty too.
     """
     text, entries = _Text(stream, unread), 0
     text.expect(b"{")
@@ -198,11 +198,13 @@ class _Text:
         return run[0], run[0].count(b"{")
 
     def _drop_numbers(self, at: int) -> int:
-        """Remove the numbers at position `at` from the buffer, and return that position."""
-        offset = at - self._at
+        """Remove a long run of numbers at position `at` from the buffer; return that position."""
+        offset, is_long = at - self._at, False
         while numbers := _NUMBERS.match(self._data, self._at + offset):
-            self._data = self._data[: numbers.start()] + self._data[numbers.end() :]
-            if numbers.start() < len(self._data) or not self._read_more():
+            has_ended = numbers.end() < len(self._data)
+            if is_long := is_long or len(numbers[0]) > _RUN_BYTES:
+                self._data = self._data[: numbers.start()] + self._data[numbers.end() :]
+            if has_ended or not self._read_more():
                 break
         return self._at + offset
 

@@ -140,5 +140,5 @@ class Rehearsal:
             for e in storage.glob("*/report.json")
         )
         self._expect(
-            size < 1000, "the report grows with the store's files, up to its reader's limit"
+            size < 32 << 10, "the report grows with the store's files, up to its reader's limit"
         )

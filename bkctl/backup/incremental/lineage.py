@@ -25,12 +25,12 @@ _READ_CHUNK_BYTES = 4 << 20
 
 
 def capture_lineage(source: Source) -> Lineage:
-    """Record a store's state and its newest record, without the long list of its files."""
+    """Record a store's state and its newest record."""
     base_lineage = source.lineage
     files_from_wal = [
         f for f in source.live_files() if f.family == FAMILY and f.number not in base_lineage.files
     ]
-    base_lineage = replace(base_lineage, files={})
+    base_lineage = base_lineage.for_report()
     if not files_from_wal:
         return replace(base_lineage, newest=Newest())
     file = max(files_from_wal, key=attrgetter("largest_sequence"))

@@ -95,6 +95,9 @@ class Newest(Struct, frozen=True):
     key: Count = 0
 
 
+_MOST_LISTED = 1000
+
+
 class Lineage(Struct, frozen=True):
     """The state of a RocksDB database at backup time, from which a later backup detects changes.
 
@@ -115,14 +118,19 @@ class Lineage(Struct, frozen=True):
     outline: Count = 0
     newest: Newest | None = None
 
+    def for_report(self) -> Lineage:
+        """Return the state without a long list of files, which no later run needs."""
+        return self if len(self.files) <= _MOST_LISTED else structs.replace(self, files={})
+
     def to_json_dict(self) -> dict[str, object]:
-        """Return the state as a JSON object, without the files, which no later run needs."""
+        """Return the state as a JSON object, with `files` as a flat list of numbers and sizes."""
+        files = self.for_report().files
         return {
             "manifest": self.manifest,
             "edits": self.edits,
             "checksum": self.checksum,
             "last_sequence": self.last_sequence,
-            "files": [],
+            "files": [number for file in sorted(files.items()) for number in file],
             "outline": self.outline,
             **({} if self.newest is None else {"newest": structs.asdict(self.newest)}),
         }

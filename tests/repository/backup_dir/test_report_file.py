@@ -42,7 +42,8 @@ def test_an_earlier_releases_list_of_a_stores_files_is_skipped(storage):
     document = report.to_json_dict()
     document["lineages"][0]["files"] = list(range(10**7, 10**7 + 400_000))
     storage.write("new/report.json", json.dumps(document, indent=2).encode())
-    assert BackupDir(storage, "new").read_report() == report
+    document["lineages"][0]["files"] = []
+    assert BackupDir(storage, "new").read_report().to_json_dict() == document
     assert bkctl("verify", "--storage", storage.url).code == 0
 
 
