@@ -123,7 +123,7 @@ def test_a_history_has_the_same_definitions_for_the_selected_tables() -> None:
         history = SimpleNamespace(
             start_ts=10,
             schemas=lambda needed, reader=reader: (reader.databases, reader.all_tables(needed)),
-            changed=lambda *keys, changes=changes: changes,
+            changed=lambda start, end, own=changes: [e for e in own if start <= e.key < end],
         )
         for text in FILTERS:
             wanted = TableFilter.parse([text])
