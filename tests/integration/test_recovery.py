@@ -4,6 +4,7 @@ import os
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,12 +12,12 @@ import pytest
 from bkctl.tidb.rewrite import id_mapping
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.test_beside_live_tables import back_up, restore, restore_options, sql
-from tests.integration.tools import bkctl
+from tests.integration.tools import bkctl, run_bkctl
 from tests.support.console import bkctl as bkctl_here
-from tests.support.console import process
 
 __all__ = ["sql"]
 pytestmark = pytest.mark.cluster
+attempt = partial(run_bkctl, exit_code=None)
 BY_RANGE = (
     "PARTITION BY RANGE (day) (PARTITION p0 VALUES LESS THAN (1), "
     "PARTITION p1 VALUES LESS THAN (2), PARTITION p2 VALUES LESS THAN (3))"
@@ -85,7 +86,7 @@ def test_the_manuals_privileges_restore_everything(cluster, sql, tmp_path):
     sql.run("GRANT restorer TO dba")
     sql.run("SET DEFAULT ROLE ALL TO dba")
     sql.run("GRANT CREATE, ALTER, DROP, SELECT, INSERT, SUPER ON *.* TO dba")
-    done = process(*restore_options(cluster, tmp_path, "*"), "--tidb-user", "dba")
+    done = attempt(*restore_options(cluster, tmp_path, "*"), "--tidb-user", "dba")
     assert (done.returncode, "CREATE VIEW, REFERENCES" in done.stderr) == (2, True), done.stderr
     sql.run("REVOKE ALL ON *.* FROM dba")
     sql.run(f"GRANT {', '.join(privileges)} ON *.* TO restorer")
@@ -123,7 +124,7 @@ def test_undo_leaves_restored_rows_alone(cluster, sql, tmp_path):
     def undo(target, table, start):
         options = "--pd", target.pd, "--tidb", target.tidb, "--filter", table, "--start-ts", start
         with target.sql() as session:
-            return process("undo", *options, "--end-ts", session.tso(), "--apply").returncode
+            return attempt("undo", *options, "--end-ts", session.tso(), "--apply").returncode
 
     restore(cluster, tmp_path / "repo", "t", "--rename", "shop.t=shop.copy")
     assert (undo(cluster, "shop.copy", before), sql.number("SELECT SUM(a) FROM copy")) == (8, 99)
@@ -140,7 +141,7 @@ def test_undo_leaves_restored_rows_alone(cluster, sql, tmp_path):
                 99,
             )
         new.kill()
-        done = process("backup", *new.db_options, "--storage", "noop://", "--end-ts", before)
+        done = attempt("backup", *new.db_options, "--storage", "noop://", "--end-ts", before)
         assert (done.returncode, "no earlier history" in done.stderr) == (2, True)
 
 
@@ -162,7 +163,7 @@ def test_restores_stop_before_the_applications_writes_fail(cluster, sql, tmp_pat
         try:
             for n in range(12):
                 options = "--rename", f"shop.t=shop.t{n}", "--region-size", "8MiB"
-                if (done := process(*restore_options(cluster, tmp_path, "t"), *options)).returncode:
+                if (done := attempt(*restore_options(cluster, tmp_path, "t"), *options)).returncode:
                     break
         finally:
             ended.set()
