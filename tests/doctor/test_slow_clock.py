@@ -25,6 +25,4 @@ def test_a_backup_warns_and_doctor_saves_the_later_commits(tmp_path, monkeypatch
     (advice,) = re.findall(r"--end-ts \d+", bkctl(*backup, "--warnings-only").stderr)
     assert advice in bkctl("doctor", "--db", "store").stdout
     assert bkctl(*backup, *advice.split(), "--name", "all").code == 0
-    assert (
-        bkctl("get", "--storage", "repo", "--key-format", "raw", "late").code == 0
-    )
+    assert bkctl("get", "--storage", "repo", "--key-format", "raw", "late").code == 0
