@@ -179,7 +179,8 @@ def run(repository: Path, stores: int, jobs: int) -> Simulated:
         ClusterRequest(what, ""), pool, StoreClient(pd), Layout(0, False, WRITE), Unfenced()
     )
     files = plan.files[:: -(-len(plan.files) // jobs)]
-    assert not load_files(in_groups(files), loaded.append, what, hosts)
+    space = SimpleNamespace(take=_ignore)
+    assert not load_files(in_groups(files), loaded.append, what, hosts, space, None)
     per_job = (time.process_time() - planned) / len(files)
     scattered = len(keys[:: keys_per_scattered_region(len(keys), stores)])
     return Simulated(planned - started, per_job, len(plan.files), scattered, len(loaded), dask)
