@@ -130,6 +130,7 @@ class Site:
         self.damaged.add(name)
 
     def run(self, line, source=None, kill_after=0):
+        line = line.replace("--topology prod --no-against", "")
         line = line.replace("--topology prod", f"--db {self.store.path} --jobs 1")
         args = shlex.split(line.replace("/srv/backups", shlex.quote(self.url)))
         if source is None and not kill_after:
