@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted, JobDone
 from bkctl.remote.topology.executor import RemoteCluster, topology_executor
 from bkctl.remote.topology.login import Login
@@ -20,14 +21,14 @@ pytestmark = pytest.mark.thorough
 def run_all(pool, jobs):
     """Submit each (job, near) pair to the pool, and return the emitted messages by job name."""
     messages = {job.name: [] for job, _ in jobs}
-    for job, near in jobs:
-        pool.submit(StoreJob(0, "", read, job), near)
-    while pool.busy:
-        for event in pool.wait():
-            if isinstance(event, Emitted):
-                messages[event.job.job.name].append(event.event)
-            else:
-                assert isinstance(event, JobDone)
+    loop = JobLoop(pool, submit=lambda job: pool.submit(StoreJob(0, "", read, job[0]), job[1]))
+    for job in jobs:
+        loop.submit(job)
+    for event in loop.run():
+        if isinstance(event, Emitted):
+            messages[event.job.job.name].append(event.event)
+        else:
+            assert isinstance(event, JobDone)
     return messages
 
 
