@@ -125,8 +125,7 @@ class Rehearsal:
         self._expect(f" {len(tables.keys):,} key-value pairs, matching" in output, output)
         alone, beside = self.figures["dry run, chain alone"], self.figures["dry run"]
         more = (beside["metadata"] - alone["metadata"]) // (backups - 7)
-        is_little = more <= 16 << 10 or beside["metadata"] <= 1.1 * alone["metadata"]
-        self._expect(is_little, f"a restore reads {more} bytes of each other backup")
+        self._expect(more <= 16 << 10, f"a restore reads {more} bytes of each other backup")
 
     def rescue(self, files):
         """Back up a stopped store with this many SST files, and read the backup."""
