@@ -45,11 +45,14 @@ $(AZURITE)/node_modules/.bin/azurite-blob:
 demo: $(VENV)/.demo  ## take a nightly backup, rescue a damaged cluster and undo an accident
 	PATH="$(CURDIR)/$(BIN):$$PATH" sh examples/demo.sh
 
+# A test that hangs fails after 15 minutes, and prints the stacks of its threads.
+NO_HANG := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true
+
 # Bytecode caching is always enabled, because the tests start about a thousand processes.
 # With ALL=1, the slower tests run too, which is faster than `test` and `thorough` in turn.
 test: $(STAMP)  ## run the quick tests (a few minutes)
 	@$(MAKE) --silent gcs-emulator || echo "Without the GCS emulator, its tests are skipped."
-	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest $(if $(ALL),-m "not cluster" -n 4,-m "not thorough and not cluster")
+	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest $(NO_HANG) $(if $(ALL),-m "not cluster" -n 4,-m "not thorough and not cluster")
 
 # These tests spend much of their time waiting, so four run at once on any machine.
 thorough: $(STAMP)  ## run the slower tests: complete backups, clusters and cloud emulators

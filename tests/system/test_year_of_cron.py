@@ -15,8 +15,9 @@ import shutil
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta, timezone
+from types import SimpleNamespace
 
 import pytest
 import time_machine
@@ -159,8 +160,8 @@ class Site:
             if source is not None and verb == "status":
                 continue
             with ExitStack() as stack:
-                if event == "overlap" and verb == victim:
-                    stack.enter_context(repository_lock(self.storage, "prune"))
+                overlaps = event == "overlap" and verb == victim
+                waits = stack.enter_context(other_run(self.storage)) if overlaps else []
                 if event == "full disk":
                     fill_disk(stack.enter_context(pytest.MonkeyPatch.context()))
                 kill_after = self.rng.randint(1, 4) if (event, verb) == ("kill", victim) else 0
@@ -169,9 +170,8 @@ class Site:
             context = day, event, line, said
             if not (event or self.has_leftovers or self.damaged & self.present):
                 assert (done.code, said) == (0, ""), context
-            if event == "overlap" and verb == victim:
-                assert done.code == 6, context
-            elif done.code == -9:
+            assert len(waits) == overlaps, context
+            if done.code == -9:
                 self.has_leftovers = True
             elif verb in ("backup", "prune"):
                 assert done.code == (event == "full disk" and verb == "backup"), context
@@ -234,6 +234,19 @@ class Site:
         else:
             assert store_shows(target) == self.backups[newest][2], day
             shutil.rmtree(target)
+
+
+@contextmanager
+def other_run(storage):
+    """Hold the repository lock until a command waits for it; yield the list of such waits."""
+    with ExitStack() as held, pytest.MonkeyPatch.context() as patch:
+        held.enter_context(repository_lock(storage, "prune"))
+        waits = []
+        patch.setattr(
+            "bkctl.repository.locking.liveness.idle",
+            SimpleNamespace(pause=lambda seconds: waits.append(held.close())),
+        )
+        yield waits
 
 
 def fill_disk(patch):
