@@ -14,11 +14,14 @@ if TYPE_CHECKING:
 
 
 class ThrottledBody:
-    """An HTTP request body that the client can read only as fast as the rate limit allows."""
+    """An HTTP request body that the client reads in pieces, as fast as any rate limit allows.
+
+    A socket's timeout then applies to each piece. For `bytes`, it applies to the entire body.
+    """
 
     _STEP = 64 << 10
 
-    def __init__(self, data: Buffer, take: Callable[[int], None]) -> None:
+    def __init__(self, data: Buffer, take: Callable[[int], None] | None) -> None:
         self._data, self._take = memoryview(data), take
         self._at = self._granted = 0
 
@@ -29,7 +32,7 @@ class ThrottledBody:
         """Wait for the rate limit, then return up to `size` bytes (all the rest if negative)."""
         size = len(self._data) if size < 0 else min(size, self._STEP)
         end = min(self._at + size, len(self._data))
-        if end > self._granted:
+        if self._take is not None and end > self._granted:
             granted = min(max(end, self._at + self._STEP), len(self._data))
             self._take(granted - self._granted)
             self._granted = granted

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -68,6 +69,24 @@ def test_an_object_can_be_written_read_and_replaced(storage: Storage) -> None:
         assert (info.name, info.size) == ("a/b", len(content))
         assert info.modified > 1.7e9
     assert names(storage) == ["a/b"]
+
+
+def test_no_socket_timeout_covers_an_entire_large_object(
+    storage: Storage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The timeout of `sendall` limits the whole call, however steadily the bytes flow."""
+    sizes, send, writer = [0], socket.socket.sendall, threading.current_thread()
+
+    def measured(self: socket.socket, data: bytes) -> None:
+        if threading.current_thread() is writer:
+            sizes.append(len(data))
+        send(self, data)
+
+    monkeypatch.setattr(socket.socket, "sendall", measured)
+    content = os.urandom(2 << 20)
+    storage.write("report.json", content)
+    assert max(sizes) <= 1 << 20
+    assert storage.read("report.json") == content
 
 
 def test_a_missing_object_is_reported_as_missing(storage: Storage) -> None:

@@ -56,9 +56,12 @@ class _Transport(RequestsTransport):  # type: ignore[misc]  # typed as Any
     def send(self, request: Any, **options: Any) -> Any:
         """Send a request that is already signed, and read the entire response."""
         data = request.data
-        if self._take is not None and isinstance(data, bytes) and len(data) >= _THROTTLED_FROM:
+        if isinstance(data, bytes) and len(data) >= _THROTTLED_FROM:
             request.data = ThrottledBody(data, self._take)
-        return super().send(request, **{**options, "stream": False})
+        try:
+            return super().send(request, **{**options, "stream": False})
+        finally:
+            request.data = data  # The client sends the request again with a fresh token.
 
 
 def open_container(

@@ -200,6 +200,6 @@ class Adapter(HTTPAdapter):
             body.take = self._take
             request.headers.pop("Transfer-Encoding", None)
             request.headers["Content-Length"] = str(len(body))
-        elif self._take is not None and isinstance(body, bytes) and len(body) >= _THROTTLED_FROM:
+        elif isinstance(body, bytes) and len(body) >= _THROTTLED_FROM:
             request.body = ThrottledBody(body, self._take)  # type: ignore[assignment]
         return super().send(request, *args, **{**kwargs, "verify": self._ca})
