@@ -24,7 +24,6 @@ from bkctl.storage.base import NotFoundError, Storage
 from bkctl.tidb.schema.table_names import TableNames
 
 _LARGEST = 10
-_MAX_SCHEMA_BYTES = 64 << 20
 
 
 class TableFormat(Struct, frozen=True):
@@ -108,7 +107,7 @@ def named_tables(backup_dir: BackupDir, meta: BackupMeta | None) -> TableNames |
     if meta is None or meta.tables is None:
         return None
     with contextlib.suppress(CorruptionError, NotFoundError):  # verify reports these errors
-        return TableNames.of(tables_named_in(backup_dir, _MAX_SCHEMA_BYTES))
+        return TableNames.of(tables_named_in(backup_dir))
     return None
 
 

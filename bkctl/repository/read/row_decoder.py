@@ -146,13 +146,6 @@ class RowReader:
                 return _TableSchema(why_not=f"table {table.full_name}: {e}")
             name = table.physical_names[table_id]
             return _TableSchema(name, with_read_time(model, self._reader.end_ts))
-        if self._reader.found_tables.is_cut:
-            return _TableSchema(
-                why_not=(
-                    "the backup has too many tables to find this one by ID; specify the key by "
-                    "table name"
-                )
-            )
         has_tables = bool(self._reader.found_tables.names.tables)
         return _TableSchema(
             why_not="the table does not exist at the backup's end timestamp" if has_tables else ""

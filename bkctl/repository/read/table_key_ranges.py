@@ -31,23 +31,13 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 
-def tables_named_in(
-    backup_dir: BackupDir, limit: int | None = None, needed: Needed = ALL_TABLES
-) -> Iterator[TableInfo]:
-    """Iterate over the tables in a backup's metadata, reading at most `limit` bytes of schemas.
+def tables_named_in(backup_dir: BackupDir, needed: Needed = ALL_TABLES) -> Iterator[TableInfo]:
+    """Iterate over the `needed` tables in a backup's metadata.
 
     Raise CorruptionError for invalid schemas, or StorageError.
     """
-
-    def within_limit() -> Iterator[bytes]:
-        size = 0
-        for entry in schema_entries(backup_dir):
-            size += len(entry.encoded)
-            if limit is not None and size > limit:
-                return
-            yield entry.encoded
-
-    return tables_in(within_limit(), backup_dir.where, needed)
+    schemas = (entry.encoded for entry in schema_entries(backup_dir))
+    return tables_in(schemas, backup_dir.where, needed)
 
 
 def tables_in(
@@ -89,9 +79,7 @@ def tables_at_end(
     so their tables are read from the backup metadata.
     """
     needed = Needed.for_filter(wanted)
-    found = (
-        schemas.all_tables(needed) if schemas.databases else tables_named_in(newest, None, needed)
-    )
+    found = schemas.all_tables(needed) if schemas.databases else tables_named_in(newest, needed)
     return (table for table in found if wanted is None or table.matches(wanted))
 
 

@@ -3,8 +3,8 @@
     backup metadata   the schemas in the newest backup's backupmeta or its index files
     TiDB meta keys    the schemas stored in the chain's data; br's backups have none
 
-The sources are read in this order until the table is found. A search by ID stops at a size limit; a
-search by name does not need one, because the name identifies the database.
+The sources are read in this order until the table is found. A search by name reads only the
+database that the name identifies.
 """
 
 from __future__ import annotations
@@ -23,10 +23,6 @@ if TYPE_CHECKING:
     from bkctl.repository.backup_dir.directory import BackupDir
     from bkctl.repository.backupmeta.table_meta import TableNotes
     from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
-
-_MAX_BYTES = 32 << 20
-# Searching one database takes milliseconds on a local disk, and several requests in the cloud.
-_MAX_DATABASES = 16
 
 
 class ChainTables:
@@ -47,21 +43,14 @@ class ChainTables:
         self._newest, self._notes, self._open_schemas = newest, notes, open_schemas
         self._by_id: dict[int, TableInfo | None] = {}
         self._unread: Iterator[TableInfo] = self._read()
-        self.is_cut = False
         self.names = TableNames()
 
     def of(self, table_id: int) -> TableInfo | None:
-        """Return the table with this table ID or partition ID, or None if it is not found.
-
-        The search reads a limited amount of schema data. If it stops at that limit, the attribute
-        `is_cut` is set, and a table that was not found may still exist.
-        """
+        """Return the table with this table ID or partition ID, or None if there is none."""
         while table_id not in self._by_id:
-            table = next(self._unread, None)
-            if table is None:
+            if (table := next(self._unread, None)) is None:
                 self._by_id[table_id] = None
-                table = self._look_up(table_id) if self.is_cut else None
-            if table is not None:
+            else:
                 self._keep(table)
         return self._by_id[table_id]
 
@@ -78,9 +67,9 @@ class ChainTables:
                 self._schemas.all_tables(neighbors),
             )
         else:
-            read = partial(tables_named_in, self._newest, None)
+            read = partial(tables_named_in, self._newest)
             names, others = NamedKeys(read(Needed.for_filter(filter_for(texts)))), read(neighbors)
-        # A scan can go on into other tables of these databases, which are read without a limit.
+        # A scan can go on into other tables of these databases, so they are searched first.
         self._unread = chain(others, self._unread)
         for table in names.tables:
             self._keep(table)
@@ -98,19 +87,7 @@ class ChainTables:
     def _read(self) -> Iterator[TableInfo]:
         if self._notes is not None:
             yield from tables_in(self._notes.schemas, self._newest.where)
-        size = 0
-        for table in self._schemas.all_tables(keep_unreadable=True):
-            size += len(table.stored)
-            if size > _MAX_BYTES:
-                self.is_cut = True
-                return
-            yield table
-        if not self._schemas.databases and self._notes is not None and self._notes.schema_objects:
-            yield from tables_named_in(self._newest, _MAX_BYTES)
-
-    def _look_up(self, table_id: int) -> TableInfo | None:
-        for database in self._schemas.databases[:_MAX_DATABASES]:
-            table = self._schemas.table(database, table_id)
-            if table is not None:
-                return table
-        return None
+        yield from self._schemas.all_tables(keep_unreadable=True)
+        # The notes have only the beginning of a long list, even if backupmeta itself has all of it.
+        if not self._schemas.databases and self._notes is not None:
+            yield from tables_named_in(self._newest)

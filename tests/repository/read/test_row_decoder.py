@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import pytest
 
-from bkctl.repository.read import table_lookup as chain_tables
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.row_decoder import Row, RowReader
 from bkctl.storage.url import open_storage, parse_storage
@@ -87,19 +86,12 @@ def test_rows_of_a_dropped_table_are_not_decoded(reader: ChainReader) -> None:
     assert {(each.table, each.row, each.why_not) for each in others} == {(None, None, "")}
 
 
-def test_among_very_many_schemas_a_table_is_found_by_its_name(
-    reader: ChainReader, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(chain_tables, "_MAX_BYTES", 0)
+def test_a_table_is_found_by_its_name_and_by_its_id(reader: ChainReader) -> None:
     names = reader.named_keys("test.plain")
     table_id = next(
         each for each, name in reader.found_tables.names.tables.items() if "plain" in name
     )
     assert reader.table(table_id) is not None
     assert names.key("test.plain") == row_key(table_id, b"")[:9]
-    # Databases that are few are looked into for an id.
     other = open_chain(reader.chain._storage, reader.backups[0])
     assert other.table(table_id) is not None
-    monkeypatch.setattr(chain_tables, "_MAX_DATABASES", 0)
-    (entry,) = scanned(other, row_key(20, number(1)), row_key(20, number(2)))
-    assert "specify the key by table name" in entry.why_not
