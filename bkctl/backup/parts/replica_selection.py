@@ -93,7 +93,7 @@ class Waiting:
         self._timeout, self._is_cancelled = timeout, is_cancelled
         now = 0.0 if timeout is None else timeout.clock()
         seconds = 0.0 if timeout is None else timeout.seconds
-        self._until = now + seconds
+        self._until, self._has_last_look = now + seconds, True
         self._grace_until = now + min(_GRACE_SECONDS, seconds / 4)
 
     @property
@@ -115,7 +115,11 @@ class Waiting:
         return True
 
     def for_change(self, records: PartStateStore, signature: object) -> bool:
-        """Wait until another store's state may have changed; return False on timeout."""
+        """Wait until another store's state may have changed; return False on timeout.
+
+        Comparing the states of many Regions takes minutes. Those that were recorded meanwhile
+        therefore get one more look after the timeout.
+        """
         timeout = self._timeout
         if timeout is None:
             return False
@@ -123,7 +127,8 @@ class Waiting:
         for _ in range(_LOOKS):
             until = min(self._until, timeout.clock() + _PAUSE_SECONDS)
             if timeout.clock() >= self._until:
-                return False
+                may_look, self._has_last_look = self._has_last_look, False
+                return may_look and records.others_signature() != signature
             while (left := until - timeout.clock()) > 0:
                 if self._is_cancelled():
                     raise CancelledError(0)
