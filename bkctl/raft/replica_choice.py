@@ -31,7 +31,7 @@ from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.store.datadir.proof import Proof
 
 
-class ReplicaCandidate(Struct, frozen=True):
+class ReplicaCandidate(Struct, frozen=True, gc=False):
     """One of the replicas from which a Region could be backed up.
 
     `number` is the position of the replica's store in the list of stores.
@@ -46,7 +46,7 @@ class ReplicaCandidate(Struct, frozen=True):
         return self.replica_status.last_term, self.replica_status.last_index
 
 
-class Choice(Struct, frozen=True):
+class Choice(Struct, frozen=True, gc=False):
     """The result of selecting the replica from which one Region is backed up.
 
     - `config`: the newest record of the Region on any store, which says who the voters are.

@@ -42,7 +42,7 @@ _ROLES = {
 }
 
 
-class ReplicaStatus(Struct, frozen=True):
+class ReplicaStatus(Struct, frozen=True, gc=False):
     """The status of one replica: its Region, its role, and how far its Raft log was applied.
 
     - `state` is `absent` for a Region that exists only in the Raft log.

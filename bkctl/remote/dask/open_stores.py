@@ -36,6 +36,7 @@ from bkctl.remote.dask.cluster_file import ClusterStore
 from bkctl.remote.dask.locks import RemoteLockDecisions
 from bkctl.remote.dask.remote import RemoteAgent, RemoteSource, close_agents, difference
 from bkctl.remote.dask.scheduler import RESOURCE, DaskWorker, Scheduler, WorkerLostError
+from bkctl.remote.dask.statuses import StatusPool
 from bkctl.remote.dask.store import WorkerStore
 from bkctl.source.dispatch.executor import NotTheStoreError, StoreJob
 from bkctl.source.worker.messages import RangeJob
@@ -167,6 +168,7 @@ class RemoteOpener:
         self._quorum_hint = quorum_hint
         self._scheduler, self._grace, self._is_cancelled = scheduler, grace, is_cancelled
         self._started: dict[int, RemoteSource] = {}
+        self._pool = StatusPool()
 
     def open(
         self,
@@ -197,7 +199,7 @@ class RemoteOpener:
             if store.id not in self._started:
                 best = max(workers[store.id], key=lambda worker: worker.slots[store.id])
                 self._started[store.id] = open_source(
-                    self._scheduler, best, store, options, self._is_cancelled
+                    self._scheduler, best, store, options, self._is_cancelled, pool=self._pool
                 )
             return self._started[store.id]
 
@@ -337,6 +339,7 @@ def open_source(
     is_cancelled: Callable[[], bool],
     follows: Readers | None = None,
     alone_because: str = "",
+    pool: StatusPool | None = None,
 ) -> RemoteSource:
     """Take a snapshot of a TiKV store on a Dask worker's machine, and return a proxy that reads it.
 
@@ -357,7 +360,7 @@ def open_source(
     agent = RemoteAgent(scheduler, worker, about, store, is_cancelled)
     try:
         try:
-            source = RemoteSource(agent, own, alone_because)
+            source = RemoteSource(agent, own, pool or StatusPool(), alone_because)
         except (CorruptionError, SourceError, StoreReadError) as e:
             if agent.ask(WorkerStore.has_store_files, own.path):
                 raise

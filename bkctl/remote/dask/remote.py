@@ -19,6 +19,7 @@ from bkctl.remote.dask import bridge
 from bkctl.remote.dask.cluster_file import ClusterStore
 from bkctl.remote.dask.messages import Parcel, Question, Refused
 from bkctl.remote.dask.scheduler import DaskWorker, Scheduler, WorkerLostError
+from bkctl.remote.dask.statuses import StatusPool
 from bkctl.remote.dask.store import RemoteStoreFacts, WorkerStore
 from bkctl.source.dispatch.executor import NotTheStoreError, StoreJob
 from bkctl.source.worker.messages import RangeJob
@@ -140,13 +141,15 @@ class RemoteSource:
     _is_lost = False
     _sent_spans: Sequence[tuple[bytes, bytes]] = ()
 
-    def __init__(self, agent: RemoteAgent, options: SourceOptions, alone_because: str = "") -> None:
+    def __init__(
+        self, agent: RemoteAgent, options: SourceOptions, pool: StatusPool, alone_because: str = ""
+    ) -> None:
         """Ask the remote agent to snapshot the store, and raise its error if that fails.
 
         `alone_because` is the reason, if any, to open a damaged store without its Raft log. The
         store is then ready to be read, without a call of `finish`.
         """
-        self.agent, self.place = agent, agent.place
+        self.agent, self.place, self._pool = agent, agent.place, pool
         prover, options = options.prover, for_agent(options)
         if prover is not None:
             sent = options
@@ -165,7 +168,8 @@ class RemoteSource:
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         """Return the store's identity and its latest replica statuses; may be called again."""
         if self._read is None:
-            self._read = self.agent.ask(WorkerStore.read)
+            ident, parcels = self.agent.ask(WorkerStore.read)
+            self._read = ident, self._pool.unpack(parcels)
         return self._read
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
@@ -176,9 +180,10 @@ class RemoteSource:
         same entries.
         """
         self._decided.append(dict(decided or {}))
-        statuses = self.agent.ask(WorkerStore.apply, self._decided[-1])
-        self._read = self.read()[0], statuses
-        return statuses
+        parcels = self.agent.ask(WorkerStore.apply, self._decided[-1])
+        ident, earlier = self.read()
+        self._read = ident, self._pool.unpack(parcels, earlier)
+        return self._read[1]
 
     def log_ends(self) -> tuple[int, dict[int, LogEnd]]:
         return self.agent.ask(WorkerStore.log_ends)
@@ -202,11 +207,12 @@ class RemoteSource:
 
         Raise SourceError if its store ID is unexpected.
         """
+        earlier = self._read[1] if self._read else ()
         self.is_finished, self._read = True, None
-        self._take(self.agent.ask(WorkerStore.finish))
+        self._take(self.agent.ask(WorkerStore.finish), earlier)
 
-    def _take(self, facts: RemoteStoreFacts) -> None:
-        self._facts, store = facts, self.agent.store
+    def _take(self, facts: RemoteStoreFacts, earlier: Sequence[ReplicaStatus] = ()) -> None:
+        self._facts, store = replace(facts, replica_statuses=[]), self.agent.store
         # A store without a Raft log may have lost the record of its ID too.
         is_unknown = facts.is_log_ignored and not facts.ident.store_id
         if not (store.name or is_unknown) and facts.ident.store_id != store.id:
@@ -216,7 +222,8 @@ class RemoteSource:
                 "--cluster file"
             )
         self.path = Path(f"{store.host or self.agent.host}:{facts.path}")
-        self.ident, self.replica_statuses = facts.ident, facts.replica_statuses
+        self.ident = facts.ident
+        self.replica_statuses = self._pool.unpack(facts.replica_statuses, earlier)
         self.db_dir, self.blob_files = facts.db_dir, facts.blob_files
         self.is_live, self.is_encrypted = facts.is_live, facts.is_encrypted
         self.is_ttl_known, self.is_log_ignored = facts.is_ttl_known, facts.is_log_ignored

@@ -18,10 +18,11 @@ from bkctl.mvcc.format.lock import parse_lock
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery, LockWatch
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in, temp_file_errors
 from bkctl.raft.raft_apply.replayer import RaftReplayer
-from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.salvaged_stores import Inspection, open_alone, require_region_records
 from bkctl.regions.local_state import Flashback
+from bkctl.remote.dask.messages import Parcel
+from bkctl.remote.dask.statuses import pack_statuses
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.local_executor import check_store, has_store_files, list_undecided_keys
 from bkctl.source.worker.messages import RangeJob, ScanTask
@@ -50,7 +51,7 @@ class RemoteStoreFacts(Struct, frozen=True):
     is_log_ignored: bool
     flashbacks: tuple[Flashback, ...]
     has_regions: bool
-    replica_statuses: tuple[ReplicaStatus, ...]
+    replica_statuses: list[Parcel]
     live_files: tuple[LiveFile, ...]
     blob_files: tuple[BlobFileMeta, ...]
     written_at: float
@@ -149,14 +150,15 @@ class WorkerStore:
     def is_live(self) -> bool:
         return self._source.is_live
 
-    def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
+    def read(self) -> tuple[StoreIdent, list[Parcel]]:
         """Return the store's identity and replica statuses; the store must have a Raft log."""
         assert self._replayer is not None
-        return self._replayer.read()
+        ident, statuses = self._replayer.read()
+        return ident, pack_statuses(statuses)
 
-    def apply(self, decided: Mapping[int, int]) -> tuple[ReplicaStatus, ...]:
+    def apply(self, decided: Mapping[int, int]) -> list[Parcel]:
         assert self._replayer is not None
-        return self._replayer.apply(decided)
+        return pack_statuses(self._replayer.apply(decided))
 
     def finish(self) -> RemoteStoreFacts:
         """Finish applying the Raft log and opening the store, and return the store's properties."""
@@ -183,7 +185,7 @@ class WorkerStore:
             is_log_ignored=source.is_log_ignored,
             flashbacks=source.flashbacks,
             has_regions=source.has_region_records(),
-            replica_statuses=source.replica_statuses,
+            replica_statuses=pack_statuses(source.replica_statuses),
             live_files=source.live_files(),
             blob_files=source.blob_files,
             written_at=source.written_at,
