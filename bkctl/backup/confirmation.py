@@ -2,28 +2,39 @@
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from bkctl.backup.findings import record_base_damage
+from bkctl.backup.publish.keyspaces import read_keyspaces
 from bkctl.backup.request import BackupRequest
+from bkctl.backup.state import BackupSetup
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError, StorageError, UsageError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.process.events import Routine
+from bkctl.process.events import DoneRange, JobRange, Listener, Routine
 from bkctl.process.phases import phase
+from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backup_dir.report_confirmation import describe_unsampled
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.catalog.summary import join_rules
 from bkctl.source.model.base import BaseBackup
+from bkctl.source.results import LOCKED
 from bkctl.storage.base import Storage
 
 if TYPE_CHECKING:
     from bkctl.clients.pd import PdClient
+    from bkctl.confirm.cluster import ClusterAccess
+    from bkctl.confirm.early import EarlyAnswers, EarlyChecksums
 
 _PD_SECONDS = 15.0
 # TiDB's minimum for tidb_gc_life_time, less the time for one request.
@@ -48,11 +59,44 @@ class Confirmer:
     ) -> None:
         self._request, self._is_cancelled, self._notify = request, is_cancelled, notify
         self._was_importing = False
+        self._early: EarlyAnswers = {}
+        self._scan_seconds: float | None = None
         if request.confirms:
             from bkctl.clients.etcd import is_importing
 
             with suppress(ClusterError, UsageError), self._connect() as pd:
                 self._was_importing = is_importing(pd)
+
+    @contextmanager
+    def during_scan(self, setup: BackupSetup) -> Iterator[Listener]:
+        """Time the scan in the block, and yield a listener that asks TiKV about its files."""
+        started_at, request = time.monotonic(), setup.request
+        is_live = any(source.is_live for source in setup.stores.sources)
+        is_whole = not (setup.scope.start_ts or request.repairs or request.skips_damaged)
+        if request.confirms and is_live and is_whole and not setup.storage.discards:
+            with self._asking_early(setup) as listener:
+                yield listener
+        else:
+            yield Listener()
+        self._scan_seconds = time.monotonic() - started_at
+
+    @contextmanager
+    def _asking_early(self, setup: BackupSetup) -> Iterator[Listener]:
+        from bkctl.confirm.early import EarlyChecksums
+
+        scope, keyspaces = setup.scope, read_keyspaces(setup, lambda message: None)
+        ids = setup.stores.ident.cluster_id, scope.end_ts
+        early = EarlyChecksums(self._access(*ids, scope.api_version, keyspaces, scope.window))
+        thread = threading.Thread(target=early.run, name="early", daemon=True)
+        with suppress(RuntimeError):  # Without a thread, all checksums wait for the scan's end.
+            thread.start()
+        try:
+            yield _FinishedFiles(early)
+        finally:
+            early.stop()
+            if thread.ident is not None:
+                thread.join()
+        self._early = early.answers
 
     def confirmed(
         self,
@@ -71,7 +115,7 @@ class Confirmer:
 
         `is_live` means that some store was running, and `saw_damage` that some store is corrupt.
         """
-        request = self._request
+        request, early, self._early = self._request, self._early, {}
         if not request.confirms or request.cluster is None or storage.discards:
             return report
         # Imported late, because they load NumPy.
@@ -85,7 +129,6 @@ class Confirmer:
             report, files, replaced = scanned
             return Draft(report, files), replaced
 
-        has_failed_before = False
         if saw_damage or report.repairs or report.is_damaged:
             found = not_compared(base.chain, "a store is damaged, and reading it could crash TiKV")
         elif report.start_ts and base.chain is None:
@@ -93,39 +136,70 @@ class Confirmer:
         elif not is_live and request.cluster.is_stopped():
             found = not_compared(base.chain, "TiKV is stopped")
         else:
+            ids = report.cluster_id, report.end_ts
             wanted = ConfirmRequest(
+                cluster=self._access(*ids, api_version, report.keyspaces, window),
                 storage=storage,
                 base=base.chain,
                 cipher=request.cipher,
-                window=window,
-                tables=request.tables,
                 share=request.confirm_share,
-                api_version=api_version,
-                read_limit=request.source.read_limit,
-                resolves_locks=request.resolve_locks,
+                scan_seconds=report.seconds if self._scan_seconds is None else self._scan_seconds,
+                early=early,
                 is_archive=request.storage.is_archive,
                 was_importing=self._was_importing,
-                connect=self._connect,
-                check_gc=partial(self._check_gc, report.end_ts),
                 scan_again=redraft,
-                note_corruption=partial(self._note_corruption, storage, base),
-                is_cancelled=self._is_cancelled,
+                note_corruption=partial(self._note_corruption, storage, base, files),
                 notify=self._notify,
             )
-            with phase("comparing the backup with TiKV's checksums"):
+            with phase("comparing the backup with TiKV"):
                 found = confirm(Draft(report, files), wanted)
-            before = base.chain.confirmation if base.chain else None
-            has_failed_before = before is not None and not before.share
-        if found.reason and not found.share and has_failed_before:
-            self._notify(
-                f"TiKV has confirmed nothing of this backup or the one before: {found.reason}. "
-                "Remove that cause, or specify --confirm none"
-            )
-        elif found.reason:
+        if found.sample_failure and self._follows_unsampled(storage, report, window):
+            self._notify(describe_unsampled(found.sample_failure))
+        elif why := found.sample_failure or found.reason:
             what = "some keys were" if found.share else "the backup was"
-            self._notify(Routine(f"{what} not compared with TiKV's checksums: {found.reason}"))
+            self._notify(Routine(f"{what} not compared with TiKV: {why}"))
         return replace(
             report, confirmation=found, seconds=round(time.time() - report.started_at, 3)
+        )
+
+    def _follows_unsampled(self, storage: Storage, report: Report, window: KeyRange) -> bool:
+        """Return whether the last backup of the same job could not check its sample either."""
+        if self._is_cancelled():
+            return False
+        try:
+            backups = read_catalog(storage, trusts_cache=True).chains.oldest_first
+        except StorageError:
+            return True
+        own = report.cluster_id, report.store_id, join_rules(report.filter), window
+        same = (
+            facts
+            for facts in (each.facts for each in reversed(backups) if each.is_complete)
+            if (facts.cluster_id, facts.store_id or 0, facts.tables, facts.window or window) == own
+        )
+        return any(each.sample_failure for each in islice(same, 1))
+
+    def _access(
+        self,
+        cluster_id: int,
+        end_ts: int,
+        api_version: int,
+        keyspaces: Sequence[Keyspace],
+        window: KeyRange,
+    ) -> ClusterAccess:
+        from bkctl.confirm.cluster import ClusterAccess
+
+        return ClusterAccess(
+            cluster_id=cluster_id,
+            end_ts=end_ts,
+            api_version=api_version,
+            keyspaces=keyspaces,
+            window=window,
+            tables=self._request.tables,
+            read_limit=self._request.source.read_limit,
+            resolves_locks=self._request.resolve_locks,
+            connect=self._connect,
+            check_gc=partial(self._check_gc, end_ts),
+            is_cancelled=self._is_cancelled,
         )
 
     def _connect(self) -> PdClient:
@@ -145,6 +219,26 @@ class Confirmer:
         elif time.time() - physical_ms(end_ts) / 1000 > _SAFE_FROM_GC_SECONDS:
             raise ClusterError("no service safe point holds GC at the end timestamp")
 
-    def _note_corruption(self, storage: Storage, base: BaseBackup, message: str) -> None:
+    def _note_corruption(
+        self, storage: Storage, base: BaseBackup, own: Sequence[BackupFile], message: str
+    ) -> None:
+        if base.chain is None or any(each.name in message for each in own):
+            self._notify(message)
+            return
         with suppress(StorageError):  # The warning has been given.
             record_base_damage(storage, base, self._request.cipher, message, self._notify)
+
+
+class _FinishedFiles(Listener):
+    """Passes the finished files on, until a range fails in a way that can mean damage."""
+
+    def __init__(self, early: EarlyChecksums) -> None:
+        self._early = early
+
+    def range_done(self, worker: int, done: DoneRange) -> None:
+        for keys in {each.keys for each in done.files if isinstance(each, BackupFile)}:
+            self._early.add(keys)
+
+    def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
+        if kind != LOCKED:
+            self._early.stop()

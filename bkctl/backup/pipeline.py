@@ -6,7 +6,7 @@
 4. plan      compute the key ranges to read
 5. claim     reserve the backup's name, or resume an unfinished backup
 6. scan      back up the ranges on the workers, and retry those that fail
-7. confirm   compare the result with TiKV's checksums, and scan the keys that differ again
+7. confirm   compare the result with TiKV, and scan the keys that differ again
 8. publish   write the report, and then backupmeta if the backup is complete
 """
 
@@ -37,6 +37,7 @@ from bkctl.errors import StorageError
 from bkctl.keys import KeyRange
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
+from bkctl.process.watchdog import WATCHDOG
 from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
@@ -160,11 +161,12 @@ def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> 
             if is_refused(plan.setup, plan.read):
                 return refusal_report(plan.setup, plan.read)
             directory = claim_directory(plan.setup, plan.read, context.notify)
-            scanned = scan_ranges(plan, directory, context)
-            report = confirm(scanned, confirmer, context)
-            return publish(
-                scanned, structs.replace(report, pace=pace.pace), repository, context.notify
-            )
+            with confirmer.during_scan(plan.setup) as early:
+                both = structs.replace(context, listener=Listeners(context.listener, early))
+                scanned = scan_ranges(plan, directory, both)
+            report = structs.replace(confirm(scanned, confirmer, context), pace=pace.pace)
+            with WATCHDOG.finishing():
+                return publish(scanned, report, repository, context.notify)
 
 
 @contextlib.contextmanager

@@ -35,8 +35,8 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
       True requires them.
     - `rate_limit`: limits writes to the storage, in bytes per second across all workers.
     - `wait_lock`: the seconds to wait for another process to release the repository lock.
-    - `confirm_share`: the part of the chain that an incremental backup compares with TiKV's
-      checksums, or None for the default. With 0, no backup is compared.
+    - `confirm_share`: the part of the chain that is compared with TiKV's checksums however long
+      it takes, or None for the default. With 0, no backup is compared.
 
     Resuming:
 

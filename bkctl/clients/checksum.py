@@ -1,4 +1,4 @@
-"""Ask TiKV for the checksum of the pairs that are visible at a timestamp, as br does.
+"""Ask TiKV for the checksum of the pairs at a timestamp, as br does, or for a few of those pairs.
 
 The caller must know that PD has issued the timestamp, because a read raises TiKV's max_ts. It must
 also know that GC has not passed it, because TiKV does not check that and answers wrongly. Corrupt
@@ -12,24 +12,33 @@ from __future__ import annotations
 import re
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
 
 from bkctl.clients.locks import LockResolver
+from bkctl.clients.pacing import Pacing, StorePace, Work, cores_of
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import Services, StoreClient
 from bkctl.codec.proto.coprocessor_pb2 import ChecksumResponse, Request, Response
+from bkctl.codec.proto.kvrpcpb_pb2 import ScanRequest
 from bkctl.codec.proto.strict import parse
-from bkctl.errors import ClusterError
+from bkctl.errors import ClusterError, CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process import progress
 from bkctl.process.deadline import Deadline, RetryCause
 
+if TYPE_CHECKING:
+    from bkctl.codec.proto.kvrpcpb_pb2 import LockInfo
+
 ASKABLE_KEYS = KeySet((KeyRange(b"", b"\xff" * 256),))
 """The keys that a request can name. TiKV takes an empty end key for an empty range."""
+
+SCANNABLE_IN_V2 = KeySet.of(KeyRange(bytes([e]), bytes([e + 1])) for e in b"mtx")
+"""The keys that a scan can name in API V2: TiDB's own, and those of the keyspaces."""
 
 _CHECKSUM = 105
 # A tipb.ChecksumRequest for the XOR of CRC-64s.
@@ -58,27 +67,18 @@ class Sums(Struct, frozen=True, gc=False):
         return Sums(self.crc64xor ^ other.crc64xor, self.kvs + other.kvs, self.size + other.size)
 
 
-class Pacing(Struct, frozen=True):
-    """How long a store rests after a request.
-
-    It rests `rest` times as long as the request took, and reads at most `limit` bytes per second.
-    """
-
-    rest: float = 0.0
-    limit: int | None = None
-
-
 class _Store(Struct):
-    turn: threading.Lock = field(default_factory=threading.Lock)
-    rests_until: float = 0.0
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    pace: StorePace | None = None
     shunned_until: float = 0.0
     problem: str = ""
 
 
 class Checksums:
-    """A thread-safe client for checksums at `ts`, which sends one request to a store at a time.
+    """A thread-safe client for reads at `ts`, which paces its requests to each store.
 
-    `check` is called before each request, and raises an error to prevent it.
+    `check` is called before each request, and raises an error to prevent it. The methods raise
+    ClusterError if a leader is busy or absent. That store is then left alone for a while.
     """
 
     def __init__(
@@ -96,29 +96,49 @@ class Checksums:
         self._wasted_seconds, self._problem = 0.0, ""
 
     def of(self, keys: KeySet) -> Sums:
-        """Return the sums of `keys`, which must be among `ASKABLE_KEYS`.
-
-        Raise ClusterError if a leader is busy or absent. That store is then left alone for a while.
-        """
+        """Return the sums of `keys`, which must be among `ASKABLE_KEYS`."""
         assert not keys - ASKABLE_KEYS
         total = Sums()
         while keys:
-            self._check()
-            if self._wasted_seconds > _MOST_WASTED_SECONDS:
-                raise ClusterError(self._problem)
-            started_at = time.monotonic()
-            try:
-                found, answered = self._of_first_region(KeySet(keys.ranges[:_MOST_RANGES]))
-            except ClusterError as e:
-                self._wasted_seconds += min(_RETRY_SECONDS, time.monotonic() - started_at)
-                self._problem = str(e)
-                raise
-            self._wasted_seconds = 0.0
-            total, keys = total + found, keys - answered
+            answer, answered = self._ask(self._client, KeySet(keys.ranges[:_MOST_RANGES]), 0)
+            total, keys = total + answer, keys - answered
         return total
 
-    def _of_first_region(self, keys: KeySet) -> tuple[Sums, KeySet]:
-        client, start = self._client, keys.ranges[0].start_key
+    def scan(
+        self, stores: StoreClient, keys: KeyRange, limit: int
+    ) -> tuple[list[tuple[bytes, bytes]], bytes]:
+        """Return up to `limit` pairs of `keys` from their first Region, and where those keys end.
+
+        `stores` has the API version for these keys, which must be among `ASKABLE_KEYS`.
+        """
+        pairs, answered = self._ask(stores, KeySet((keys,)), limit)
+        return pairs, answered.span.end_key
+
+    def seconds_shunned(self) -> float:
+        """Return for how long some store is still left alone."""
+        return max([0.0, *(e.shunned_until - time.monotonic() for e in [*self._stores.values()])])
+
+    def _ask(self, client: StoreClient, keys: KeySet, limit: int) -> tuple[Any, KeySet]:
+        """Return the first Region's sums or, with a `limit`, its pairs; and its part of `keys`."""
+        self._check()
+        if self._wasted_seconds > _MOST_WASTED_SECONDS:
+            raise ClusterError(self._problem)
+        started_at = time.monotonic()
+        try:
+            found = self._ask_first_region(client, keys, limit)
+        except ClusterError as e:
+            self._wasted_seconds += min(_RETRY_SECONDS, time.monotonic() - started_at)
+            self._problem = str(e)
+            raise
+        except CorruptionError as e:  # It must not pass for a fault of the caller's own data.
+            raise ClusterError(f"the cluster's answer cannot be decoded: {e}") from None
+        self._wasted_seconds = 0.0
+        return found
+
+    def _ask_first_region(
+        self, client: StoreClient, keys: KeySet, limit: int
+    ) -> tuple[Any, KeySet]:
+        start = keys.ranges[0].start_key
         deadline, failing = client.pd.deadline(_RETRY_SECONDS), 0
 
         def method(services: Services) -> Any:
@@ -127,60 +147,79 @@ class Checksums:
         while True:
             region = client.region_of(start)
             own = keys.within(KeyRange(start, client.user_key(region.end_key)))
-            request = Request(tp=_CHECKSUM, data=_CRC64_XOR, start_ts=self._ts)
-            for each in own.ranges:
-                request.ranges.add(start=each.start_key, end=each.end_key)
+            request = self._request(own, limit)
             try:
-                answer: Response = client.try_region(region, method, request, _CLIENT_SECONDS)
+                answer = client.try_region(region, method, request, _CLIENT_SECONDS)
             except RegionRefusedError as e:
                 if e.cause is not RetryCause.MOVED:
                     failing = request.context.peer.store_id
-                self._back_off(deadline, e, failing)
+                self._back_off(client, deadline, e, failing)
                 continue
-            if not answer.HasField("locked"):
-                return _sums_in(answer, region.id), own
+            if (lock := _lock_in(answer)) is None:
+                return (_pairs_in if limit else _sums_in)(answer, region.id), own
             if self._resolves_locks:
-                resolver = LockResolver(client, client.bypassed)
-                resolver.resolve(answer.locked.key, own.ranges[-1].end_key, self._ts)
+                LockResolver(client, client.bypassed).resolve(lock.key, own.span.end_key, self._ts)
             deadline.wait(RetryCause.BUSY, f"region {region.id} has a transaction's lock")
 
-    def _back_off(self, deadline: Deadline, refusal: RegionRefusedError, store_id: int) -> None:
+    def _request(self, keys: KeySet, limit: int) -> Any:
+        if limit:
+            start, end = keys.span.start_key, keys.span.end_key
+            return ScanRequest(start_key=start, end_key=end, limit=limit, version=self._ts)
+        request = Request(tp=_CHECKSUM, data=_CRC64_XOR, start_ts=self._ts)
+        for each in keys.ranges:
+            request.ranges.add(start=each.start_key, end=each.end_key)
+        return request
+
+    def _back_off(
+        self, client: StoreClient, deadline: Deadline, refusal: RegionRefusedError, store_id: int
+    ) -> None:
         try:
             deadline.wait(refusal.cause, str(refusal), refusal.at_least)
         except ClusterError as e:
             store = self._stores.setdefault(store_id, _Store())
             store.shunned_until, store.problem = time.monotonic() + _SHUNNED_SECONDS, str(e)
-            self._client.forget_regions()
+            client.forget_regions()
             raise
 
     def _send_in_turn(
-        self, services: Services, deadline: Deadline, request: Request, timeout: float
-    ) -> Response:
+        self, services: Services, deadline: Deadline, request: Any, timeout: float
+    ) -> Any:
         request.context.request_source = _SOURCE
         request.context.max_execution_duration_ms = _TIKV_SECONDS * 1000
-        store = self._stores.setdefault(request.context.peer.store_id, _Store())
         queued_at = time.monotonic()
-        with progress.waiting(), store.turn:
-            if time.monotonic() < store.shunned_until:
-                raise ClusterError(store.problem)
-            while (rest := store.rests_until - time.monotonic()) > 0:
-                self._check()
-                self._client.pd.wait(min(rest, _POLL_SECONDS))
-            self._check()
-            sent_at = time.monotonic()
-            deadline.extend(sent_at - queued_at)
+        with progress.waiting(), self._turn(services, request.context.peer.store_id) as work:
+            deadline.extend(time.monotonic() - queued_at)
             answer = self._send(services, request, timeout)
-            seconds = (time.monotonic() - sent_at) * (1 + self._pacing.rest)
-            if self._pacing.limit:
-                size = parse(ChecksumResponse, answer.data).total_bytes
-                seconds = max(seconds, size / self._pacing.limit)
-            store.rests_until = sent_at + seconds
+            if isinstance(answer, Response):
+                work.size = parse(ChecksumResponse, answer.data).total_bytes
+                if answer.HasField("exec_details"):
+                    work.seconds = answer.exec_details.time_detail.process_wall_time_ms / 1000
+            else:
+                work.size = answer.ByteSize()
         progress.made()
         return answer
 
-    def _send(self, services: Services, request: Request, timeout: float) -> Response:
-        done = threading.Event()
-        call = services.tikv.Coprocessor.future(request, timeout=timeout)
+    @contextmanager
+    def _turn(self, services: Services, store_id: int) -> Iterator[Work]:
+        store = self._stores.setdefault(store_id, _Store())
+
+        def wait(seconds: float) -> None:
+            if time.monotonic() < store.shunned_until:
+                raise ClusterError(store.problem)
+            self._check()
+            self._client.pd.wait(min(seconds, _POLL_SECONDS))
+
+        with store.lock:
+            if store.pace is None:
+                cores = cores_of(services) if self._pacing.core_share else 0.0
+                store.pace = StorePace(self._pacing, cores)
+        with store.pace.turn(wait) as work:
+            yield work
+
+    def _send(self, services: Services, request: Any, timeout: float) -> Any:
+        done, tikv = threading.Event(), services.tikv
+        rpc: Any = tikv.Coprocessor if isinstance(request, Request) else tikv.KvScan
+        call = rpc.future(request, timeout=timeout)
         call.add_done_callback(lambda _: done.set())
         try:
             while not done.wait(_POLL_SECONDS):
@@ -188,6 +227,19 @@ class Checksums:
             return call.result()
         finally:
             call.cancel()
+
+
+def _lock_in(answer: Any) -> LockInfo | None:
+    errors = [answer]
+    if not isinstance(answer, Response):
+        errors = [e.error for e in (answer, *answer.pairs) if e.HasField("error")]
+    return next((each.locked for each in errors if each.HasField("locked")), None)
+
+
+def _pairs_in(answer: Any, region_id: int) -> list[tuple[bytes, bytes]]:
+    if any(each.HasField("error") for each in (answer, *answer.pairs)):
+        raise ClusterError(f"TiKV cannot scan region {region_id}: see its log")
+    return [(each.key, each.value) for each in answer.pairs]
 
 
 def _sums_in(answer: Response, region_id: int) -> Sums:

@@ -12,24 +12,29 @@ so a range that the backup has forgotten falls into one of them.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import reduce
-from operator import attrgetter, xor
+from itertools import islice
+from operator import xor
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from bkctl.clients.checksum import ASKABLE_KEYS, Sums
 from bkctl.codec.crc64 import crc64
+from bkctl.errors import CorruptionError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.mvcc.format.keys import split_versioned
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.backup_reader import BackupSnapshot, Encoding
 from bkctl.repository.read.base_chain import BaseChain
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer
 from bkctl.repository.read.file_index import ChainFiles
+from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import Storage
 
@@ -40,6 +45,9 @@ if TYPE_CHECKING:
 _MOST_CHANGES = 64 << 20
 _TOP = ASKABLE_KEYS.span.end_key
 
+Layers = tuple[ExcerptLayer, ...]
+Pairs = list[tuple[bytes, bytes]]
+
 
 class Draft(Struct, frozen=True):
     """A backup that has all its `files`, with the `report` that it would be published with."""
@@ -48,17 +56,19 @@ class Draft(Struct, frozen=True):
     files: Sequence[BackupFile]
 
 
-class Piece(Struct, eq=False):
+class Piece(Struct, eq=False, gc=False):
     """Keys that are compared together.
 
-    - `size`, `weight`: the stored and the uncompressed bytes of the files that start in the piece.
+    - `weight`, `kvs`: the uncompressed bytes and the pairs of the files that start in the piece.
+    - `files_end`: the key from which on no file has data of the piece.
     - `totals`: the recorded sums of its files, or None if incremental backups have changed it.
     - `is_exact`: whether those files can have no other keys.
     """
 
     keys: KeySet = NO_KEYS
-    size: int = 0
     weight: int = 1
+    kvs: int = 0
+    files_end: bytes = b""
     totals: Sums | None = Sums()
     is_exact: bool = True
 
@@ -90,8 +100,9 @@ class DraftChain:
             if not is_whole:
                 changes += file.size
                 changed_to = max(changed_to, file.keys.end_key or _TOP)
-            piece.size += file.size
             piece.weight += file.total_bytes
+            piece.kvs += file.total_kvs
+            piece.files_end = max(piece.files_end, changed_to, file.keys.end_key or _TOP)
             piece.is_exact &= keys.has(file.keys)
             if piece.totals is None or changed_to > start:
                 piece.totals = None
@@ -112,52 +123,64 @@ class DraftChain:
                 if wanted.meets(file.keys):
                     yield file, usable.has(file.keys) and in_full.has(file.keys)
 
-        own = self._own.files_in(keys.span.start_key, keys.span.end_key)
-        layers = [marked(own, self._usable, self._in_full)]
+        layers = [marked(self.new_files(keys), self._usable, self._in_full)]
         for backup, usable in self._earlier.usable(self._continued):
             for family in backup.index.families:
                 layers.append(marked(backup.files(keys.span, family), usable, backup.index.in_full))
         return iter(heapq.merge(*layers, key=lambda each: each[0].start_key))
 
-    def read(self, keys: KeySet) -> Iterator[tuple[Sums, bytes]]:
-        """Read `keys` in batches; yield the sums of each, and the key at which the next starts."""
-        excerpt = ChainExcerpt(keys.span, self._layers(KeySet((keys.span,))), self._cipher)
-        for batch in excerpt.batches(self._storage, reads_all=False):
-            found = batch.keys.tolist()
-            end = found[-1] + b"\0"
-            has_all = keys.has(KeyRange(found[0], end))
-            # The backup's own, faster checksum code is among the things to be confirmed.
-            pairs = [
-                key + value
-                for key, value in zip(found, batch.values.tolist(), strict=True)
-                if has_all or key in keys
-            ]
-            yield Sums(reduce(xor, map(crc64, pairs), 0), len(pairs), sum(map(len, pairs))), end
+    def new_files(self, keys: KeySet) -> Iterator[BackupFile]:
+        """Yield the draft's own files that may have some of `keys`, in key order."""
+        files = self._own.files_in(keys.span.start_key, keys.span.end_key)
+        return (each for each in files if keys.meets(each.keys))
 
-    def from_block(self, keys: KeySet, number: int) -> KeySet:
-        """Return `keys` from a block of their largest file on, or all of them.
-
-        The block's `number` is taken modulo the number of blocks.
-        """
-        layers = {file: layer for layer in self._layers(keys) for file in layer.files}
-        if (file := max(layers, key=attrgetter("size"), default=None)) is None:
-            return keys
-        with layers[file].directory(self._storage).open_file(file.name) as stored:
-            sst = SstReader(plain_reader(stored, file, self._cipher), file.name)
-            shape = sst.properties.index
-            ends = [
-                entry.separator
-                for handle in sst.index_partitions(shape)
-                for entry in sst.partition_entries(handle, shape)
-            ]
-        starts = [b"", *ends[:-1]]
-        # An index key can be shortened, so it is not decoded, but loses its prefix and markers.
-        start = bytes(each for at, each in enumerate(starts[number % len(starts)]) if at % 9)
-        return keys.within(KeyRange(start, b"")) or keys
-
-    def _layers(self, keys: KeySet) -> tuple[ExcerptLayer, ...]:
+    def layers(self, keys: KeySet) -> Layers:
+        """Return the files from which `keys` are read, by backup, oldest first."""
         earlier = list(self._earlier.newest_first(keys & self._continued))
-        files = tuple(self._own.files_in(keys.span.start_key, keys.span.end_key))
-        name, encoding = self._report.name, Encoding(False, 0, self._report.end_ts)
-        own = ExcerptLayer(len(earlier), name, False, encoding, files, keys & self._usable, {})
-        return *reversed(earlier), own
+        return *reversed(earlier), self.new_layer(keys, len(earlier))
+
+    def new_layer(self, keys: KeySet, number: int = 0) -> ExcerptLayer:
+        """Return the draft's own files of `keys`, as the backup with this `number` in a chain."""
+        files, encoding = tuple(self.new_files(keys)), Encoding(False, 0, self._report.end_ts)
+        usable = keys & self._usable
+        return ExcerptLayer(number, self._report.name, False, encoding, files, usable, {})
+
+    def pairs(self, keys: KeyRange, layers: Layers) -> Iterator[Pairs]:
+        """Yield the pairs of `keys`, which `layers` include, in batches that start small."""
+        excerpt = ChainExcerpt(keys, layers, self._cipher)
+        for batch in excerpt.batches(self._storage, reads_all=False):
+            yield list(zip(batch.keys.tolist(), batch.values.tolist(), strict=True))
+
+    def sums(self, keys: KeySet) -> Iterator[Sums]:
+        """Read `keys` in batches, and yield the sums of each."""
+        for pairs in self.pairs(keys.span, self.layers(keys)):
+            has_all = keys.has(KeyRange(pairs[0][0], pairs[-1][0] + b"\0"))
+            # The backup's own, faster checksum code is among the things to be confirmed.
+            joined = [key + value for key, value in pairs if has_all or key in keys]
+            yield Sums(reduce(xor, map(crc64, joined), 0), len(joined), sum(map(len, joined)))
+
+    def keys_in(
+        self, backup: ExcerptLayer, file: BackupFile, places: Iterable[float]
+    ) -> Iterator[bytes]:
+        """Yield a key of a backup's write CF file for each of the `places`, from 0 to below 1."""
+        with backup.directory(self._storage).open_file(file.name) as stored:
+            sst = SstReader(plain_reader(stored, file, self._cipher), file.name)
+            ends = sst.block_index()[0]
+            per_block = -(-sst.properties.num_entries // max(1, len(ends)))
+            entries: dict[int, list[tuple[bytes, bytes]]] = {}
+            for place in sorted(places):
+                block, within = divmod(place * len(ends), 1)
+                if (number := int(block)) not in entries:
+                    start = ends[number - 1] + b"\0" if number else None
+                    entries = {number: list(islice(sst.entries(start, ahead=False), per_block))}
+                found = entries[number]
+                key = found[int(within * len(found))][0] if found else None
+                yield file.start_key if key is None else split_versioned(key)[0]
+
+    def validate(self, file: BackupFile, advance: Callable[[int], None]) -> None:
+        """Check one of the draft's own files as a restore does."""
+        with BackupDir(self._storage, self._report.name).open_file(file.name) as stored:
+            hashing = HashingReader(stored)
+            validate_sst(plain_reader(hashing, file, self._cipher), file.name, advance)
+            if hashing.digest() != file.sha256:
+                raise CorruptionError(f"{file.name}: the file does not match its SHA-256")

@@ -1,17 +1,20 @@
-"""The cluster's side of the comparison: its schemas and checksums at the backup's timestamp."""
+"""The cluster's side of the comparison: its schemas, checksums and pairs at the backup's end."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 
-from bkctl.clients.checksum import ASKABLE_KEYS, Checksums, Pacing
+from msgspec import Struct
+
+from bkctl.clients.checksum import ASKABLE_KEYS, SCANNABLE_IN_V2, Checksums
+from bkctl.clients.pacing import MOST_SLOTS, Pacing
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.tikv import API_V2, StoreClient
-from bkctl.errors import ClusterError
+from bkctl.errors import ClusterError, CorruptionError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.regions.keyspace import tidb_prefixes
-from bkctl.repository.backup_dir.report import Report
+from bkctl.regions.keyspace import Keyspace, tidb_prefixes
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.tidb.schema.comparable_keys import comparable_keys, schemas_in
@@ -19,36 +22,54 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END
 
 GC_PASSED = "GC has passed the end timestamp"
+_CORE_SHARE = 1 / 8
+_MOST_THREADS = 128
+
+
+class ClusterAccess(Struct, frozen=True, kw_only=True):
+    """The cluster and the time of a backup, and the means to ask about them.
+
+    - `window`, `tables`: the keys that the user asked to back up.
+    - `check_gc`: raises ClusterError unless GC is kept from the end timestamp.
+    """
+
+    cluster_id: int
+    end_ts: int
+    api_version: int
+    keyspaces: Sequence[Keyspace]
+    window: KeyRange
+    tables: TableFilter | None
+    read_limit: int | None
+    resolves_locks: bool
+    connect: Callable[[], PdClient]
+    check_gc: Callable[[], None]
+    is_cancelled: Callable[[], bool]
 
 
 class ClusterSnapshot:
     """A running cluster as of the end of a backup. Its methods raise ClusterError.
 
     The schemas come from TiKV, because a backup that has lost one must not hide that table.
+    `threads` is the number of callers that keeps all stores at their pace.
     """
 
-    def __init__(
-        self,
-        pd: PdClient,
-        report: Report,
-        api_version: int,
-        pacing: Pacing,
-        *,
-        resolves_locks: bool,
-        check: Callable[[], None],
-    ) -> None:
-        if pd.cluster_id != report.cluster_id:
+    def __init__(self, pd: PdClient, access: ClusterAccess, check: Callable[[], None]) -> None:
+        if pd.cluster_id != access.cluster_id:
             raise ClusterError("PD belongs to another cluster")
-        if report.end_ts > pd.tso():
+        if access.end_ts > pd.tso():
             raise ClusterError("the end timestamp is in the future")
-        self.pd, self._ts, self._check = pd, report.end_ts, check
-        self._prefixes: Sequence[bytes] = tidb_prefixes(report.keyspaces)
-        self._stores = StoreClient(pd, API_V2 if api_version == API_V2 else 0, is_background=True)
+        self.pd, self._access, self._ts, self._check = pd, access, access.end_ts, check
+        self._prefixes: Sequence[bytes] = tidb_prefixes(access.keyspaces)
+        is_v2 = access.api_version == API_V2
+        self.scannable = SCANNABLE_IN_V2 if is_v2 else ASKABLE_KEYS
+        self._stores = StoreClient(pd, API_V2 if is_v2 else 0, is_background=True)
         # Even in an API V2 cluster, keys outside the keyspaces are scanned with API V1.
         self._v1 = StoreClient(pd, is_background=True, bypassed=self._stores.bypassed)
+        pacing = Pacing(_CORE_SHARE, access.read_limit)
         self.checksums = Checksums(
-            self._stores, self._ts, pacing, resolves_locks=resolves_locks, check=check
+            self._stores, self._ts, pacing, resolves_locks=access.resolves_locks, check=check
         )
+        self.threads = min(_MOST_THREADS, 2 * MOST_SLOTS * len(pd.stores()) or 1)
         if self.has_gc_passed():
             raise ClusterError(GC_PASSED)
 
@@ -56,14 +77,26 @@ class ClusterSnapshot:
         """Return whether GC has passed the timestamp, so that TiKV's answers can be wrong."""
         return self.pd.gc_safe_point() > self._ts
 
-    def comparable(self, tables: TableFilter | None) -> KeySet:
-        """Return the keys that can be compared in a backup of these `tables`, or of all."""
+    def comparable(self) -> KeySet:
+        """Return those of the requested keys that can be compared."""
         # Unlike a scan, this request gets the locks on the schemas resolved.
         self.checksums.of(KeySet.of(KeyRange(e + SCHEMAS, e + SCHEMAS_END) for e in self._prefixes))
         keys = ASKABLE_KEYS & comparable_keys(self._records, self._prefixes)
-        if tables is not None:
+        if (tables := self._access.tables) is not None:
             keys &= keys_to_back_up(schemas_in(self._records, b""), tables)
-        return keys
+        return keys.within(self._access.window)
+
+    def regions(self, keys: KeyRange) -> Iterator[KeyRange]:
+        """Yield the bounds of the Regions that overlap `keys`."""
+        encode, decode = self._stores.region_key, self._stores.user_key
+        for region in self.pd.scan_regions(encode(keys.start_key), encode(keys.end_key)):
+            self._check()
+            with suppress(CorruptionError):  # A manual split can leave a bound that is not a key.
+                yield KeyRange(decode(region.start_key), decode(region.end_key))
+
+    def scan(self, keys: KeyRange, limit: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
+        """Return up to `limit` pairs of `scannable` keys of one Region, and where those end."""
+        return self.checksums.scan(self._client_for(keys.start_key), keys, limit)
 
     def tables_with(self, keys: KeySet) -> Iterator[tuple[str, KeySet]]:
         """Yield the name of each table that may have any of `keys`, with those keys."""
@@ -78,7 +111,9 @@ class ClusterSnapshot:
                 yield "TiDB's metadata", own
 
     def _records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        stores = self._v1 if start.startswith(META) else self._stores
-        for pair in pairs_of(pages_at(stores, self._ts, start, end)):
+        for pair in pairs_of(pages_at(self._client_for(start), self._ts, start, end)):
             self._check()
             yield pair
+
+    def _client_for(self, key: bytes) -> StoreClient:
+        return self._stores if key.startswith(b"x") else self._v1

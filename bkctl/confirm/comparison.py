@@ -6,110 +6,95 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from itertools import islice
+from itertools import islice, takewhile
 
 from bkctl.clients.checksum import Sums
 from bkctl.confirm.chain import DraftChain, Piece
-from bkctl.confirm.cluster import GC_PASSED, ClusterSnapshot
-from bkctl.errors import BkctlError, ClusterError, CorruptionError
-from bkctl.keys import KeyRange, KeySet
-from bkctl.process import idle
-from bkctl.storage.base import NotFoundError
+from bkctl.confirm.cluster import ClusterSnapshot
+from bkctl.confirm.early import EarlyAnswers
+from bkctl.errors import BkctlError, CorruptionError
+from bkctl.keys import NO_KEYS, KeySet
 
-_MOST_THREADS, _MOST_NAMES = 32, 12
+_MOST_NAMES = 12
+# So many pieces fail in a row only if no store answers.
+_MOST_FAILURES = 200
 _IMPORTING = "an import is changing the data at the end timestamp"
 
 
 class Comparison:
     """The verdicts on the pieces that have been compared so far.
 
-    - `confirmed`: the bytes of each piece on which TiKV agrees.
+    - `confirmed`: the pieces on which TiKV agrees.
     - `different`: the chain's sums for the pieces on which it does not; None for a corrupt file.
-    - `failed`: the reason for each piece that could not be compared.
+    - `reason`: why the first piece without a verdict has none.
     - `corruption`: the messages about corrupt files.
 
-    `check` raises ClusterError if the comparison must end.
+    `check` raises ClusterError if the comparison must end, and `wait` waits for another thread.
     """
 
     def __init__(
-        self, chain: DraftChain, cluster: ClusterSnapshot, check: Callable[[], None]
+        self,
+        chain: DraftChain,
+        cluster: ClusterSnapshot,
+        early: EarlyAnswers,
+        check: Callable[[], None],
+        wait: Callable[[Future[Sums]], None],
     ) -> None:
-        self._chain, self._cluster, self._check = chain, cluster, check
-        self._first_chain = chain
-        self._threads = min(_MOST_THREADS, 2 * len(cluster.pd.stores()) or 1)
+        self._chain, self._cluster, self._check, self._wait = chain, cluster, check, wait
+        self._first_chain, self._early = chain, early
         self._answers: dict[Piece, Sums] = {}
-        self.confirmed: dict[Piece, int] = {}
+        self.confirmed: set[Piece] = set()
+        self.confirmed_weight = 0
         self.different: dict[Piece, Sums | None] = {}
-        self.failed: dict[Piece, str] = {}
+        self.reason = ""
         self.corruption: list[str] = []
 
-    def compare(self, pieces: Iterable[Piece]) -> None:
-        """Compare whole pieces, on all stores at once. The chain is read only where it must be."""
+    def has_verdict(self, piece: Piece) -> bool:
+        """Return whether a piece is known to be equal or to differ."""
+        return piece in self.confirmed or piece in self.different
+
+    def accept_early(self, piece: Piece) -> None:
+        """Confirm a piece if TiKV has agreed with its totals during the scan."""
+        start = piece.keys.ranges[0].start_key
+        if piece.totals is not None and self._early.get(start) == (piece.keys, piece.totals):
+            self._answers[piece] = piece.totals
+            self._confirm(piece)
+            del self._early[start]
+
+    def forget(self, piece: Piece) -> None:
+        """Drop the verdict on a piece and TiKV's answers, so that `compare` asks again."""
+        self._withdraw(piece)
+        self._answers.pop(piece, None)
+        self._early.pop(piece.keys.ranges[0].start_key, None)
+
+    def compare(self, pieces: Iterable[Piece]) -> Piece | None:
+        """Compare the next pieces on all stores at once, and return the last that got a verdict.
+
+        The chain is read only where it must be.
+        """
         asked: deque[tuple[Piece, Future[Sums]]] = deque()
-
-        def judge(piece: Piece, answer: Future[Sums]) -> None:
-            idle.pause(0)
-            with self._or_failed(piece):
-                self._answers[piece] = answer.result()
-                self._judge(piece, [piece])
-
-        with self._cluster.pd.threads(self._threads, "confirm") as threads:
-            for piece in (each for each in pieces if each not in self._answers):
-                asked.append((piece, threads.submit(self._cluster.checksums.of, piece.keys)))
-                if len(asked) > 2 * self._threads:
-                    judge(*asked.popleft())
-            while asked:
-                judge(*asked.popleft())
-
-    def read_back(self, piece: Piece) -> None:
-        """Compare a whole piece by its files' content, even if their totals are known."""
-        with self._or_failed(piece):
-            if piece not in self._answers:
-                self._answers[piece] = self._cluster.checksums.of(piece.keys)
-            self._judge(piece, [])
-
-    def read_slice(self, piece: Piece, block: int, is_enough: Callable[[], bool]) -> None:
-        """Compare a piece from one of its blocks on, until enough has been read."""
-        with self._or_failed(piece):
-            self._check()
-            try:
-                keys, ours = self._chain.from_block(piece.keys, block), Sums()
-                for sums, end in self._chain.read(keys):
-                    self._check()
-                    ours += sums
-                    if is_enough():
-                        keys = keys.within(KeyRange(b"", end))
-                        break
-            except (CorruptionError, NotFoundError):
-                self.read_back(piece)
-                return
-            if ours == self._cluster.checksums.of(keys):
-                self.confirmed.setdefault(piece, min(piece.weight, ours.size))
-            else:
-                self.read_back(piece)
+        last, failures, count = None, 0, self._cluster.threads
+        unasked = takewhile(self._may_ask, (each for each in pieces if each not in self._answers))
+        with self._cluster.pd.threads(count, "confirm") as threads:
+            while True:
+                room = 2 * count - len(asked) if failures < _MOST_FAILURES else 0
+                asked += ((e, threads.submit(self._ask, e)) for e in islice(unasked, room))
+                if not asked:
+                    return last
+                piece, answer = asked.popleft()
+                self._wait(answer)
+                with self._noting_failure():
+                    self._judge(piece, answer.result(), [piece])
+                last, failures = (piece, 0) if self.has_verdict(piece) else (last, failures + 1)
 
     def compare_again(self, chain: DraftChain, keys: KeySet) -> None:
         """Compare the pieces anew whose `keys` have other files in `chain`."""
         self._chain = chain
-        for piece in [e for e in (*self.confirmed, *self.different) if e.keys & keys]:
-            self.confirmed.pop(piece, None)
-            if piece in self._answers:
-                with self._or_failed(piece):
-                    # Totals that were right the first time have hidden a fault of the files.
-                    has_lied = piece in self.different and piece.totals == self._answers[piece]
-                    self._judge(piece, [] if has_lied else list(chain.pieces(piece.keys)))
-
-    def require_valid(self) -> None:
-        """Withdraw the differences and raise ClusterError, if GC is known to be a possible cause.
-
-        An application other than TiDB can ignore the service safe point.
-        """
-        has_passed = False
-        with suppress(ClusterError):
-            has_passed = self._cluster.has_gc_passed()
-        if has_passed:
-            self.different.clear()
-            raise ClusterError(GC_PASSED)
+        for piece in [e for e in (*self.confirmed, *self.different) if keys.meets(e.keys.span)]:
+            if piece in self.confirmed:
+                self._withdraw(piece)
+            with self._noting_failure():
+                self._judge(piece, self._answers[piece], list(chain.pieces(piece.keys)))
 
     def lacks_keys(self, piece: Piece) -> bool:
         """Return whether TiKV has more keys in a piece that differs, as it has after an import."""
@@ -118,15 +103,26 @@ class Comparison:
 
     def excuse_imports(self, *, assumes_import: bool) -> None:
         """Count the pieces as not compared that differ because the past has changed."""
-        for piece in list(self.different):
-            with self._or_failed(piece):
+        for piece, ours in list(self.different.items()):
+            with self._noting_failure():
                 if assumes_import and self.lacks_keys(piece):
-                    self._excuse(piece)
-                elif (theirs := self._cluster.checksums.of(piece.keys)) == self.different[piece]:
-                    del self.different[piece]
-                    self.confirmed[piece] = piece.weight
-                elif theirs != self._answers[piece] and self.different[piece] is not None:
-                    self._excuse(piece)
+                    self.excuse(piece)
+                elif (theirs := self._cluster.checksums.of(piece.keys)) == ours:
+                    self._confirm(piece)
+                elif theirs != self._answers[piece] and ours is not None:
+                    self.excuse(piece)
+
+    def has_changed(self, piece: Piece) -> bool:
+        """Return whether TiKV's checksum of a piece is no longer the same."""
+        with self._noting_failure():
+            answer = self._answers.get(piece)
+            return answer is not None and self._cluster.checksums.of(piece.keys) != answer
+        return False
+
+    def excuse(self, piece: Piece) -> None:
+        """Count a piece as not compared, because of an import."""
+        self._withdraw(piece)
+        self.reason = self.reason or _IMPORTING
 
     def describe(self, pieces: Iterable[Piece]) -> str:
         """Name the tables that have data in the pieces, those of users first, or else the keys."""
@@ -142,34 +138,51 @@ class Comparison:
 
     def _has_data(self, keys: KeySet) -> bool:
         try:
-            if any(any(self._first_chain.read(KeySet((each,)))) for each in keys.ranges):
+            if any(any(self._first_chain.sums(KeySet((each,)))) for each in keys.ranges):
                 return True
             return self._cluster.checksums.of(keys).kvs > 0
         except BkctlError:
             return True
 
-    def _excuse(self, piece: Piece) -> None:
-        del self.different[piece]
-        self.failed[piece] = _IMPORTING
+    def _may_ask(self, piece: Piece) -> bool:
+        with self._noting_failure():
+            self._check()
+            return True
+        return False
 
-    def _judge(self, piece: Piece, parts: list[Piece]) -> None:
+    def _ask(self, piece: Piece) -> Sums:
+        keys, known = self._early.pop(piece.keys.ranges[0].start_key, (NO_KEYS, Sums()))
+        if keys - piece.keys:
+            keys, known = NO_KEYS, Sums()
+        return known + self._cluster.checksums.of(piece.keys - keys)
+
+    def _judge(self, piece: Piece, answer: Sums, parts: list[Piece]) -> None:
         """Compare TiKV's answer with the totals of a piece's `parts`, or else with its files."""
         totals = [each.totals for each in parts if each.totals is not None]
-        ours = sum(totals, Sums()) if parts and len(totals) == len(parts) else None
-        if ours is None or (ours != self._answers[piece] and not all(e.is_exact for e in parts)):
+        ours = sum(totals, Sums()) if len(totals) == len(parts) else None
+        if ours is None or (ours != answer and not all(each.is_exact for each in parts)):
             ours = self._read(piece.keys)
-        for verdicts in (self.confirmed, self.different, self.failed):
-            verdicts.pop(piece, None)
-        if ours == self._answers[piece]:
-            self.confirmed[piece] = piece.weight
+        self._answers[piece] = answer
+        if ours == answer:
+            self._confirm(piece)
         else:
             self.different[piece] = ours
+
+    def _confirm(self, piece: Piece) -> None:
+        self._withdraw(piece)
+        self.confirmed.add(piece)
+        self.confirmed_weight += piece.weight
+
+    def _withdraw(self, piece: Piece) -> None:
+        self.confirmed_weight -= piece.weight * (piece in self.confirmed)
+        self.confirmed.discard(piece)
+        self.different.pop(piece, None)
 
     def _read(self, keys: KeySet) -> Sums | None:
         self._check()
         total = Sums()
         try:
-            for sums, _ in self._chain.read(keys):
+            for sums in self._chain.sums(keys):
                 self._check()
                 total += sums
         except CorruptionError as e:
@@ -178,10 +191,8 @@ class Comparison:
         return total
 
     @contextmanager
-    def _or_failed(self, piece: Piece) -> Iterator[None]:
-        """Note an error of the block as the reason why a piece without a verdict has none."""
+    def _noting_failure(self) -> Iterator[None]:
         try:
             yield
         except BkctlError as e:
-            if piece not in self.confirmed and piece not in self.different:
-                self.failed[piece] = str(e)
+            self.reason = self.reason or str(e)

@@ -1,9 +1,10 @@
 """Have TiKV confirm a backup before it is published.
 
-1. select    all keys of a full backup, or a rotating share of the chain
-2. compare   them with the leaders' checksums; after a difference, all other keys too
-3. scan      the keys that differ again, in full and from new snapshots
-4. ask       TiKV again about those that still differ, because an import changes the past
+1. sample    compare a few hundred short runs pair by pair, and validate a few new files
+2. compare   the next pieces with the leaders' checksums, while there is time
+3. examine   after a difference that no import explains, all other keys too
+4. scan      the keys that differ again, in full and from new snapshots
+5. ask       TiKV again about those that still differ, because an import changes the past
 
 No error ends the backup. The keys that it affects are reported as not compared.
 """
@@ -11,23 +12,29 @@ No error ends the backup. The keys that it affects are reported as not compared.
 from __future__ import annotations
 
 import math
+import random
+import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
+from concurrent import futures
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.checksum import Pacing
 from bkctl.clients.etcd import is_importing
 from bkctl.clients.pd import PdClient
 from bkctl.confirm.chain import Draft, DraftChain, Piece
-from bkctl.confirm.cluster import ClusterSnapshot
+from bkctl.confirm.cluster import GC_PASSED, ClusterAccess, ClusterSnapshot
 from bkctl.confirm.comparison import Comparison
-from bkctl.confirm.rotation import Rotation, turn_of
+from bkctl.confirm.early import EarlyAnswers
+from bkctl.confirm.rotation import first_cursor, next_pieces, turn_of
+from bkctl.confirm.sample import Sample
 from bkctl.errors import BkctlError, ClusterError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import KeySet
+from bkctl.process import idle, phases
 from bkctl.process.events import Routine
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.backup_dir.report import Report
@@ -35,61 +42,51 @@ from bkctl.repository.backup_dir.report_confirmation import Confirmation
 from bkctl.repository.read.base_chain import BaseChain
 from bkctl.storage.base import Storage
 from bkctl.storage.metrics import Metrics, MetricsStorage
-from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 # The unchanged data needs no download, and is all compared between two weekly full backups.
-_UNCHANGED_SHARE = 1 / 6
-_DOWNLOAD_SHARE, _LEAST_BYTES = 0.03, 256 << 10
-# The download is spread over at least this many pieces, if they are large.
-_SLICES = 8
-# A store rests this many times as long as it has worked, for the sake of the applications' latency.
-_REST = 3.0
-_LEAST_SECONDS, _MOST_SECONDS, _SLOWEST_RATE = 300, 2 * 3600, 5 << 20
-_PLANNING_SECONDS = 900
-_MOST_RANGES = 64
-_DIFFERS = "it differs from TiKV's checksums"
+_UNCHANGED_SHARE, _LEAST_BYTES = 1 / 6, 256 << 10
+_LEAST_SECONDS = 300
+# The bytes per second that one process compares pair by pair: at worst, and at best.
+_SLOWEST_RATE, _FASTEST_RATE = 5 << 20, 50 << 20
+_POLL_SECONDS = 1.0
+_DIFFERS = "it differs from TiKV's checksums or rows"
+_LAGGING = "the stores that were read may lack writes up to the end timestamp"
 
 
 class ConfirmRequest(Struct, frozen=True, kw_only=True):
     """What to compare, and the means to do so.
 
-    - `window`, `tables`: the keys that the user asked to back up.
-    - `share`: the part of the chain that an incremental backup compares, or None for the default.
+    - `share`: the part of the chain that is compared however long it takes, or None.
+    - `scan_seconds`, `early`: the scan's duration, and the checksums that TiKV gave meanwhile.
     - `is_archive`: whether the data files are in a storage class that cannot be read.
     - `was_importing`: whether an import was running between the end timestamp and the snapshots.
-    - `check_gc`: raises ClusterError unless GC is kept from the end timestamp.
     - `scan_again`: saves keys in full from new snapshots. It returns the new draft and the keys
       that it has replaced, or None if it cannot.
     - `note_corruption`: receives the message about a corrupt file.
     """
 
+    cluster: ClusterAccess
     storage: Storage
     base: BaseChain | None
     cipher: Cipher | None
-    window: KeyRange
-    tables: TableFilter | None
     share: float | None
-    api_version: int
-    read_limit: int | None
-    resolves_locks: bool
+    scan_seconds: float
+    early: EarlyAnswers
     is_archive: bool
     was_importing: bool
-    connect: Callable[[], PdClient]
-    check_gc: Callable[[], None]
     scan_again: Callable[[KeySet], tuple[Draft, KeySet] | None]
     note_corruption: Callable[[str], None]
-    is_cancelled: Callable[[], bool]
     notify: Callable[[str], None]
 
 
 def confirm(draft: Draft, request: ConfirmRequest) -> Confirmation:
-    """Compare a backup and its base backups with TiKV's checksums, and return the result."""
-    run, started_at = _Run(draft, request), time.monotonic()
+    """Compare a backup and its base backups with TiKV, and return the result."""
+    run, started_at, access = _Run(draft, request), time.monotonic(), request.cluster
     try:
-        with request.connect() as pd, pd.ending_if(request.is_cancelled):
+        with access.connect() as pd, pd.ending_if(access.is_cancelled):
             found = run.compare(pd)
     except BkctlError as e:
         found = run.cut_short(str(e))
@@ -101,173 +98,274 @@ def confirm(draft: Draft, request: ConfirmRequest) -> Confirmation:
 
 
 def not_compared(base: BaseChain | None, reason: str) -> Confirmation:
-    """Return the result of a night that compared nothing, and so leaves its keys to the next."""
-    due = Confirmation(postponed=(KeyRange(b"", b""),))
-    if base is not None:
-        due = base.confirmation or Confirmation()
-    return Confirmation(not_compared=1.0, reason=reason, postponed=due.postponed, turns=due.turns)
+    """Return the result of a backup that compared nothing, and so leaves the cursors in place."""
+    turns = base.confirmation.turns if base and base.confirmation else (0, 0)
+    return Confirmation(not_compared=1.0, reason=reason, sample_failure=reason, turns=turns)
 
 
 class _Run:
+    _cluster: ClusterSnapshot
+    _sums: Comparison
+    _sample: Sample
+
     def __init__(self, draft: Draft, request: ConfirmRequest) -> None:
         self._draft, self._request, self._metrics = draft, request, Metrics()
         self._storage = MetricsStorage(request.storage, self._metrics)
-        self._seed = turn_of(str(draft.report.end_ts).encode())
-        self._last_moment = time.monotonic() + _MOST_SECONDS
-        self._deadline = min(self._last_moment, time.monotonic() + _PLANNING_SECONDS)
-        self._lost_hold = ""
-        self._found: Comparison | None = None
+        self._seconds = max(_LEAST_SECONDS, request.scan_seconds)
+        self._deadline = time.monotonic() + self._seconds
+        self._lost_hold, self._weight, self._thread = "", 0, threading.get_ident()
+        self._step, self._shows_at = "comparing a sample of the backup with TiKV", 0.0
 
     @property
     def bytes_read(self) -> int:
         return sum(each.bytes_received for each in self._metrics.snapshot())
 
+    @property
+    def _suspects(self) -> list[Piece]:
+        return list(self._sums.different | self._sample.unequal) if self._weight else []
+
     def cut_short(self, reason: str) -> Confirmation:
         """Return the result after an error, which must not hide a difference that was seen."""
-        difference = _DIFFERS if self._found and self._found.different else ""
+        difference = _DIFFERS if self._suspects else ""
         return replace(not_compared(self._request.base, reason), difference=difference)
 
     def compare(self, pd: PdClient) -> Confirmation:
         request, report = self._request, self._draft.report
-        cluster = ClusterSnapshot(
-            pd,
-            report,
-            request.api_version,
-            Pacing(_REST, request.read_limit),
-            resolves_locks=request.resolves_locks,
-            check=self._check,
-        )
-        keys = cluster.comparable(request.tables).within(request.window)
-        keys -= KeySet.of(each.keys for each in report.uncovered)
-        if not keys:
+        cluster = self._cluster = ClusterSnapshot(pd, request.cluster, self._check)
+        asked = cluster.comparable() - KeySet.of(each.keys for each in report.uncovered)
+        if not asked:
             return Confirmation(share=1.0)
-        chain = self._chain_of(self._draft)
-        pieces = []
-        for piece in chain.pieces(keys):
+        chain, lagging = self._chain_of(self._draft), _lagging_keys(report)
+        sums = self._sums = Comparison(chain, cluster, request.early, self._check, self._wait)
+        sample = self._sample = Sample(chain, cluster, self._check, self._wait)
+        pieces: list[Piece] = []
+        left_out: list[Piece] = []
+        for piece in chain.pieces(asked):
             self._check()
-            pieces.append(piece)
-        found = self._found = Comparison(chain, cluster, self._check)
-        lagging = _lagging_keys(report)
-        for piece in (each for each in pieces if each.keys & lagging):
-            found.failed[piece] = (
-                "the stores that were read may lack writes up to the end timestamp"
-            )
-        current = [each for each in pieces if each not in found.failed]
-        result = Confirmation(turns=self._compare_share(current, found))
-        if found.different:
-            result = self._examine(current, found, cluster, result)
-        total = sum(each.weight for each in pieces)
+            self._weight += piece.weight
+            (left_out if lagging and piece.keys & lagging else pieces).append(piece)
+        if not pieces:
+            return not_compared(request.base, _LAGGING)
+        sums.reason = _LAGGING if left_out else ""
+        for piece in pieces:
+            sums.accept_early(piece)
+        if not request.is_archive:
+            keys = asked - KeySet.of(each.keys.span for each in left_out)
+            self._compare_sample(keys, pieces)
+        due, turns = self._compare_share(pieces)
+        result = Confirmation(turns=turns)
+        if self._suspects:
+            result = self._examine(pieces, result, is_complete=not left_out)
+        missed = sum(each.weight for each in (*due, *left_out) if not sums.has_verdict(each))
+        share = self._confirmed_share()
         return replace(
             result,
-            share=math.floor(1e4 * sum(found.confirmed.values()) / total) / 1e4,
-            not_compared=math.ceil(1e4 * sum(each.weight for each in found.failed) / total) / 1e4,
-            reason=next(iter(found.failed.values()), ""),
-            postponed=_few_ranges(found.failed),
+            share=share,
+            not_compared=math.ceil(1e4 * missed / self._weight) / 1e4,
+            reason=sums.reason if missed else "",
+            sampled_pairs=sample.pairs,
+            sample_failure=sums.reason if request.is_archive and not share else sample.failure,
         )
 
-    def _compare_share(self, pieces: list[Piece], found: Comparison) -> tuple[int, int]:
-        """Compare this night's pieces, and return the turns after which the next night starts."""
+    def _compare_sample(self, keys: KeySet, pieces: list[Piece]) -> None:
+        """Compare the sample, and then the checksums of the pieces in which it has faults."""
+        sample, rng = self._sample, random.Random(self._draft.report.end_ts)
+        sample.compare(keys, pieces, rng, is_incremental=self._request.base is not None)
+        self._step = "comparing the backup with TiKV's checksums"
+        for piece in sample.unequal:
+            self._sums.forget(piece)
+        self._sums.compare(sample.unequal)
+
+    def _compare_share(self, pieces: list[Piece]) -> tuple[list[Piece], tuple[int, int]]:
+        """Compare the pieces that are due; return them, and the next night's two cursors."""
         base, share = self._request.base, self._request.share
-        before = base.confirmation if base else None
-        turns = before.turns if before else (self._seed, self._seed)
-        postponed = KeySet.of(before.postponed if before else ())
-        unchanged = Rotation((e for e in pieces if not base or e.totals), turns[0], postponed)
-        # Some files of a full backup are read too, because its totals may not describe them.
-        changed = Rotation((e for e in pieces if not (base and e.totals)), turns[1], postponed)
-        if base is None:
-            due = unchanged.pieces
-        elif share is None:
-            due = list(unchanged.take(_UNCHANGED_SHARE, least=_LEAST_BYTES, catches_up=True))
-        else:
-            due = [*unchanged.take(share), *changed.take(share)]
-        self._allow_time(due)
-        found.compare(due)
-        if (base is None or share is None) and not self._request.is_archive:
-            self._allow_time(changed.pieces, _DOWNLOAD_SHARE)
-            full_size = base.full_size if base else self._draft.report.size
-            self._read_sample(changed, found, max(_LEAST_BYTES, _DOWNLOAD_SHARE * full_size))
-        return unchanged.turn, changed.turn
+        seed = first_cursor(self._draft.report.end_ts)
+        turns = list(base.confirmation.turns if base and base.confirmation else (seed, seed))
+        kinds = (
+            [each for each in pieces if not base or each.totals],
+            [each for each in pieces if base and not each.totals],
+        )
+        due: list[Piece] = []
+        if self._suspects and self._is_fault():  # The examination compares all pieces.
+            return pieces, (turns[0], turns[1])
+        for kind in (0, 1) if share else ():
+            due += (own := next_pieces(kinds[kind], turns[kind], share or 0))
+            turns[kind] = self._compare_completely(own, turns[kind])
+        if not (base and share):
+            own = next_pieces(kinds[0], turns[0], _UNCHANGED_SHARE if base else 1, _LEAST_BYTES)
+            last = self._sums.compare(due := own)
+            turns[0] = turns[0] if last is None else turn_of(last.keys)
+        return due, (turns[0], turns[1])
 
-    def _read_sample(self, rotation: Rotation, found: Comparison, budget: float) -> None:
-        """Compare the next pieces, or slices of large ones, until `budget` bytes are downloaded."""
-        most, left = max(_LEAST_BYTES, budget / _SLICES), budget
-        for piece in rotation.pieces:
-            before, expected = self.bytes_read, min(most, piece.size)
-            if left < expected / 2 or left <= 0:
-                return
-            rotation.note(piece)
-            if piece in found.failed or piece in found.different:
-                continue
-            if piece.size <= most:
-                found.read_back(piece)
-            else:
-                found.read_slice(piece, self._seed, self._has_read(before + most))
-            left -= expected if piece in found.failed else self.bytes_read - before
+    def _compare_completely(self, pieces: list[Piece], cursor: int) -> int:
+        """Compare pieces without a time limit, and return the new cursor.
 
-    def _has_read(self, size: float) -> Callable[[], bool]:
-        return lambda: self.bytes_read >= size
+        Those that fail are tried again, for as long as that helps.
+        """
+        sums, usual, self._deadline = self._sums, self._deadline, math.inf
+        last = sums.compare(pieces)
+        while (left := [e for e in pieces if not sums.has_verdict(e)]) and last is not None:
+            with suppress(ClusterError):
+                while rest := self._cluster.checksums.seconds_shunned():
+                    self._check()
+                    self._cluster.pd.wait(min(rest, _POLL_SECONDS))
+            last = sums.compare(left)
+        self._deadline = usual
+        if left and not self._request.cluster.is_cancelled():
+            self._request.notify(f"the share of --confirm was not compared fully: {sums.reason}")
+        return next((turn_of(e.keys) for e in reversed(pieces) if sums.has_verdict(e)), cursor)
+
+    def _is_fault(self) -> bool:
+        """Return whether some difference cannot be that of an import that is known to run."""
+        has_import = self._request.was_importing
+        with suppress(ClusterError):
+            has_import = has_import or is_importing(self._cluster.pd)
+        lacking = (
+            *map(self._sums.lacks_keys, self._sums.different),
+            *(each.lacks_keys for each in self._sample.unequal.values()),
+        )
+        return not (has_import and all(lacking))
 
     def _examine(
-        self, pieces: list[Piece], found: Comparison, cluster: ClusterSnapshot, result: Confirmation
+        self, pieces: list[Piece], result: Confirmation, *, is_complete: bool
     ) -> Confirmation:
         """Try to remove the differences, and return `result` with what became of them."""
-        request, has_import = self._request, self._request.was_importing
-        found.require_valid()
-        with suppress(ClusterError):
-            has_import = has_import or is_importing(cluster.pd)
-        is_fault = not (has_import and all(map(found.lacks_keys, found.different)))
-        if is_fault:  # One in a sample is probably in other keys too.
-            self._allow_time(pieces)
-            found.compare(pieces)
-        for message in found.corruption[:1]:
+        request, sums, sample = self._request, self._sums, self._sample
+        self._require_valid()
+        self._step = "examining the backup, which differs from TiKV"
+        self._deadline = time.monotonic() + self._seconds
+        is_fault, is_hidden = self._is_fault(), self._is_hidden()
+        if is_fault and not is_hidden:
+            sums.compare(pieces)
+            is_complete &= all(map(sums.has_verdict, pieces))
+        if is_hidden := is_fault and self._is_hidden():
+            is_complete &= self._examine_pairs(pieces)
+        corruption = (*sums.corruption, *(each.corruption for each in sample.unequal.values()))
+        if message := next(filter(None, corruption), ""):
             request.note_corruption(message)
-        suspects = list(found.different)
-        second = request.scan_again(KeySet.of(e.keys.span for e in suspects))
-        self._last_moment = math.inf  # Otherwise, a difference that is gone would be reported.
-        self._allow_time(suspects, 2)
+        suspects, second = self._suspects, None
+        if is_complete or not is_hidden:  # Otherwise, no second scan can make it trustworthy.
+            second = request.scan_again(KeySet.of(each.keys.span for each in suspects))
+        self._allow_time(suspects)
         if second is not None:
-            found.compare_again(self._chain_of(second[0]), second[1])
-        found.excuse_imports(assumes_import=has_import and second is None)
-        found.require_valid()
-        if second is not None and (repaired := [e for e in suspects if e in found.confirmed]):
-            ends_chain = is_fault and bool(found.failed)
-            result = replace(result, repaired=len(repaired), ends_chain=ends_chain)
-            message = (
-                f"the backup differed from TiKV's checksums in {found.describe(repaired)}, and a "
-                "second scan has corrected it"
-            )
-            request.notify(
-                f"{message}. Unless an import was running, earlier backups may be wrong there; "
-                "run bkctl doctor on the cluster, and report a bug in bkctl if it finds nothing"
-                if is_fault
-                else Routine(f"{message}; an import was running")
-            )
-        if not found.different:
-            return result
-        where = found.describe(found.different)
-        if request.cipher is None:
-            return replace(result, difference=f"{_DIFFERS} in {where}")
-        request.notify(f"the backup differs in {where}, which its unencrypted report does not name")
-        return replace(result, difference=_DIFFERS)
+            chain = self._chain_of(second[0])
+            sums.compare_again(chain, second[1])
+            sample.compare_again(chain, examines=is_hidden)
+        self._excuse_imports(assumes_import=not is_fault and second is None)
+        self._require_valid()
+        left = set(self._suspects)
+        repaired = [e for e in suspects if second and e in sums.confirmed and e not in left]
+        result = replace(result, repaired=len(repaired))
+        if repaired:
+            self._tell_of_repair(repaired, is_fault=is_fault)
+        if is_fault and (left or repaired):
+            result = replace(result, doubts_bases=request.base is not None)
+        if left:
+            return replace(result, difference=self._describe(list(left)))
+        if is_fault and repaired and not is_complete:
+            difference = "it had a corrected difference from TiKV, and there was no time or no way"
+            return replace(result, difference=f"{difference} to examine its other keys")
+        return result
+
+    def _is_hidden(self) -> bool:
+        """Return whether there is a fault that checksums and totals would not show elsewhere."""
+        sums, unequal = self._sums, self._sample.unequal.items()
+        return bool(sums.corruption) or any(
+            fault.corruption or piece not in sums.different for piece, fault in unequal
+        )
+
+    def _examine_pairs(self, pieces: list[Piece]) -> bool:
+        """Compare all pieces pair by pair, if that can end in time; return whether it has."""
+        if self._weight > _FASTEST_RATE * self._seconds:
+            return False
+        examined = list(takewhile(self._sample.examine, pieces))
+        self._sums.compare(examined)
+        return len(examined) == len(pieces)
+
+    def _excuse_imports(self, *, assumes_import: bool) -> None:
+        for piece, fault in list(self._sample.unequal.items()):
+            is_assumed = assumes_import and fault.lacks_keys
+            if not fault.corruption and (is_assumed or self._sums.has_changed(piece)):
+                del self._sample.unequal[piece]
+                self._sums.excuse(piece)
+        self._sums.excuse_imports(assumes_import=assumes_import)
+
+    def _require_valid(self) -> None:
+        """Withdraw the differences and raise ClusterError, if GC is known to be a possible cause.
+
+        An application other than TiDB can ignore the service safe point.
+        """
+        has_passed = False
+        with suppress(ClusterError):
+            has_passed = self._cluster.has_gc_passed()
+        if has_passed:
+            self._sums.different.clear()
+            self._sample.unequal = {k: v for k, v in self._sample.unequal.items() if v.corruption}
+            raise ClusterError(GC_PASSED)
+
+    def _tell_of_repair(self, pieces: list[Piece], *, is_fault: bool) -> None:
+        message = (
+            f"the backup differed from TiKV's checksums or rows in {self._sums.describe(pieces)}, "
+            "and a second scan has corrected it"
+        )
+        self._request.notify(
+            f"{message}. Unless an import was running, earlier backups may be wrong there; "
+            "run bkctl doctor on the cluster, and report a bug in bkctl if it finds nothing"
+            if is_fault
+            else Routine(f"{message}; an import was running")
+        )
+
+    def _describe(self, pieces: list[Piece]) -> str:
+        where = self._sums.describe(pieces)
+        if self._request.cipher is None:
+            return f"{_DIFFERS} in {where}"
+        self._request.notify(
+            f"the backup differs in {where}, which its unencrypted report does not name"
+        )
+        return _DIFFERS
+
+    def _confirmed_share(self) -> float:
+        sums, sample = self._sums, self._sample
+        weight = sums.confirmed_weight - sum(
+            e.weight for e in sample.unequal if e in sums.confirmed
+        )
+        for piece, size in list(sample.sizes.items()):
+            if not (sums.has_verdict(piece) or piece in sample.unequal):
+                weight += min(size + 1, piece.weight)
+        return math.floor(1e4 * weight / self._weight) / 1e4
 
     def _chain_of(self, draft: Draft) -> DraftChain:
         return DraftChain(self._storage, draft, self._request.base, self._request.cipher)
 
-    def _allow_time(self, pieces: Iterable[Piece], factor: float = 1) -> None:
-        """Set the time limit for a step that reads `pieces`, `factor` times over."""
-        rate = min(_SLOWEST_RATE, self._request.read_limit or _SLOWEST_RATE)
-        seconds = _LEAST_SECONDS + factor * sum(each.weight for each in pieces) / rate
-        self._deadline = min(self._last_moment, time.monotonic() + min(seconds, _MOST_SECONDS))
+    def _allow_time(self, pieces: Sequence[Piece]) -> None:
+        """Allow for reading `pieces` twice, so that a difference that is gone does not stay."""
+        rate = min(_SLOWEST_RATE, self._request.cluster.read_limit or _SLOWEST_RATE)
+        seconds = _LEAST_SECONDS + 2 * sum(each.weight for each in pieces) / rate
+        self._deadline = time.monotonic() + seconds
+
+    def _wait(self, future: futures.Future[Any]) -> None:
+        self._show_progress()
+        while not futures.wait([future], _POLL_SECONDS).done:
+            self._show_progress()
+
+    def _show_progress(self) -> None:
+        if threading.get_ident() == self._thread and time.monotonic() >= self._shows_at:
+            self._shows_at = time.monotonic() + _POLL_SECONDS
+            idle.pause(0)
+            done = self._sums.confirmed_weight / self._weight if self._weight else 0
+            with phases.phase(f"{self._step}; {math.floor(100 * done)}% confirmed"):
+                phases.waiting(starved=list)
 
     def _check(self) -> None:
-        if self._request.is_cancelled():
+        self._show_progress()
+        if self._request.cluster.is_cancelled():
             raise ClusterError("the command was interrupted")
         if time.monotonic() > self._deadline:
             raise ClusterError("the comparison has reached its time limit")
         if self._lost_hold:  # Asking an absent PD again would take as long for each piece.
             raise ClusterError(self._lost_hold)
         try:
-            self._request.check_gc()
+            self._request.cluster.check_gc()
         except ClusterError as e:
             self._lost_hold = str(e)
             raise
@@ -277,10 +375,3 @@ def _lagging_keys(report: Report) -> KeySet:
     """Return the keys for which the backup does not claim every write up to its end."""
     covered = (each for each in report.covered or () if each.through is not None)
     return KeySet.of(each.keys for each in covered if (each.through or 0) < report.end_ts)
-
-
-def _few_ranges(pieces: Iterable[Piece]) -> tuple[KeyRange, ...]:
-    """Return a limited number of ranges that contain the pieces."""
-    ranges = KeySet.of(each.keys.span for each in pieces).ranges
-    step = len(ranges) // _MOST_RANGES + 1
-    return tuple(KeySet(ranges[at : at + step]).span for at in range(0, len(ranges), step))

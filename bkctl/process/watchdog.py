@@ -12,8 +12,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from bkctl.errors import BkctlError, CancelledError
@@ -41,7 +41,7 @@ class Watchdog:
     def __init__(self) -> None:
         self.limits_stalls = self.is_running = self.has_given_up = False
         self.report: Callable[[BkctlError], None] = lambda error: None
-        self._signum = 0
+        self._signum, self._is_finishing = 0, False
         self._stalled = self._since_signal = 0.0
 
     def start(self) -> None:
@@ -71,7 +71,7 @@ class Watchdog:
         """
         self._stalled = 0.0 if has_progressed else self._stalled + LOOK_SECONDS
         self._signum = max(self._signum, *signals, 0)
-        if self._signum:
+        if self._signum and not (self._is_finishing and has_progressed):
             self._since_signal += LOOK_SECONDS
             # After Ctrl-C, the cleanup of a cluster may take as long as it needs.
             is_stuck = self.limits_stalls and self._stalled >= SIGNAL_SECONDS
@@ -107,6 +107,18 @@ class Watchdog:
                     child.kill()
         finally:
             os._exit(128 + error.signum if isinstance(error, CancelledError) else error.exit_code)
+
+    @contextmanager
+    def finishing(self) -> Iterator[None]:
+        """Count only stalls against the time after a signal, while the block saves long work.
+
+        Publishing takes longer than that time in a large cluster, and is all that is left to do.
+        """
+        self._is_finishing = True
+        try:
+            yield
+        finally:
+            self._is_finishing = False
 
     def stand_back(self) -> None:
         """Block for good if the watchdog is ending the program, so that it has only one outcome."""

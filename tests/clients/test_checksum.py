@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from bkctl.clients.checksum import ASKABLE_KEYS, Checksums, Pacing, Sums
+from bkctl.clients.checksum import ASKABLE_KEYS, Checksums, Sums
+from bkctl.clients.pacing import Pacing
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError

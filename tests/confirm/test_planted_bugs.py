@@ -21,7 +21,8 @@ def test_a_planted_bug_is_not_silent(shop, tmp_path, bug):
     done = process(*shop.backup_words(), env=with_bug)
     found = json.loads(done.stdout)["confirmation"]
     assert found["difference"] or found["repaired"], done.stderr
-    assert done.returncode == shop.run("status").code == (0 if shop.is_saved() else 5), done.stderr
+    is_right = shop.is_saved() and bug != "index key"  # Only a restore refuses such a file.
+    assert done.returncode == shop.run("status").code == (0 if is_right else 5), done.stderr
     shop.change()
     after = beside(*shop.backup_words())
     report = json.loads(after.stdout)

@@ -11,6 +11,7 @@ from tests.support.fake_cluster import serving
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.data import Change
 from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.reading import Row
 from tests.support.fake_cluster.records import Lock, versioned
 from tests.support.subprocess_runs import beside
 from tests.tidb.made import WRITE_REORG, index, index_key, number, row_key
@@ -21,11 +22,12 @@ QUICK = """
 from bkctl.__main__ import main
 from bkctl.backup.parts import register, run_round
 from bkctl.clients import checksum
-from bkctl.confirm import run
-checksum._RETRY_SECONDS, run._REST = 0.5, 0
+from bkctl.confirm import cluster, run
+checksum._RETRY_SECONDS, checksum._SHUNNED_SECONDS, cluster._CORE_SHARE = 0.5, 1, 0
 register.CLOCK_SKEW_MS = run_round.CLOCK_SKEW_MS = 0
 """
-AS_IF_LARGE = "run._LEAST_BYTES = 1"
+AS_IF_LARGE = "from bkctl.confirm import sample\nrun._LEAST_BYTES, sample.PLACES = 1, 4"
+LATER = "import time\ntime.time = lambda now=time.time: now() + 60"
 KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "ab" * 16
 ROW = row_key(102, number(1000))
 
@@ -61,6 +63,17 @@ def add_row(pairs):
     pairs.append((ROW, b"only in TiKV"))
 
 
+def only_in_tikv(monkeypatch):
+    """Have TiKV's scans and checksums see a row that is not in its files."""
+    usual, encoded = serving.rows, versioned(ROW, 0)[1:-8]
+
+    def rows(data, start, end, read):
+        extra = [Row(ROW, b"only in TiKV")] * (start <= encoded < (end or b"\xff"))
+        return iter(sorted([*usual(data, start, end, read), *extra], key=lambda e: e.raw_key))
+
+    monkeypatch.setattr(serving, "rows", rows)
+
+
 def test_the_user_sees_the_share_and_tikv_sees_a_background_request(shop, tmp_path):
     found, said = night(shop, "--metrics-file", tmp_path / "m.prom")
     assert (found["share"], found["not_compared"], "warning" in said) == (1, 0, False)
@@ -83,7 +96,7 @@ def test_the_user_sees_the_share_and_tikv_sees_a_background_request(shop, tmp_pa
 def test_a_difference_keeps_the_backup_and_names_the_table(shop, monkeypatch, options):
     assert night(shop, *options)[0]["share"] == 1
     shop.change()
-    on_read(monkeypatch, 102, add_row)
+    only_in_tikv(monkeypatch)
     found, said = night(shop, *options, code=5)
     assert ("test.items" in said, "test.orders" in said) == (True, False)
     assert ("test.items" in found["difference"]) == (options != KEY)
@@ -110,7 +123,7 @@ def test_dropped_tables_and_unfinished_indexes_are_never_asked_about(tmp_path, p
         assert shop.run(*against, "--raft-log", "ignore").code == 5
 
 
-def test_tikv_is_not_asked_if_a_store_is_damaged(tmp_path):
+def test_tikv_is_not_asked_about_damaged_keys(tmp_path):
     with Cluster(tmp_path, bounds=BOUNDS, has_raft=True) as cluster:
         shop = Shop(cluster, tmp_path / "repo")
         for store_id, store in cluster.state.stores.items():
@@ -119,7 +132,8 @@ def test_tikv_is_not_asked_if_a_store_is_damaged(tmp_path):
             store.data.write([Change("default", versioned(key, start_ts), None)])
         at_once = "from bkctl.source.scan import remedies\nremedies._CLEANUP_PAUSES = ()"
         assert "damaged" in night(shop, patch=at_once)[0]["reason"]
-        assert not asked(shop)
+        assert not any(row_key(100 + n, number(1000)) in asked(shop) for n in (1, 2, 3))
+        assert shop.run("status").document["chains"][0]["confirmed"][0]["share"] == 0
 
 
 def test_moving_regions_and_locks_do_not_prevent_the_comparison(tmp_path):
@@ -134,22 +148,42 @@ def test_moving_regions_and_locks_do_not_prevent_the_comparison(tmp_path):
         assert night(shop, patch="checksum._RETRY_SECONDS = 30")[0]["share"] == 1
 
 
-@pytest.mark.parametrize("fault", [Fault.BUSY, Fault.CUT])
-def test_the_keys_of_a_busy_or_absent_store_are_compared_the_next_night(shop, fault):
-    shop.cluster.faults.next("Coprocessor", times=2)
+@pytest.mark.parametrize(("fault", "how"), [(Fault.BUSY, ()), (Fault.CUT, ("--full-every", "1s"))])
+def test_two_backups_without_a_sample_cause_a_warning(shop, fault, how):
+    def warnings():
+        said, status = night(shop, *how, patch=LATER * bool(how))[1], shop.run("status")
+        assert (status.code, shop.is_saved()) == (0, True)
+        return "warning: the last two backups" in said, "their samples" in status.stdout
+
     shop.cluster.faults.next("Coprocessor", fault, times=999)
-    found, said = night(shop)
-    assert (found["not_compared"] > 0.5, "warning" in said, shop.is_saved()) == (True, False, True)
-    first = asked(shop)
-    assert night(shop)[0]["share"] == 0
-    assert "warning: TiKV has confirmed nothing" in night(shop)[1]
+    assert [warnings(), warnings()] == [(False, False), (True, True)]
+    assert len(list(shop.repository.glob("*-full"))) == 1 + bool(how)
     shop.cluster.faults.stop()
-    assert night(shop, patch=AS_IF_LARGE)[0]["postponed"] == []
-    assert all(key in first | asked(shop) for key in shop.cluster.contents())
+    assert warnings() == (False, False)
+
+
+def test_finished_files_are_asked_about_during_the_scan_and_not_again(shop):
+    patch = """
+import threading
+from bkctl.confirm import early
+asked, counts = threading.Event(), []
+def of(self, keys, usual=checksum.Checksums.of):
+    counts.append((found := usual(self, keys)).kvs)
+    if sum(counts) > 880:
+        asked.set()
+    return found
+def stop(self, usual=early.EarlyChecksums.stop):
+    assert asked.wait(40), counts
+    usual(self)
+checksum.Checksums.of, early.EarlyChecksums.stop = of, stop
+"""
+    assert night(shop, patch=patch)[0]["share"] == 1
+    ranges = [e for each in shop.cluster.state.checksum_requests for e in each.ranges]
+    assert sum(each.start <= ROW < each.end for each in ranges) == 1
 
 
 def test_the_comparison_has_a_time_limit(shop):
-    assert "time limit" in night(shop, patch="run._MOST_SECONDS = 0")[0]["reason"]
+    assert "time limit" in night(shop, patch="run._LEAST_SECONDS = 0\nrun.max = min")[0]["reason"]
 
 
 def test_a_signal_ends_the_comparison_but_not_the_backup(shop):
@@ -169,7 +203,8 @@ def test_unchanged_data_is_compared_within_a_week(shop):
     night(shop)
     seen = NO_KEYS
     for _ in range(6):
-        assert night(shop, patch=AS_IF_LARGE)[0]["share"] < 0.5
+        night(shop, patch=AS_IF_LARGE)
+        assert sum(key in asked(shop) for key in shop.cluster.contents()) < 700
         seen |= asked(shop)
     assert all(key in seen for key in shop.cluster.contents())
 
@@ -178,14 +213,10 @@ def test_unchanged_data_is_compared_within_a_week(shop):
 def test_a_large_file_is_read_only_in_part(shop, options):
     for handle in range(1000, 3000):
         shop.insert(102, handle, shop.rng.randbytes(6000))
-    for _ in range(2):
-        found, _ = night(shop, *options)
-        assert (found["bytes_read"] < 600_000, found["not_compared"], found["repaired"]) == (
-            True,
-            0,
-            0,
-        )
-        shop.change()
+    night(shop, *options)
+    shop.change()
+    found, _ = night(shop, *options, patch="from bkctl.confirm import sample\nsample.PLACES = 20")
+    assert (found["bytes_read"] < 4e6, found["not_compared"], found["repaired"]) == (True, 0, 0)
     found, said = night(shop, *options, "--confirm", "all")
     assert (found["share"], found["bytes_read"] > 12e6, "warning" in said) == (1, True, False)
 
@@ -196,6 +227,28 @@ def test_a_difference_in_the_sample_has_all_keys_compared(shop, monkeypatch):
     monkeypatch.setattr(serving, "checksum", lambda pairs: usual([*pairs][1:]))
     found, _ = night(shop, "--confirm", "1%", code=5)
     assert "test.orders, test.items, test.users" in found["difference"]
+
+
+def test_after_an_unexplained_repair_the_earlier_backups_are_doubted(shop):
+    night(shop)
+    (full,) = (each.name for each in shop.repository.glob("*-full"))
+    shop.change()
+    patch = """
+usual = run.DraftChain.pairs
+def pairs(self, *args):
+    for own in usual(self, *args):
+        yield own if run.scanned else [(key, value + b"!") for key, value in own]
+def scan_again(self, keys, usual=second_scan.SecondScan.__call__):
+    run.scanned = True
+    return usual(self, keys)
+run.DraftChain.pairs, second_scan.SecondScan.__call__, run.scanned = pairs, scan_again, False
+"""
+    assert night(shop, patch=f"from bkctl.backup import second_scan{patch}")[0]["repaired"]
+    night(shop, "--full-every", "1s", patch=LATER)
+    assert shop.run("pin", full).code == shop.run("prune", "--keep-last", 1).code == 0
+    for name, is_doubted in (full, True), ("latest", False):
+        done = shop.run("restore", name, "--to", shop.repository.with_name(name), "--jobs", 1)
+        assert (done.code, "may have wrong data" in done.stderr) == (0, is_doubted)
 
 
 def test_a_changing_answer_is_an_import(shop, monkeypatch):

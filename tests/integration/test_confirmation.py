@@ -18,7 +18,7 @@ from tests.integration.faults import watch
 from tests.integration.hosts import hosts_of
 from tests.integration.maintenance import compact
 from tests.integration.tools import assert_checksums, bkctl, run_bkctl
-from tests.support.planted_bugs import BUGS, OF_FULL_BACKUPS, plant
+from tests.support.planted_bugs import BUGS, OF_INCREMENTAL_BACKUPS, RARE_BUGS, plant
 
 pytestmark = pytest.mark.cluster
 
@@ -62,7 +62,14 @@ def assert_exact(cluster, repository):
         assert_checksums(sql.truth(report["end_ts"]), repository)
 
 
-@pytest.mark.parametrize("bug", BUGS)
+WITH_A_TENTH_OF_THE_CHECKSUMS = """
+from bkctl.confirm import early, run
+early.EarlyChecksums.add = lambda self, keys: None
+run.next_pieces = lambda *given, usual=run.next_pieces: usual(*given[:2], given[2] / 10)
+"""
+
+
+@pytest.mark.parametrize("bug", BUGS | RARE_BUGS)
 def test_the_cron_line_notices_a_planted_bug(cluster, tmp_path, monkeypatch, bug):
     repository = tmp_path / "repo"
     line = "--storage", repository, "--incremental", "--full-every", "7d", "--warnings-only"
@@ -71,9 +78,10 @@ def test_the_cron_line_notices_a_planted_bug(cluster, tmp_path, monkeypatch, bug
         script = hosts.program.read_text()
         hosts.program.write_text(script.replace("\n", f"\nPYTHONPATH={path}:$PYTHONPATH\n", 1))
         words = "backup", *topology, *cluster.pd_options, *line
-        for night in range(1 if bug in OF_FULL_BACKUPS else 7):
+        patch = WITH_A_TENTH_OF_THE_CHECKSUMS * (bug in RARE_BUGS)
+        for night in range(3 if bug in OF_INCREMENTAL_BACKUPS else 1 + ("updates" in bug)):
             work_for_a_day(cluster)
-            done = run_bkctl(*words, exit_code=None)
+            done = run_bkctl(*words, exit_code=None, patch=patch)
             if "from TiKV's checksums" in done.stderr:
                 print(f"NOTICED {bug} in night {night + 1}, with exit code {done.returncode}")
                 break

@@ -129,9 +129,9 @@ def disturbed(cluster, kind, number, commands):
     return results, is_hit
 
 
-def backup_commands(cluster, mode, topology, repository):
+def backup_commands(cluster, mode, topology, repository, compares_all):
     how = "--storage", repository, "--incremental", "--full-every", "3m", "--priority", "normal"
-    how += "--confirm", "all"
+    how += ("--confirm", "all") * compares_all
     backup = partial(run_bkctl, "backup", *cluster.pd_options, *how, "--jobs", 1, "--json")
     return {
         "local": [partial(backup, *cluster.db_options)],
@@ -144,7 +144,7 @@ def backup_commands(cluster, mode, topology, repository):
 def assert_exact(cluster, backup, acknowledged):
     report = json.loads((backup / "report.json").read_text())
     print("NOTES", [each for each in report["notes"] if "Raft" in each or "flush" in each])
-    print("CONFIRMATION", json.dumps(report["confirmation"] | {"postponed": None}))
+    print("CONFIRMATION", json.dumps(report["confirmation"]))
     with cluster.sql() as sql:
         truth = sql.truth(report["end_ts"], "live")
     assert_checksums(truth, backup.parent, backup.name)
@@ -156,7 +156,7 @@ def assert_exact(cluster, backup, acknowledged):
 @pytest.mark.parametrize("number", range(ROUNDS))
 def test_nightly_backup(cluster, topology, repository, ddl, number):
     mode, is_hit = MODES[number % len(MODES)], False
-    commands = backup_commands(cluster, mode, topology, repository)
+    commands = backup_commands(cluster, mode, topology, repository, number % 3 == 0)
     while not is_hit:
         before = set(repository.glob("*/backupmeta"))
         with writing(cluster, number) as acknowledged:

@@ -9,5 +9,5 @@ if __name__ == "__main__":
     rehearsal = Rehearsal(Path(sys.argv[1]).resolve())
     print(HEADING)
     rehearsal.rescue(int(sys.argv[3]))
-    rehearsal.schedule(int(sys.argv[2]), 100)
+    rehearsal.schedule(int(sys.argv[2]), 100, is_thorough=True)
     sys.exit(bool(rehearsal.problems))

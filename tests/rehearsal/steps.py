@@ -22,6 +22,7 @@ from tests.rehearsal.data import (
 )
 from tests.storage.servers import gcs_server
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.planted_bugs import plant
 from tests.support.ssh_hosts import SshHosts
 
 ROOT = Path(__file__).parents[2]
@@ -53,7 +54,7 @@ class Rehearsal:
             "BKCTL_PRIORITY": "normal",
         }
 
-    def run(self, label, *words):
+    def run(self, label, *words, code=0):
         started, path = time.monotonic(), self._folder / "figures.json"
         command = [sys.executable, "-m", "tests.rehearsal.measured", path, *words]
         done = subprocess.run(
@@ -73,8 +74,9 @@ class Rehearsal:
         )
         output = done.stdout + _OF_TINY_ROWS.sub("", done.stderr)
         is_mailed = "--warnings-only" in words and output
+        self._expect(own["memory"] <= 1024, f"{label}: {own['memory']} MiB of memory")
         self._expect(
-            not (done.returncode or is_mailed),
+            done.returncode == code and (code or not is_mailed),
             f"{label}: exit code {done.returncode}: {output[-2000:]}",
         )
         self._expect(
@@ -87,8 +89,11 @@ class Rehearsal:
             print(problem, flush=True)
             self.problems.append(problem)
 
-    def schedule(self, regions, backups):
-        """Run the cron lines, with a chain of seven among `backups`, and restore the chain."""
+    def schedule(self, regions, backups, *, is_thorough=False):
+        """Run the cron lines, with a chain of seven among `backups`, and restore the chain.
+
+        `is_thorough` adds a full backup without the confirmation, and one with a planted bug.
+        """
         folder = self._folder
         for name in ("bucket", "target"):
             (folder / name).mkdir()
@@ -108,12 +113,18 @@ class Rehearsal:
                 hosts.add([*map(cluster.store_path, cluster.state.stores)])
                 backup += "--pd", cluster.pd_address, "--ssh-accept-new"
                 self.run("full backup", *backup)
+                size = max(e.size for e in storage.list() if e.name.endswith("/report.json"))
+                print(f"{'its report.json':22}{size >> 20:5}", flush=True)
                 tables.write(every=23)
                 self.run("night", *backup)
                 night = BackupDir(storage, max(storage.list_folders()))
                 report, claim = night.read_report(), night.read_claim()
                 for _ in range(5):
                     report = add_backup(storage, report, claim, report.end_ts + (1 << 18), report)
+                if is_thorough:
+                    plain = [e.replace(url, f"{url}-plain") for e in backup]
+                    self.run("full, --confirm none", *plain, "--confirm", "none")
+                    self._plant_bug(hosts, [e.replace(url, f"{url}-bug") for e in backup])
             restore = "restore", "--storage", url, "--pd", target.pd_address
             self.run("dry run, chain alone", *restore, "--dry-run")
             add_older_backups(storage, report, claim, backups - 7)
@@ -126,6 +137,15 @@ class Rehearsal:
         alone, beside = self.figures["dry run, chain alone"], self.figures["dry run"]
         more = (beside["metadata"] - alone["metadata"]) // (backups - 7)
         self._expect(more <= 16 << 10, f"a restore reads {more} bytes of each other backup")
+
+    def _plant_bug(self, hosts, backup):
+        """Have the hosts lose a twentieth of the rows of a full backup; the backup must say so."""
+        program, path = hosts.program.read_text(), plant("rare lost rows", self._folder / "bug")
+        hosts.program.write_text(
+            program.replace("\n", f"\nexport PYTHONPATH={path['PYTHONPATH']}\n", 1)
+        )
+        self.run("backup with a bug", *backup, code=5)
+        hosts.program.write_text(program)
 
     def rescue(self, files):
         """Back up a stopped store with this many SST files, and read the backup."""

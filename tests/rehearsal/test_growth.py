@@ -14,8 +14,11 @@ def test_the_counts_do_not_grow_with_the_cluster(tmp_path):
     large.rescue(400)
     assert small.problems + large.problems == []
     growth = {
-        name: large.figures[name]["requests"] - e["requests"] for name, e in small.figures.items()
+        name: e["requests"] - small.figures[name]["requests"]
+        for name, e in large.figures.items()
+        if name in small.figures
     }
-    # A backup asks about three replicas of each Region, and for its checksum.
-    assert max(growth.pop("full backup"), growth.pop("night")) <= 7 * 300
+    # A backup asks about three replicas of each Region, and for its checksum. At these sizes,
+    # the sample still has a place in almost every Region, and reads it on both sides.
+    assert max(growth.pop("full backup"), growth.pop("night")) <= (7 + 2) * 300
     assert max(growth.values()) <= 40, growth

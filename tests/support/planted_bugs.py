@@ -6,6 +6,12 @@ import bkctl
 
 _BATCH = "                if scans_all_keys:\n                    batch"
 _DECIDES = "decides = (types == PUT) | (types == DELETE)"
+_WRITE_LONG = "self._default.write(entries.default_keys, long_values)"
+_EMITS = "is_emitted = records.types == PUT"
+_SPARED = (
+    "np.array([e[:2] != b'zt' or __import__('zlib').crc32(e[:-8]) % 20 > 0 "
+    "for e in keys.take(among).tolist()], bool)"
+)
 _ONCE = "globals().setdefault('hit', token := object()) is token"
 
 # For each bug: a file, some of its text, and the replacement.
@@ -40,7 +46,7 @@ OF_FULL_BACKUPS = {
     ),
     "shifted values": (
         "source/worker/sst_pair_writer.py",
-        "self._default.write(entries.default_keys, long_values)",
+        _WRITE_LONG,
         "self._default.write(entries.default_keys, long_values.trimmed(1, 0))",
     ),
     "early timestamp": (
@@ -48,8 +54,25 @@ OF_FULL_BACKUPS = {
         "self._task.start_ts, self._task.end_ts",
         "self._task.start_ts, self._task.end_ts - (120_000 << 18)",
     ),
+    "exchanged values": (
+        "source/worker/sst_pair_writer.py",
+        _WRITE_LONG,
+        "self._default.write(entries.default_keys, ByteStrings.of(long_values.tolist()[::-1]))",
+    ),
+    "index key": (
+        "sst/write/table_builder.py",
+        "        if len(sizes) > _FEW_BLOCKS:",
+        "        last = self._last_keys[-1:]\n"
+        "        self._last_keys[-1:] = [e[:-9] + bytes(1) + e[-8:] for e in last]\n"
+        "        if len(sizes) > _FEW_BLOCKS:",
+    ),
 }
 OF_INCREMENTAL_BACKUPS = {
+    "lost updates": (
+        "mvcc/scan/visible_versions.py",
+        _EMITS,
+        f"{_EMITS}; is_emitted[::2] &= not self._start_ts",
+    ),
     "deletes": (
         "mvcc/scan/visible_versions.py",
         "if self._deletes_after is not None:",
@@ -67,6 +90,25 @@ OF_INCREMENTAL_BACKUPS = {
     ),
 }
 BUGS = OF_FULL_BACKUPS | OF_INCREMENTAL_BACKUPS
+# These affect a twentieth of the rows, of the long values, or of a night's changes.
+RARE_BUGS = {
+    "rare lost rows": (
+        "mvcc/scan/visible_versions.py",
+        _EMITS,
+        f"{_EMITS}; is_emitted &= {_SPARED}",
+    ),
+    "rare exchanged values": (
+        "source/worker/sst_pair_writer.py",
+        _WRITE_LONG,
+        "own = long_values.tolist(); own[::20] = own[::20][::-1]; "
+        "self._default.write(entries.default_keys, ByteStrings.of(own))",
+    ),
+    "rare lost updates": (
+        "mvcc/scan/visible_versions.py",
+        _EMITS,
+        f"{_EMITS}; is_emitted &= {_SPARED} | (not self._start_ts)",
+    ),
+}
 
 # Some of the changed code would not run for a small store.
 _AS_IF_LARGE = "_FILTERED_FROM = _MIN_DESCRIBED_BYTES = 0"
@@ -82,7 +124,7 @@ SourceFileLoader.get_code = get_code
 
 def plant(bug: str, folder: Path) -> dict[str, str]:
     """Return the environment variables that give a Python process and its children the bug."""
-    name, old, new = BUGS[bug]
+    name, old, new = (BUGS | RARE_BUGS)[bug]
     path = Path(bkctl.__file__).parent / name
     assert path.read_text().count(old) == 1, f"{name} no longer has the text of this bug"
     folder.mkdir(parents=True, exist_ok=True)

@@ -106,6 +106,14 @@ def test_slow_progress_is_no_stall_and_ctrl_c_waits_for_the_cleanup():
     assert dog.look({signal.SIGTERM}, has_progressed=True).signum == signal.SIGTERM
 
 
+def test_after_sigterm_a_backup_may_publish_for_as_long_as_that_progresses():
+    dog = watchdog.Watchdog()
+    with dog.finishing():
+        assert not any(dog.look({signal.SIGTERM}, has_progressed=True) for _ in range(100))
+        assert not any(dog.look(set(), has_progressed=False) for _ in range(19))
+        assert dog.look(set(), has_progressed=False).signum == signal.SIGTERM
+
+
 def test_unwritable_output_changes_neither_the_hook_nor_a_failure(start, tmp_path):
     with open("/dev/full", "w") as full:
         assert ended(start("backup", output=full))[0] == 1

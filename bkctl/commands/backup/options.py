@@ -211,9 +211,9 @@ Confirm = Annotated[
         "--confirm",
         metavar="SHARE",
         help=(
-            "With a PD, how much of the chain an incremental backup compares with TiKV's "
-            "checksums: none, a percentage such as 10%, or all. Except with none, a full backup "
-            "compares all keys. Default: a rotating share that downloads 3% of a full backup."
+            "With a PD, how much of the chain to compare with TiKV's checksums, however long it "
+            "takes: a percentage such as 10%, or all. none also omits the sample. Default: a "
+            "sample, and checksums for as long again as the scan, but at least five minutes."
         ),
     ),
 ]

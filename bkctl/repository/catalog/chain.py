@@ -82,6 +82,7 @@ class Chains:
         for name in self._by_name:
             base = self._bases.get(name)
             self._roots[name] = name if base is None else self._roots.get(base.name, base.name)
+        self._doubting = [each for each in self._by_name.values() if each.facts.doubts_bases]
         self._doubted = {
             self._roots[name]: each
             for name, each in self._by_name.items()
@@ -215,6 +216,11 @@ class Chains:
         """Describe the wrong data that a restore of `backup` is known to have, or return ""."""
         found = (each for each in self.ancestry(backup) if each.difference)
         return next((f"backup {each.name}: {each.difference}" for each in found), "")
+
+    def corrected_by(self, backup: BackupSummary) -> BackupSummary | None:
+        """Return a later backup of the chain that found a difference which `backup` may have."""
+        later = (each for each in self._doubting if each.name != backup.name)
+        return next((e for e in later if backup.name in (b.name for b in self.ancestry(e))), None)
 
     def doubt(self, backup: BackupSummary) -> str:
         """Return why a restore of `backup` may have wrong data, or "".

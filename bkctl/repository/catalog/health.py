@@ -13,6 +13,7 @@ from msgspec import Struct
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import BkctlError
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
+from bkctl.repository.backup_dir.report_confirmation import describe_unsampled
 from bkctl.repository.backupmeta.names import PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, replicas_subject
@@ -206,6 +207,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             incompleteness,
             staleness,
             forgery or plaintext,
+            _unsampled(backups),
         )
         if chains.problem(newest) or best is None or any(map(_prevents_access, problems)):
             condition = Condition.DAMAGED
@@ -292,6 +294,12 @@ def _incompleteness(backups: Sequence[BackupSummary], newest: BackupSummary, now
     return next(
         filter(None, (partial_refusal([last]), missing_data(last), missing_data(newest))), ""
     )
+
+
+def _unsampled(backups: Sequence[BackupSummary]) -> str:
+    """Return a warning if the last two backups could not check their samples, or else ""."""
+    reasons = [each.facts.sample_failure for each in backups[-2:]]
+    return describe_unsampled(reasons[1]) if len(reasons) > 1 and all(reasons) else ""
 
 
 def _problems(

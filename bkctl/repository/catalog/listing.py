@@ -194,6 +194,11 @@ class Catalog(Struct, frozen=True):
         """
         difference = self.chains.difference(chosen)
         wrong = (f"an earlier check found wrong data in {difference}",) if difference else ()
+        if not wrong and (later := self.chains.corrected_by(chosen)):
+            wrong = (
+                f"backup {chosen.name} may have wrong data: the later backup {later.name} has "
+                "found that their chain differed from TiKV, and no import explains that",
+            )
         if name not in (None, LATEST):
             return *wrong, *self.access_warnings
         candidates = [

@@ -146,7 +146,7 @@ class BackupFacts(Struct, frozen=True):
     - `key_check`: a fingerprint of the encryption key.
     - `br_tables`: the databases and tables of a backup taken by br.
     - `sequences`: the stores' RocksDB sequence numbers at the time of the backup.
-    - `confirmed`, `difference`, `ends_chain`: the result of the comparison with TiKV's checksums.
+    - `confirmed` and the fields after it: the result of the comparison with TiKV.
     """
 
     mode: str = ""
@@ -179,6 +179,8 @@ class BackupFacts(Struct, frozen=True):
     confirmed: float = 0.0
     difference: str = ""
     ends_chain: bool = False
+    doubts_bases: bool = False
+    sample_failure: str = ""
 
     @property
     def tables(self) -> str:
@@ -330,6 +332,7 @@ class BackupSummary(Struct, frozen=True):
             *facts.filter_rules,
             facts.key_check,
             facts.difference,
+            facts.sample_failure,
             *facts.same_as,
         )
         windows = {window for window in (claim.window, facts.window) if window is not None}
@@ -705,6 +708,8 @@ def _with_report(facts: BackupFacts, report: Report | None, claim: Claim) -> Bac
         confirmed=confirmation.share,
         difference=confirmation.difference,
         ends_chain=confirmation.ends_chain,
+        doubts_bases=confirmation.doubts_bases,
+        sample_failure=confirmation.sample_failure,
     )
 
 

@@ -205,7 +205,8 @@ def judge(
             reasons.setdefault(base.name, []).append(
                 f"unfinished backup {backup.name} depends on it"
             )
-    for name, why in (*possible_bases(chains).items(), *(held or {}).items()):
+    witnesses = _witnesses(chains, (each for each in finished if each.name in reasons))
+    for name, why in (*possible_bases(chains).items(), *(held or {}).items(), *witnesses):
         reasons.setdefault(name, []).append(why)
     # Go newest first, so that keeping a backup propagates to all of its base backups.
     for backup in reversed(finished):
@@ -219,6 +220,13 @@ def judge(
         )
         for backup in finished
     ]
+
+
+def _witnesses(chains: Chains, kept: Iterable[BackupSummary]) -> Iterator[tuple[str, str]]:
+    """Yield the names of the backups without which a restore of the `kept` ones could not warn."""
+    for backup in kept:
+        if later := chains.corrected_by(backup):
+            yield later.name, f"it records that {backup.name} may have wrong data"
 
 
 def _accepted_gap(backup: BackupSummary) -> str:

@@ -23,7 +23,8 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.checksum import ASKABLE_KEYS, Checksums, Pacing, Sums
+from bkctl.clients.checksum import ASKABLE_KEYS, Checksums, Sums
+from bkctl.clients.pacing import Pacing
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import API_V2, StoreClient
 from bkctl.codec.tso import physical_ms

@@ -42,6 +42,7 @@ def print_figures(page: Page, report: Report) -> None:
         of = "the chain" if report.start_ts else "the backup"
         facts = (
             f"confirmed {format_share(found.share)} of {of} in {format_duration(found.seconds)}",
+            f"sampled {format_count(found.sampled_pairs, 'pair')}" if found.sampled_pairs else "",
             f"{format_share(found.not_compared)} not compared" if found.not_compared else "",
             found.difference,
         )

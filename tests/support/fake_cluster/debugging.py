@@ -19,6 +19,9 @@ class DebugService(DebugServicer):
     def GetClusterInfo(self, request, context):
         return debug_service_pb2.GetClusterInfoResponse(cluster_id=CLUSTER_ID)
 
+    def GetMetrics(self, request, context):
+        return debug_service_pb2.GetMetricsResponse(prometheus="tikv_server_cpu_cores_quota 2\n")
+
     def RegionInfo(self, request, context):
         region_id, data = request.region_id, self._store.data
         with self._state.lock:

@@ -1,0 +1,79 @@
+"""Ask TiKV for the checksums of a full backup's finished files, while its scan continues.
+
+The answers are only a cache. The comparison still cuts its pieces from the requested keys, and asks
+for whatever is missing, so no error matters here.
+"""
+
+from __future__ import annotations
+
+import heapq
+import threading
+from contextlib import suppress
+
+from bkctl.clients.checksum import Sums
+from bkctl.confirm.cluster import ClusterAccess, ClusterSnapshot
+from bkctl.confirm.rotation import distance, first_cursor
+from bkctl.errors import BkctlError, ClusterError
+from bkctl.keys import KeyRange, KeySet
+
+EarlyAnswers = dict[bytes, tuple[KeySet, Sums]]
+"""Keys and their sums, by their first key."""
+
+
+class EarlyChecksums:
+    """Fills `answers` for the ranges that it is given, while another thread calls `run`."""
+
+    def __init__(self, access: ClusterAccess) -> None:
+        self._access, self._cursor = access, first_cursor(access.end_ts)
+        self._news, self._is_over = threading.Condition(), False
+        self._finished: list[tuple[int, bytes, bytes]] = []
+        self.answers: EarlyAnswers = {}
+
+    def add(self, keys: KeyRange) -> None:
+        """Note the keys of a finished file."""
+        turn = distance(self._cursor, KeySet((keys,)))
+        with self._news:
+            heapq.heappush(self._finished, (turn, keys.start_key, keys.end_key))
+            self._news.notify()
+
+    def stop(self) -> None:
+        """Send no further request. `run` returns when the running ones have been answered."""
+        with self._news:
+            self._is_over = True
+            self._news.notify_all()
+
+    def run(self) -> None:
+        """Ask about finished files until `stop` is called, or the cluster fails."""
+        access = self._access
+        with self._news:
+            self._news.wait_for(lambda: self._finished or self._is_over)
+        with suppress(BkctlError, OSError, MemoryError):
+            self._check()
+            with access.connect() as pd, pd.ending_if(access.is_cancelled):
+                cluster = ClusterSnapshot(pd, access, self._check)
+                keys = cluster.comparable()
+                with pd.threads(count := cluster.threads, "early") as threads:
+                    try:
+                        list(threads.map(lambda _: self._ask(cluster, keys), range(count)))
+                    finally:
+                        self.stop()
+
+    def _ask(self, cluster: ClusterSnapshot, comparable: KeySet) -> None:
+        while True:
+            with self._news:
+                self._news.wait_for(lambda: self._finished or self._is_over)
+                if self._is_over:
+                    return
+                _, start, end = heapq.heappop(self._finished)
+            if keys := comparable.within(KeyRange(start, end)):
+                with suppress(ClusterError):
+                    self.answers[keys.ranges[0].start_key] = keys, cluster.checksums.of(keys)
+
+    def _check(self) -> None:
+        if not self._is_over:
+            try:
+                self._access.check_gc()
+            except ClusterError:
+                self.stop()
+        if self._is_over or self._access.is_cancelled():
+            raise ClusterError("the scan has ended")

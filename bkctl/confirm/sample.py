@@ -1,0 +1,240 @@
+"""Compare short runs of a chain with TiKV pair by pair, and validate a few new files.
+
+A sample finds the faults that repeat, also those that cancel in a checksum and those that leave the
+recorded totals right. Its power depends on the number of places, so its cost need not grow with the
+data: 200 places miss a fault in 5% of the rows once in 28,000 backups.
+"""
+
+from __future__ import annotations
+
+import random
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import partial
+from itertools import accumulate
+
+from msgspec import Struct
+
+from bkctl.confirm.chain import DraftChain, Layers, Pairs, Piece
+from bkctl.confirm.cluster import ClusterSnapshot
+from bkctl.confirm.places import PLACES, FilePlaces, Places
+from bkctl.errors import BkctlError, CorruptionError
+from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.storage.base import NotFoundError
+
+# A run ends after this many bytes of pairs, or after this many requests for empty ranges.
+_RUN_BYTES, _RUN_REQUESTS = 32 << 10, 8
+_FILES, _FILE_BYTES = 4, 128 << 20
+_THREADS = 8
+
+
+class Unequal(Struct, frozen=True):
+    """A fault in the run that starts at the key `start`.
+
+    `lacks_keys` means that TiKV has a key that the chain lacks, as it has after an import.
+    `corruption` is the message about a corrupt file.
+    """
+
+    start: bytes
+    lacks_keys: bool = False
+    corruption: str = ""
+
+
+class _Run(Struct):
+    """The `keys` that a run has not reached yet, and what it has compared."""
+
+    keys: KeySet
+    is_short: bool
+    pairs: int = 0
+    size: int = 0
+    requests: int = 0
+
+    @property
+    def is_over(self) -> bool:
+        is_long = self.size >= _RUN_BYTES or self.requests >= _RUN_REQUESTS
+        return not self.keys or (self.is_short and is_long)
+
+
+class Sample:
+    """The verdicts of the comparisons of pairs so far.
+
+    - `unequal`: the first fault in each piece that has one.
+    - `pairs`, `sizes`: the number of pairs on which TiKV agrees, and their bytes by piece.
+    - `failure`: why less than half of the places of some kind could be compared, or "".
+
+    `check` raises ClusterError if the comparison must end, and `wait` waits for another thread.
+    """
+
+    def __init__(
+        self,
+        chain: DraftChain,
+        cluster: ClusterSnapshot,
+        check: Callable[[], None],
+        wait: Callable[[Future[None]], None],
+    ) -> None:
+        self._chain, self._cluster, self._check, self._wait = chain, cluster, check, wait
+        self.unequal: dict[Piece, Unequal] = {}
+        self.sizes: Counter[Piece] = Counter()
+        self.failure, self._error = "", ""
+        self._pairs: Counter[Piece] = Counter()
+        self._valid: set[str] = set()
+
+    @property
+    def pairs(self) -> int:
+        return sum(self._pairs.values())
+
+    def compare(
+        self, keys: KeySet, pieces: Sequence[Piece], rng: random.Random, *, is_incremental: bool
+    ) -> None:
+        """Compare runs at random places in the `pieces` of `keys`, and validate a few new files."""
+        places = Places(self._chain, pieces, rng)
+        changed = places.among_changes(keys, PLACES // 2) if is_incremental else []
+        count = PLACES // 2 if changed else PLACES
+        anywhere = places.in_files(count)
+        regions = (each for each in self._cluster.regions(keys.span) if keys.meets(each))
+        # Each place is a key, and whether it is among the changes.
+        found = [(key, False) for key in places.at_starts(regions, count)]
+        wanted = Counter({False: len(found)})
+        tasks = []
+        for is_changed, files in enumerate((anywhere, changed)):
+            wanted[bool(is_changed)] += sum(len(each.fractions) for each in files)
+            tasks += [partial(self._find, places, e, bool(is_changed), found) for e in files]
+        self._run_all(tasks, rng)
+        by_piece: dict[Piece, list[tuple[bytes, bool]]] = defaultdict(list)
+        for key, is_change in sorted(found):
+            piece = places.piece_from(key)
+            by_piece[piece].append((max(key, piece.keys.span.start_key), is_change))
+        done: list[bool] = []
+        self._run_all([partial(self._runs, places, *each, done) for each in by_piece.items()], rng)
+        validations = self._files_to_validate(keys, rng)
+        self._run_all([partial(self._validate_drawn, places, e) for e in validations], rng)
+        if any(2 * done.count(kind) < total for kind, total in wanted.items()):
+            self.failure = self._error
+
+    def examine(self, piece: Piece) -> bool:
+        """Validate a piece's new files and compare all its pairs; return whether it could."""
+        with self._noting(piece, b""):
+            for file in self._chain.new_files(piece.keys):
+                self._validate(file)
+            self._pairs[piece] = self.sizes[piece] = 0
+            self._run(piece, b"", self._chain.layers(piece.keys), is_short=False)
+            return True
+        return piece in self.unequal
+
+    def compare_again(self, chain: DraftChain, *, examines: bool) -> None:
+        """Look for the known faults in a `chain` with other files, or `examine` their pieces.
+
+        A fault stays unless it is seen to be gone.
+        """
+        self._chain = chain
+        for piece, fault in list(self.unequal.items()):
+            del self.unequal[piece]
+            has_verdict = examines and self.examine(piece)
+            if not examines:
+                with self._noting(piece, fault.start):
+                    self._run(piece, fault.start, chain.layers(piece.keys), is_short=True)
+                    has_verdict = True
+            if not has_verdict:
+                self.unequal.setdefault(piece, fault)
+
+    def _run_all(self, tasks: list[partial[None]], rng: random.Random) -> None:
+        rng.shuffle(tasks)  # The time limit must not cut off one kind, or one part of the keys.
+        with self._cluster.pd.threads(_THREADS, "sample") as threads:
+            for each in [threads.submit(task) for task in tasks]:
+                self._wait(each)
+                each.result()
+
+    def _find(
+        self, places: Places, wanted: FilePlaces, is_changed: bool, found: list[tuple[bytes, bool]]
+    ) -> None:
+        with self._noting(places.piece_from(start := wanted.file.start_key), start):
+            self._check()
+            keys = self._chain.keys_in(wanted.backup, wanted.file, wanted.fractions)
+            found += [(key, is_changed) for key in keys]
+
+    def _runs(
+        self, places: Places, piece: Piece, starts: Iterable[tuple[bytes, bool]], done: list[bool]
+    ) -> None:
+        """Compare the runs of one piece in key order, and note the kind of each finished place."""
+        left = piece.keys
+        for start, is_changed in starts:
+            if piece not in self.unequal and left and start >= left.ranges[0].start_key:
+                is_compared = False
+                with self._noting(piece, start):
+                    self._check()
+                    left = self._run(piece, start, places.layers(piece), is_short=True)
+                    is_compared = True
+                if not (is_compared or piece in self.unequal):
+                    continue
+            done.append(is_changed)
+
+    def _run(self, piece: Piece, start: bytes, layers: Layers, *, is_short: bool) -> KeySet:
+        """Compare a piece from the key `start` on, and return the keys after the run."""
+        run = _Run(piece.keys.within(KeyRange(start, b"")) & self._cluster.scannable, is_short)
+        for end, pairs in self._expected(run, layers):
+            if (lacks_keys := self._differs(run, end, pairs)) is not None:
+                self.unequal.setdefault(piece, Unequal(start, lacks_keys))
+            if lacks_keys is not None or run.is_over:
+                break
+        self._pairs[piece] += run.pairs
+        self.sizes[piece] += run.size
+        return run.keys
+
+    def _expected(self, run: _Run, layers: Layers) -> Iterator[tuple[bytes, Pairs]]:
+        """Yield the chain's next pairs, each time with the key before which it has no others."""
+        for keys in run.keys.ranges:
+            for pairs in self._chain.pairs(keys, layers):
+                if run.is_short:
+                    sizes = list(accumulate(len(key) + len(value) for key, value in pairs))
+                    del pairs[bisect_left(sizes, _RUN_BYTES - run.size) + 1 :]
+                yield min(pairs[-1][0] + b"\0", keys.end_key), pairs
+            yield keys.end_key, []
+
+    def _differs(self, run: _Run, end: bytes, pairs: Pairs) -> bool | None:
+        """Compare the run's keys before `end`. Return None, or whether the chain lacks a key.
+
+        A scan's limit counts pairs, so only the chain's own pairs keep the answer small.
+        """
+        while not run.is_over and (start := run.keys.ranges[0].start_key) < end:
+            theirs, reached = self._cluster.scan(KeyRange(start, end), len(pairs) + 1)
+            count = bisect_left(pairs, (reached,))
+            if theirs != (ours := pairs[:count]):
+                at = next((n for n, e in enumerate(ours) if [e] != theirs[n : n + 1]), count)
+                return at < len(theirs) and (at == count or theirs[at][0] < ours[at][0])
+            pairs, run.keys = pairs[count:], run.keys.within(KeyRange(reached, b""))
+            run.pairs, run.requests = run.pairs + count, run.requests + (not count)
+            run.size += sum(len(key) + len(value) for key, value in ours)
+        return None
+
+    def _files_to_validate(self, keys: KeySet, rng: random.Random) -> Iterator[BackupFile]:
+        """Yield a few new files, each drawn by its size, until they have enough bytes."""
+        files, left = list(self._chain.new_files(keys)), _FILE_BYTES
+        drawn = rng.choices(files, [each.size + 1 for each in files], k=_FILES) if files else ()
+        for file in dict.fromkeys(drawn):
+            if left > 0:
+                left -= file.size
+                yield file
+
+    def _validate_drawn(self, places: Places, file: BackupFile) -> None:
+        with self._noting(places.piece_from(file.start_key), file.start_key):
+            self._validate(file)
+
+    def _validate(self, file: BackupFile) -> None:
+        if file.name not in self._valid:
+            self._check()
+            self._chain.validate(file, lambda size: self._check())
+            self._valid.add(file.name)
+
+    @contextmanager
+    def _noting(self, piece: Piece, start: bytes) -> Iterator[None]:
+        """Note a corrupt file that the block meets as a fault, and any other error as a reason."""
+        try:
+            yield
+        except (CorruptionError, NotFoundError) as e:
+            self.unequal[piece] = Unequal(start, corruption=str(e))
+        except BkctlError as e:
+            self._error = self._error or str(e)

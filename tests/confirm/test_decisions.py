@@ -1,0 +1,164 @@
+"""What the confirmation asks about, and what it concludes from a difference."""
+
+from itertools import count
+
+import pytest
+
+from bkctl.clients.checksum import Sums
+from bkctl.process.events import Routine
+from tests.confirm.model import ROWS, World
+
+EACH_PIECE = {(n, row) for n in range(30) for row in range(ROWS)}
+
+
+@pytest.fixture
+def small(monkeypatch):
+    """A cluster that can be examined completely."""
+    return World(monkeypatch, 0.0003, count=30)
+
+
+@pytest.fixture
+def large(monkeypatch):
+    return World(monkeypatch, 1)
+
+
+def test_a_full_backup_asks_only_about_what_it_has_not_asked_early(small):
+    found = small.back_up(early=range(20))
+    assert sorted(small.asked) == list(range(20, 30))
+    assert (found.share, found.not_compared, found.reason, found.repaired) == (1, 0, "", 0)
+
+
+def test_a_night_compares_a_sixth_of_the_unchanged_pieces(small):
+    small.back_up()
+    small.changed, seen = set(range(6)), []
+    for _ in range(6):
+        assert small.back_up().not_compared == 0
+        seen += small.asked
+    assert sorted(seen) == list(range(6, 30))
+
+
+def test_a_piece_that_failed_waits_for_its_next_turn(small):
+    small.back_up()
+    first, _, *others = small.asked
+    small.busy = {first}
+    found = small.back_up()
+    assert (found.reason, found.sample_failure) == ("the store is busy", "")
+    assert found.not_compared == pytest.approx(1 / 30, abs=1e-4)
+    small.busy = set()
+    small.back_up()
+    assert small.asked == others[3:8]
+
+
+def test_a_night_without_any_answer_keeps_the_cursor(small):
+    turns = small.back_up().turns
+    small.busy = set(range(30))
+    found = small.back_up()
+    assert (found.turns, found.share, found.sample_failure) == (turns, 0, "the store is busy")
+
+
+def test_the_sample_has_failed_if_the_changes_could_not_be_compared(large):
+    large.back_up()
+    large.changed = large.busy = {1, 2}
+    assert large.back_up().sample_failure == "the store is busy"
+
+
+def test_an_archive_has_no_sample_and_fails_only_without_checksums(small):
+    found = small.back_up(is_archive=True)
+    assert (small.scanned, found.share, found.sample_failure) == ([], 1, "")
+    small.busy = set(range(30))
+    assert small.back_up(is_archive=True).sample_failure == "the store is busy"
+
+
+@pytest.mark.parametrize("is_full", [True, False])
+def test_a_requested_share_has_no_time_limit(large, is_full):
+    large.back_up()
+    large.changed = set(range(100))
+    found = large.back_up(is_full=is_full, share=0.5)
+    assert (len(large.asked), large.said) == (300, [])
+    assert (found.seconds > 1000, round(found.share, 2)) == (True, 0.5)
+    first = set(large.asked)
+    large.back_up(share=0.5)
+    assert len(first & set(large.asked)) < (60 if is_full else 1)
+
+
+def test_a_requested_share_is_tried_again_and_else_causes_a_warning(small):
+    small.busy = {3, 4}
+    small.on_checksum = lambda piece: small.busy.discard(3) if len(small.asked) == 28 else None
+    small.back_up(share=1)
+    assert set(range(30)) - set(small.asked) == {4}
+    assert small.said == ["the share of --confirm was not compared fully: the store is busy"]
+
+
+@pytest.mark.parametrize("fault", ["wrong", "missing", "hidden", "corrupt"])
+def test_a_fault_in_the_sample_has_all_pieces_examined_and_repaired(small, fault):
+    small.back_up()
+    small.changed, small.is_hidden = set(range(30)), fault == "hidden"
+    if fault == "corrupt":
+        small.corrupt = set(range(30))
+    else:
+        rows = {(n, 77) for n in range(30)} | {(0, row) for row in range(ROWS)}
+        setattr(small, "missing" if fault == "missing" else "wrong", rows)
+    found = small.back_up()
+    assert not small.wrong | small.missing | small.corrupt
+    assert (found.repaired, found.share, found.difference, found.doubts_bases) == (30, 1, "", True)
+    assert not isinstance(small.said[-1], Routine)
+    assert ("the index is wrong" in small.said[0]) == (fault == "corrupt")
+
+
+@pytest.mark.parametrize("fault", ["wrong", "corrupt"])
+def test_a_checksum_does_not_clear_what_only_the_sample_has_shown(small, fault):
+    small.is_hidden, small.heals = True, False
+    setattr(small, fault, EACH_PIECE if fault == "wrong" else set(range(30)))
+    found = small.back_up(early=range(30), share=1)
+    assert (bool(found.difference), found.share, found.repaired) == (True, 0, 0)
+    assert (len(small.rescanned), found.doubts_bases) == (30, False)
+
+
+def test_a_hidden_fault_in_too_much_data_is_a_finding_without_a_second_scan(large):
+    large.corrupt = set(range(large.count))
+    found = large.back_up()
+    assert (bool(found.difference), large.rescanned, found.seconds < 100) == (True, set(), True)
+
+
+def test_a_repair_is_a_finding_unless_the_rest_could_be_examined(large):
+    large.missing = {(n, 0) for n in range(0, large.count, 10)}
+    found = large.back_up()
+    assert (found.repaired > 0, "to examine its other keys" in found.difference) == (True, True)
+
+
+def test_a_difference_that_only_a_checksum_shows_is_repaired(large):
+    large.wrong = {(5, 77)}
+    found = large.back_up(scan_seconds=10_000, early=range(large.count))
+    assert (large.rescanned, found.repaired, found.difference, found.share) == ({5}, 1, "", 1)
+
+
+def test_an_import_explains_missing_keys_but_no_others(large):
+    large.back_up()
+    large.is_importing, large.missing = True, {(n, row) for n in range(60) for row in range(99)}
+    found = large.back_up()
+    assert (found.repaired > 0, found.difference, found.doubts_bases) == (True, "", False)
+    assert [type(each) for each in large.said] == [Routine]
+    large.wrong = {(n, row) for n in range(60, 120) for row in range(ROWS)}
+    assert large.back_up().difference
+
+
+def test_pairs_whose_checksum_keeps_changing_are_not_compared(small):
+    small.missing, small.heals, answers = {(5, row) for row in range(ROWS)}, False, count(1)
+    small.on_checksum = lambda piece: piece == 5 and Sums(0, ROWS + next(answers), 0)
+    found = small.back_up()
+    assert (found.difference, "import" in found.reason, small.said) == ("", True, [])
+
+
+@pytest.mark.parametrize(("fault", "stays"), [("wrong", False), ("corrupt", True)])
+def test_gc_can_explain_other_pairs_but_no_corrupt_file(small, fault, stays):
+    setattr(small, fault, EACH_PIECE if fault == "wrong" else set(range(30)))
+    small.has_gc_passed = True
+    found = small.back_up()
+    assert (bool(found.difference), found.reason) == (stays, "GC has passed the end timestamp")
+
+
+def test_a_fault_stays_if_it_cannot_be_compared_again(small):
+    small.wrong, small.is_hidden, usual = EACH_PIECE, True, small._scan_again
+    small._scan_again = lambda keys: usual(keys) or small.busy.add(7)
+    found = small.back_up()
+    assert (bool(found.difference), found.repaired) == (True, 29)
