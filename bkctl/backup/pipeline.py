@@ -26,7 +26,12 @@ from bkctl.backup.publish.br_schemas import find_schemas, with_schemas
 from bkctl.backup.publish.cache_update import update_cache
 from bkctl.backup.publish.claim import claim_directory
 from bkctl.backup.publish.keyspaces import read_keyspaces, with_keyspaces
-from bkctl.backup.publish.report import describe_store_problems, make_meta, refusal_report
+from bkctl.backup.publish.report import (
+    describe_store_problems,
+    make_meta,
+    refusal_report,
+    require_report_fits,
+)
 from bkctl.backup.publish.resume import was_started_by_table
 from bkctl.backup.publish.run_summary import summarize_run
 from bkctl.backup.publish.throughput import PaceNotes
@@ -254,6 +259,7 @@ def plan_ranges(setup: BackupSetup, regions: CheckedRegions, source: StoreSource
         setup = _as_partial(setup)
     if is_refused(setup, read):
         return PlannedBackup(setup, read)
+    require_report_fits(read)
     if read.refused and read.ranges:
         notify(_describe_refused_ranges(read))
     for warning in describe_store_problems(setup):

@@ -13,7 +13,8 @@ from bkctl.backup.incremental.content_digests import since_base
 from bkctl.backup.incremental.lineage import capture_lineage
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.state import BackupSetup
-from bkctl.errors import BkctlError, CancelledError
+from bkctl.codec.json_text import MAX_ENTRIES
+from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.mvcc.format.lock_summary import summarize_locks
 from bkctl.regions.plan import to_raw_key
 from bkctl.regions.spans import find_containing_range, span_of
@@ -103,6 +104,20 @@ def make_report(setup: BackupSetup, read: ReadPlan, result: RunResult, resumed: 
         ),
     )
     return with_statistics(report, result)
+
+
+def require_report_fits(read: ReadPlan) -> None:
+    """Raise UsageError if the report of this plan could have more entries than its reader takes.
+
+    Each range can have a digest, beside the entry of its replica.
+    """
+    count = len(read.plan.ranges) + len(read.replicas) + len(read.plan.skipped)
+    if count > MAX_ENTRIES:
+        raise UsageError(
+            f"cannot back up {len(read.plan.ranges):,} key ranges at once: the report could have "
+            f"{count:,} entries, and the limit is {MAX_ENTRIES:,}. Divide the backup with "
+            "--filter, or with --start-key and --end-key"
+        )
 
 
 def describe_store_problems(setup: BackupSetup) -> tuple[str, ...]:
