@@ -4,7 +4,6 @@ import pytest
 
 from bkctl.confirm import cluster, run
 from bkctl.keys import NO_KEYS
-from tests.source.test_prover import write_raft_logs
 from tests.support.console import bkctl
 from tests.tidb.made import number, row_key
 
@@ -12,18 +11,17 @@ pytestmark = pytest.mark.thorough
 
 
 def test_a_chain_is_confirmed_until_tikv_has_another_row(shop, monkeypatch):
-    def confirmation(*options):
+    def confirmation(*options, code=0):
         done = bkctl(*shop.backup_words("--sst-max-size", "4KiB", *options))
-        assert done.code == 0, done.stderr
+        assert done.code == code, done.stderr
         return done.document["confirmation"]
 
     def confirm(*arguments, usual=run.confirm):
         shop.cluster.commit(row_key(102, number(1000)), before, before, b"ingested")
-        write_raft_logs(shop.cluster)
         return usual(*arguments)
 
     monkeypatch.setattr(cluster, "_CORE_SHARE", 0)
-    # A store that this process has open passes for a stopped one.
+    # A store that this process has open passes for a stopped one, so no second scan helps.
     monkeypatch.setattr(run, "_lagging_keys", lambda report: NO_KEYS)
     for options in (), (), ("--confirm", "all"):
         found, pairs = confirmation(*options), len(shop.cluster.contents())
@@ -32,4 +30,4 @@ def test_a_chain_is_confirmed_until_tikv_has_another_row(shop, monkeypatch):
         shop.change()
     before = shop.cluster.now()
     monkeypatch.setattr(run, "confirm", confirm)
-    assert (confirmation()["repaired"], shop.is_saved()) == (1, True)
+    assert confirmation(code=5)["difference"].endswith(" in test.items")

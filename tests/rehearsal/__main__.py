@@ -6,8 +6,12 @@ from pathlib import Path
 from tests.rehearsal.steps import HEADING, Rehearsal
 
 if __name__ == "__main__":
-    rehearsal = Rehearsal(Path(sys.argv[1]).resolve())
+    folder, regions = Path(sys.argv[1]).resolve(), int(sys.argv[2])
+    rehearsal, smaller = Rehearsal(folder), Rehearsal(folder / "smaller")
     print(HEADING)
     rehearsal.rescue(int(sys.argv[3]))
-    rehearsal.schedule(int(sys.argv[2]), 100, is_thorough=True)
-    sys.exit(bool(rehearsal.problems))
+    rehearsal.schedule(regions, 100, compares=True)
+    # A bug has all keys examined and scanned again, which takes three times as long.
+    print("With a fiftieth of the Regions:")
+    smaller.schedule(max(100, regions // 250 * 5), 21, plants_bug=True)
+    sys.exit(bool(rehearsal.problems + smaller.problems))

@@ -89,10 +89,10 @@ class Rehearsal:
             print(problem, flush=True)
             self.problems.append(problem)
 
-    def schedule(self, regions, backups, *, is_thorough=False):
+    def schedule(self, regions, backups, *, compares=False, plants_bug=False):
         """Run the cron lines, with a chain of seven among `backups`, and restore the chain.
 
-        `is_thorough` adds a full backup without the confirmation, and one with a planted bug.
+        `compares` adds a full backup without the confirmation, and `plants_bug` one with a bug.
         """
         folder = self._folder
         for name in ("bucket", "target"):
@@ -121,9 +121,10 @@ class Rehearsal:
                 report, claim = night.read_report(), night.read_claim()
                 for _ in range(5):
                     report = add_backup(storage, report, claim, report.end_ts + (1 << 18), report)
-                if is_thorough:
+                if compares:
                     plain = [e.replace(url, f"{url}-plain") for e in backup]
                     self.run("full, --confirm none", *plain, "--confirm", "none")
+                if plants_bug:
                     self._plant_bug(hosts, [e.replace(url, f"{url}-bug") for e in backup])
             restore = "restore", "--storage", url, "--pd", target.pd_address
             self.run("dry run, chain alone", *restore, "--dry-run")
