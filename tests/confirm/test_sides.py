@@ -12,7 +12,7 @@ pytestmark = pytest.mark.thorough
 
 def test_a_chain_is_confirmed_until_tikv_has_another_row(shop, monkeypatch):
     def confirmation(*options, code=0):
-        done = bkctl(*shop.backup_words("--sst-max-size", "4KiB", *options))
+        done = bkctl(*shop.backup_words(*options))
         assert done.code == code, done.stderr
         return done.document["confirmation"]
 
@@ -25,8 +25,8 @@ def test_a_chain_is_confirmed_until_tikv_has_another_row(shop, monkeypatch):
     monkeypatch.setattr(run, "_lagging_keys", lambda report: NO_KEYS)
     for options in (), (), ("--confirm", "all"):
         found, pairs = confirmation(*options), len(shop.cluster.contents())
-        assert (found["share"] > 0.9, found["not_compared"], found["repaired"]) == (True, 0, 0)
-        assert 0.9 * pairs < found["sampled_pairs"] <= pairs
+        assert (found["share"], found["not_compared"], found["repaired"]) == (1, 0, 0)
+        assert found["sampled_pairs"] == pairs
         shop.change()
     before = shop.cluster.now()
     monkeypatch.setattr(run, "confirm", confirm)

@@ -120,7 +120,7 @@ class TikvService(TikvServicer):
                 frozenset(request.context.resolved_locks),
                 frozenset(request.context.committed_locks),
             )
-            found = islice(rows(self._store.data, start, end, read), request.limit)
+            found = islice(rows(self._state.current_data(region), start, end, read), request.limit)
             try:
                 pairs = [_pair(row, request.key_only) for row in found]
             except BrokenRecords as broken:
