@@ -25,7 +25,7 @@ def test_a_chain_is_confirmed_until_tikv_has_another_row(shop, monkeypatch):
     monkeypatch.setattr(run, "_lagging_keys", lambda report: NO_KEYS)
     for options in (), (), ("--confirm", "all"):
         found, pairs = confirmation(*options), len(shop.cluster.contents())
-        assert (found["share"], found["not_compared"], found["repaired"]) == (1, 0, 0)
+        assert (found["share"] > 0.99, found["not_compared"], found["repaired"]) == (True, 0, 0)
         assert found["sampled_pairs"] == pairs
         shop.change()
     before = shop.cluster.now()

@@ -21,7 +21,7 @@ from tests.integration.cluster import Cluster, Settings
 from tests.integration.maintenance import compact
 from tests.integration.programs import Release
 from tests.integration.test_confirmation import LARGE_REGIONS
-from tests.integration.tools import bkctl
+from tests.integration.tools import bkctl, br
 
 TABLES, ROWS, ROUNDS, PAUSE = 6, 60_000, 3, 0.02
 MODES = {"without": ("--confirm", "none"), "with": ()}
@@ -73,6 +73,7 @@ def measure_cost(cluster):
         return result
 
     for number in range(ROUNDS):
+        timed("br", br, "backup", "full", "--checksum=false", "-s", cluster.home / f"br{number}")
         for mode, options in MODES.items():
             size = timed(f"full {mode}", back_up, f"{mode}{number}", *options)["size"]
         with cluster.sql() as sql:
@@ -121,9 +122,8 @@ def measure_latency(cluster):
             for mode, options in MODES.items():
                 started_at = time.time()
                 report = back_up(cluster, f"busy-{mode}{number}-{started_at}", *options)
-                now, after = time.time(), report.get("confirmation", {}).get("seconds", 0)
-                spans[f"scan {mode}"].append((started_at, now - after))
-            spans["after the scan"].append((now - after, now))
+                spans[f"full {mode}"].append((started_at, now := time.time()))
+            spans["confirmation alone"].append((now - report["confirmation"]["seconds"], now))
     found = {"idle share": statistics.median(idle)}
     for name, own in spans.items():
         times = [took for at, took in latencies if any(start <= at < end for start, end in own)]
