@@ -143,7 +143,7 @@ class Rehearsal:
         """Have the hosts lose a twentieth of the rows of a full backup; the backup must say so."""
         program, path = hosts.program.read_text(), plant("rare lost rows", self._folder / "bug")
         hosts.program.write_text(
-            program.replace("\n", f"\nexport PYTHONPATH={path['PYTHONPATH']}\n", 1)
+            program.replace("\n", f"\nexport PYTHONPATH={path['PYTHONPATH']}:$PYTHONPATH\n", 1)
         )
         self.run("backup with a bug", *backup, code=5)
         hosts.program.write_text(program)
