@@ -263,7 +263,7 @@ class _Run:
         if left:
             return replace(result, difference=self._describe(list(left)))
         if is_fault and repaired and not is_complete:
-            difference = "it had a corrected difference from TiKV, and there was no time or no way"
+            difference = "some keys differed from TiKV before a second scan, and bkctl was unable"
             return replace(result, difference=f"{difference} to examine its other keys")
         return result
 

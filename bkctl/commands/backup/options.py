@@ -213,7 +213,7 @@ Confirm = Annotated[
         help=(
             "With a PD, how much of the chain to compare with TiKV's checksums, however long it "
             "takes: a percentage such as 10%, or all. none also omits the sample. Default: a "
-            "sample, and checksums for as long again as the scan, but at least five minutes."
+            "sample and checksums, limited to the scan's duration or five minutes if more."
         ),
     ),
 ]
