@@ -251,10 +251,13 @@ class _Run:
             chain = self._chain_of(second[0])
             sums.compare_again(chain, second[1])
             sample.compare_again(chain, examines=is_hidden)
+        gone = set(suspects).difference(self._suspects)
         self._excuse_imports(assumes_import=not is_fault and second is None)
         self._require_valid()
         left = set(self._suspects)
-        repaired = [e for e in suspects if second and e in sums.confirmed and e not in left]
+        repaired = [
+            e for e in suspects if second and (e in gone or e in sums.confirmed) and e not in left
+        ]
         result = replace(result, repaired=len(repaired))
         if repaired:
             self._tell_of_repair(repaired, is_fault=is_fault)

@@ -5,6 +5,7 @@ from itertools import count
 import pytest
 
 from bkctl.clients.checksum import Sums
+from bkctl.errors import ClusterError
 from bkctl.process.events import Routine
 from tests.confirm.model import ROWS, World
 
@@ -162,3 +163,14 @@ def test_a_fault_stays_if_it_cannot_be_compared_again(small):
     small._scan_again = lambda keys: usual(keys) or small.busy.add(7)
     found = small.back_up()
     assert (bool(found.difference), found.repaired) == (True, 29)
+
+
+def test_a_repair_is_reported_even_if_tikv_refuses_all_checksums(small):
+    def refuse(piece):
+        raise ClusterError("the store is busy")
+
+    small.back_up()
+    small.wrong, small.on_checksum = EACH_PIECE, refuse
+    found = small.back_up()
+    assert (found.repaired, found.difference, found.doubts_bases) == (30, "", True)
+    assert "a second scan has corrected it" in small.said[-1]
