@@ -29,6 +29,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.ui.terminal import table_names
 from examples.make_store import Made, make_store, region_map_of
 from tests.support import forked
 from tests.support.br.rules import problems_of
@@ -122,6 +123,12 @@ def _own_checkpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]
         folder = tmp_path_factory.getbasetemp() / "state" / os.urandom(8).hex()
         patch.setenv("XDG_STATE_HOME", str(folder))
         yield
+
+
+@pytest.fixture(autouse=True)
+def _no_table_names() -> None:
+    """Forget the table names that a command of an earlier test left in this process."""
+    table_names.use(None)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -6,13 +6,29 @@ import os
 import random
 import subprocess
 import sys
-from contextlib import suppress
 from datetime import datetime, timezone
 from pathlib import Path
 
 from tests.system.simulation.clock import MINUTE
 from tests.system.simulation.life import Life
 from tests.system.simulation.site import Published, Unfinished
+
+# The backup is published with about the seventh change.
+MOST_CHANGES = 9
+# A backup can be resumed only once backup.lock has been renamed from its temporary name.
+_DYING = """
+import itertools, os, signal, sys
+from bkctl.__main__ import program
+
+def count(event, args, pid=os.getpid(), seen=itertools.count(1)):
+    is_change = event in ("os.rename", "os.link", "os.remove") or event == "open" and args[2] & 3
+    if is_change and os.getpid() == pid and os.path.exists({folder!r} + "/backup.lock"):
+        if next(seen) == {changes}:
+            os.kill(pid, signal.SIGKILL)
+
+sys.addaudithook(count)
+program()
+"""
 
 
 def _at(ms: int) -> dict[str, str]:
@@ -31,7 +47,7 @@ def _at(ms: int) -> dict[str, str]:
 
 
 def killed(life: Life, dice: random.Random) -> None:
-    """Start a backup, and kill it once it has written some files; a later step may resume it."""
+    """Start a backup, and kill it before one of its file changes; a later step may resume it."""
     name, end_ts = f"killed-{life.nights}", life.clock.ago(5 * MINUTE)
     if life.gaps or life.locks or life.unfinished or name in life.here:
         return
@@ -39,28 +55,21 @@ def killed(life: Life, dice: random.Random) -> None:
     life.store.close()
     options = ("--incremental", "--end-ts", end_ts, "--name", name, "--batch-size", 1)
     command = (
-        *(sys.executable, "-m", "bkctl", "backup", "--db", life.store.path),
+        *("backup", "--db", life.store.path),
         *("--region-map", "store", "--storage", life.repository, *options, *life.crypter),
         *("--jobs", 1, "--progress", "none"),
     )
-    folder, enough = life.repository / name, dice.randint(1, 6)
-    process = subprocess.Popen(
-        list(map(str, command)),
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
+    folder, changes = life.repository / name, dice.randint(1, MOST_CHANGES)
+    script = _DYING.format(folder=str(folder), changes=changes)
+    subprocess.run(
+        list(map(str, (sys.executable, "-c", script, *command))),
+        capture_output=True,  # The pipes close only when the workers have ended too.
         env=os.environ | _at(life.clock.ms),
+        check=False,
     )
-    # A backup can be resumed only once backup.lock has been renamed from its temporary name.
-    while process.poll() is None and not (
-        (folder / "backup.lock").exists() and sum(1 for _ in folder.rglob("*")) >= enough
-    ):
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(0.005)
-    process.kill()
-    process.wait()
     life.clock.date_files(life.repository)
     is_there = (folder / "backupmeta").exists()
-    life.say(f"{name} is killed behind {enough} files{', and there' if is_there else ''}")
+    life.say(f"{name} is killed before change {changes}{', and there' if is_there else ''}")
     answers = life.truth.answers(end_ts)
     if is_there:
         life.here[name] = Published(name, end_ts, life.clock.ago(0), answers, crypter=life.crypter)
