@@ -1,7 +1,8 @@
 """Ask TiKV for the checksums of a full backup's finished files, while its scan continues.
 
 The answers are only a cache. The comparison still cuts its pieces from the requested keys, and asks
-for whatever is missing, so no error matters here.
+for whatever is missing, so no error matters here. They are no progress either, or a backlog of them
+would hide a scan that is stuck.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from bkctl.confirm.cluster import ClusterAccess, ClusterSnapshot
 from bkctl.confirm.rotation import distance, first_cursor
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.process import progress
 
 EarlyAnswers = dict[bytes, tuple[KeySet, Sums]]
 """Keys and their sums, by their first key."""
@@ -59,6 +61,7 @@ class EarlyChecksums:
                         self.stop()
 
     def _ask(self, cluster: ClusterSnapshot, comparable: KeySet) -> None:
+        progress.ignore_this_thread()
         while True:
             with self._news:
                 self._news.wait_for(lambda: self._finished or self._is_over)

@@ -40,11 +40,12 @@ def steps() -> int:
 @contextmanager
 def waiting() -> Iterator[None]:
     """Count the whole block as progress, because it waits for a person or has its own deadline."""
-    _waits.append(None)
+    waits = [] if _thread.is_ignored else _waits
+    waits.append(None)
     try:
         yield
     finally:
-        _waits.pop()
+        waits.pop()
 
 
 def ignore_this_thread() -> None:

@@ -21,3 +21,9 @@ def test_a_step_of_the_main_thread_is_a_heartbeat():
     shared.step()
     map_concurrently(Heartbeats.step, [shared])
     assert shared.beats == 1
+
+
+def test_the_wait_of_an_ignored_thread_is_no_progress(monkeypatch):
+    monkeypatch.setattr(progress._thread, "is_ignored", True)
+    with progress.waiting():
+        assert not progress._waits
