@@ -1,12 +1,18 @@
 """What the confirmation asks about, and what it concludes from a difference."""
 
 from itertools import count
+from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from bkctl.clients.checksum import Sums
+from bkctl.confirm import run
+from bkctl.confirm.places import Places
+from bkctl.confirm.sample import Sample
 from bkctl.errors import ClusterError
 from bkctl.process.events import Routine
+from tests.confirm import model
 from tests.confirm.model import ROWS, World
 
 EACH_PIECE = {(n, row) for n in range(30) for row in range(ROWS)}
@@ -174,3 +180,37 @@ def test_a_repair_is_reported_even_if_tikv_refuses_all_checksums(small):
     found = small.back_up()
     assert (found.repaired, found.difference, found.doubts_bases) == (30, "", True)
     assert "a second scan has corrected it" in small.said[-1]
+
+
+@pytest.mark.parametrize("has_pd", [True, False])
+def test_a_difference_that_only_a_checksum_shows_stays_without_a_repair(large, monkeypatch, has_pd):
+    def fail(tikv):
+        raise ClusterError("PD is absent")
+
+    if not has_pd:
+        monkeypatch.setattr(model.Tikv, "has_gc_passed", fail)
+    large.wrong, large.heals = {(5, 77)}, False
+    found = large.back_up(scan_seconds=10_000, early=range(large.count))
+    assert (large.rescanned, found.repaired, " in the keys " in found.difference) == ({5}, 0, True)
+
+
+def test_only_the_pieces_of_lagging_stores_are_left_out(small, monkeypatch):
+    monkeypatch.setattr(run, "_lagging_keys", lambda report: model.keys_of(4))
+    found = small.back_up()
+    assert set(range(30)) - {*small.asked, *small.scanned} == {4}
+    assert "may lack writes" in found.reason
+
+
+def test_the_sample_finds_files_that_have_a_wrong_last_row(large):
+    large.back_up()
+    large.wrong, large.is_hidden = {(n, ROWS - 1) for n in range(large.count)}, True
+    places = Places(chain := model.Chain(large), [*chain.pieces(model.keys_of(0))], Random(1))
+    assert sum(e > 0.99999 for each in places.in_files(400) for e in each.fractions) == 20
+    assert large.back_up().difference
+
+
+def test_no_further_file_is_validated_after_enough_bytes(large):
+    chain = model.Chain(large)
+    files = [replace(chain._file(n), size=100 << 20) for n in range(large.count)]
+    chain.new_files = lambda keys: files
+    assert len(list(Sample(chain, None, None, None)._files_to_validate(None, Random(1)))) == 2

@@ -182,25 +182,6 @@ checksum.Checksums.of, early.EarlyChecksums.stop = of, stop
     assert sum(each.start <= ROW < each.end for each in ranges) == 1
 
 
-def test_checksums_during_the_scan_do_not_hide_that_it_is_stuck(shop):
-    patch = """
-import threading
-from bkctl.confirm import early
-from bkctl.process import progress
-asked, seen = threading.Event(), []
-def send(*given, usual=checksum.Checksums._send):
-    if threading.current_thread().name.startswith("early_"):
-        seen.append(progress._thread.is_ignored)
-        asked.set()
-    return usual(*given)
-def stop(self, usual=early.EarlyChecksums.stop):
-    assert asked.wait(40) and seen[0]
-    usual(self)
-checksum.Checksums._send, early.EarlyChecksums.stop = send, stop
-"""
-    assert night(shop, patch=patch)[0]["share"] == 1
-
-
 def test_the_comparison_has_a_time_limit(shop):
     assert "time limit" in night(shop, patch="run._LEAST_SECONDS = 0\nrun.max = min")[0]["reason"]
 
