@@ -143,7 +143,7 @@ def backup_commands(cluster, mode, topology, repository, compares_all):
 
 def assert_exact(cluster, backup, acknowledged):
     report = json.loads((backup / "report.json").read_text())
-    print("NOTES", [each for each in report["notes"] if "Raft" in each or "flush" in each])
+    print("NOTES", [e for e in report.get("notes", ()) if "Raft" in e or "flush" in e])
     print("CONFIRMATION", json.dumps(report["confirmation"]))
     with cluster.sql() as sql:
         truth = sql.truth(report["end_ts"], "live")
