@@ -1,11 +1,12 @@
-"""Compare bkctl with br on 2 GB of updated tables in one real store, and print a table.
+"""Compare bkctl with br on updated tables in one real store, and print a table.
 
-    python -m tests.integration.benchmark_br DIRECTORY
+    python -m tests.integration.benchmark_br DIRECTORY [ORDERS [ROUNDS]]
 
-`BKCTL_CLUSTER_BIN` names the programs. Nothing else should run on the machine. The store stays in
-DIRECTORY/source, and each restore gets a new cluster.
+`BKCTL_CLUSTER_BIN` names the programs. Nothing else should run on the machine. The default of four
+million orders gives 2 GB. The store stays in DIRECTORY/source, and each restore gets a new cluster.
 """
 
+import json
 import shutil
 import sys
 import time
@@ -20,27 +21,40 @@ from bkctl.bench.measure import run_bkctl, run_measured
 from examples.benchmark.shopgen import COLUMNS, write_shop
 from tests.integration.benchmark_stores import TIKV, import_tables
 from tests.integration.cluster import Cluster, Settings
+from tests.integration.maintenance import compact
 from tests.integration.programs import Release
 
-ORDERS, ROUNDS, UPDATED_PERCENT, IDLE_SECONDS = 4_000_000, 3, 8, 3
+ORDERS, ROUNDS = (*map(int, sys.argv[2:]), *(4_000_000, 3)[len(sys.argv[2:]) :])
+UPDATED_PERCENT, IDLE_SECONDS = 8, 3
 SETTINGS = Settings(tikv=f'{TIKV}\nstorage.block-cache.capacity = "2GB"\nbackup.num-threads = 2')
+# The first two updates change an index.
 CHANGES = (
-    ("customers", "id", "balance", ORDERS // 4),
-    ("orders", "id", "total", ORDERS),
-    ("order_lines", "order_id", "price", ORDERS),
+    ("customers", "id", "name = REVERSE(name)", ORDERS // 4),
+    ("orders", "id", "customer = customer + 1", ORDERS),
+    ("order_lines", "order_id", "price = price + 1", ORDERS),
 )
-samples = defaultdict(list)
+FAST, CHECKED = "bkctl, at the pace of 16 cores", "br --checksum"
+AS_IF_16_CORES = f"""#!{sys.executable}
+if __name__ == "__main__":
+    from bkctl.__main__ import program
+    from bkctl.clients import checksum
+    checksum.cores_of = lambda services: 16
+    program()
+"""
+samples, shares = defaultdict(list), defaultdict(list)
 
 
 def update(cluster, first, percent):
     """Update `percent` of each table's rows, evenly scattered."""
     with cluster.sql() as sql:
-        for table, key, column, count in CHANGES:
+        for table, key, change, count in CHANGES:
             for start in range(0, count, 200_000):
                 ids = [
-                    n for n in range(start, start + 200_000) if 0 <= n * 37 % 100 - first < percent
+                    n
+                    for n in range(start, min(count, start + 200_000))
+                    if 0 <= n * 37 % 100 - first < percent
                 ]
-                sql.run(f"UPDATE shop.{table} SET {column} = {column} + 1 WHERE {key} IN %s", ids)
+                sql.run(f"UPDATE shop.{table} SET {change} WHERE {key} IN %s", ids)
 
 
 def totals(cluster):
@@ -49,58 +63,67 @@ def totals(cluster):
         return [tuple(sql.run(f"ADMIN CHECKSUM TABLE shop.{each}")[0][3:]) for each in COLUMNS]
 
 
-def measure(operation, tool, cluster, *words):
-    """Record a command's wall time, and its own and the servers' CPU time without the idle load."""
+def run_tool(tool, cluster, words):
+    words, home = [*words, "--pd", cluster.pd], cluster.home
+    if tool.startswith("br"):
+        words += [f"--checksum={str(tool == CHECKED).lower()}", "--log-file", home / "br"]
+        return run_measured("br", [cluster.release.program("br"), *words], home)
+    (fast := home / "fast-bkctl").write_text(AS_IF_16_CORES)
+    fast.chmod(0o755)
+    return run_bkctl(words, home, fast if tool == FAST else None, {"XDG_STATE_HOME": str(home)})
+
+
+def measure(operation, tool, cluster, *commands):
+    """Record the commands' wall time, and their and the servers' CPU time without the idle load."""
 
     def servers():
         return sum(sum(psutil.Process(e.pid).cpu_times()[:2]) for e in cluster._processes.values())
 
-    idle = 1.0
-    while idle > 0.3:
+    idle, quiet = 1.0, 0.25
+    while idle > (quiet := quiet + 0.05):
         before = servers()
         time.sleep(IDLE_SECONDS)
         idle = (servers() - before) / IDLE_SECONDS
-    before, words = servers(), [*words, "--pd", cluster.pd]
-    if tool == "br":
-        words += [
-            "--checksum=true",
-            "--log-file",
-            cluster.home / "br",
-        ]
-        own = run_measured("br", [cluster.release.program("br"), *words], cluster.home)
-    else:
-        own = run_bkctl(words, cluster.home, variables={"XDG_STATE_HOME": str(cluster.home)})
-    added = servers() - before - idle * own.wall
-    samples[operation, tool].append((own.wall, own.cpu + added, added))
+    before, runs = servers(), [run_tool(tool, cluster, words) for words in commands]
+    wall = sum(each.wall for each in runs)
+    added = servers() - before - idle * wall
+    samples[operation, tool].append((wall, sum(each.cpu for each in runs) + added, added))
     print(operation, tool, samples[operation, tool][-1], flush=True)
 
 
-def tools(number):
-    return ("br", "bkctl") if number % 2 else ("bkctl", "br")
+def in_turn(number, *tools):
+    return tools[::-1] if number % 2 else tools
 
 
-def back_up(cluster, folder, number, since=0):
+def back_up(cluster, folder, number, operation, name, since=0):
     """Take each tool's full backup, or that of the changes `since` a TSO; return the new TSO."""
-    operation, name = ("A night", "night") if since else ("Full backup", "full")
     with cluster.sql() as sql:
         now = int(sql.run("SHOW MASTER STATUS")[0][1])
-    ours = "--storage", folder / "bkctl", "--name", name, "--incremental", "--jobs", 2
-    theirs = "-s", folder / name, "--backupts", now, "--lastbackupts", since
-    words = {
-        "bkctl": (*cluster.db_options, *ours),
-        "br": ("full", *theirs, "--compression-level=1"),
-    }
-    for tool in tools(number):
-        measure(operation, tool, cluster, "backup", *words[tool])
+    for tool in in_turn(number, "bkctl", "br", *(() if since else (FAST, CHECKED))):
+        if tool.startswith("br"):
+            times = "--backupts", now, "--lastbackupts", since
+            words = "full", "-s", folder / name / tool[-2:], *times, "--compression-level=1"
+        else:
+            how = "--name", name, "--incremental", "--jobs", 2
+            words = *cluster.db_options, "--storage", folder / tool[-5:], *how
+        measure(operation, tool, cluster, ("backup", *words))
+        if tool.startswith("bkctl"):
+            report = json.loads((folder / tool[-5:] / name / "report.json").read_text())
+            shares[operation, tool].append(report["confirmation"]["share"])
     return now
 
 
 def restore(folder, number, expected):
-    words = {"bkctl": ("--storage", folder / "bkctl", "--verify"), "br": ("-s", folder / "full")}
-    for tool in tools(number):
+    commands = {
+        "bkctl": [("restore", "second", "--storage", folder / "bkctl", "--verify")],
+        CHECKED: [
+            ("restore", "full", "-s", folder / e / "br") for e in ("full", "first", "second")
+        ],
+    }
+    for tool in in_turn(number, *commands):
         with Cluster(folder / "target", Release(), SETTINGS) as cluster:
-            cluster.start(tidb=tool == "br")
-            measure("Verified restore", tool, cluster, "restore", "full", *words[tool])
+            cluster.start(tidb=tool == CHECKED)
+            measure("Restore of the chain", tool, cluster, *commands[tool])
             if not number:
                 cluster.start()
                 assert totals(cluster) == expected
@@ -113,11 +136,17 @@ def compare(directory):
         cluster.start()
         import_tables(cluster)
         update(cluster, 0, UPDATED_PERCENT)
-        print("pairs and bytes:", expected := totals(cluster), flush=True)
+        expected = []
         for number in range(ROUNDS):
-            since = back_up(cluster, directory / str(number), number)
-            update(cluster, UPDATED_PERCENT + number, 1)
-            back_up(cluster, directory / str(number), number, since)
+            each = cluster, directory / str(number), number
+            since = back_up(*each, "Full backup", "full")
+            update(cluster, UPDATED_PERCENT + 2 * number, 1)
+            since = back_up(*each, "A night from the memtable", "first", since)
+            update(cluster, UPDATED_PERCENT + 2 * number + 1, 1)
+            compact(cluster)  # GC stays off, because br needs all versions since its last backup.
+            back_up(*each, "A night after compaction", "second", since)
+            expected = expected or totals(cluster)
+            print("pairs and bytes of the first round:", expected, flush=True)
     for number in range(ROUNDS):
         restore(directory / str(number), number, expected)
 
@@ -125,7 +154,12 @@ def compare(directory):
 if __name__ == "__main__":
     with redirect_stdout(sys.stderr):
         compare(Path(sys.argv[1]).resolve())
-    print("| Operation | Tool | Wall s | CPU s | Of that, the servers' |\n|---|---|---:|---:|---:|")
+    print("| Operation | Tool | Wall s | CPU s | Of that, the servers' | Confirmed |")
+    print("|---|---|---:|---:|---:|---:|")
     for names, rounds in samples.items():
-        cells = (f"{median(e):.0f} ({min(e):.0f}-{max(e):.0f})" for e in zip(*rounds, strict=True))
-        print("|", " | ".join((*names, *cells)), "|")
+        cells = [
+            f"{median(e):.0f}" + f" ({min(e):.0f}-{max(e):.0f})" * (ROUNDS > 1)
+            for e in zip(*rounds, strict=True)
+        ]
+        share = f"{median(shares[names]):.0%}" if shares[names] else ""
+        print("|", " | ".join((*names, *cells, share)), "|")

@@ -21,7 +21,7 @@ from tests.integration.cluster import Cluster, Settings
 from tests.integration.maintenance import compact
 from tests.integration.programs import Release
 from tests.integration.test_confirmation import LARGE_REGIONS
-from tests.integration.tools import bkctl, br
+from tests.integration.tools import bkctl
 
 TABLES, ROWS, ROUNDS, PAUSE = 6, 60_000, 3, 0.02
 MODES = {"without": ("--confirm", "none"), "with": ()}
@@ -61,28 +61,27 @@ def back_up(cluster, name, *options):
 
 def measure_cost(cluster):
     """Return TiKV's CPU seconds beyond its idle load, and a night's traffic per full backup."""
-    found, before = defaultdict(list), tikv_seconds(cluster)
+    found, before = {}, tikv_seconds(cluster)
     time.sleep(15)
     idle_rate = (tikv_seconds(cluster) - before) / 15
 
     def timed(name, run, *words):
         started_at, before = time.monotonic(), tikv_seconds(cluster)
         result = run(cluster, *words)
-        found[f"wall s, {name}"].append(seconds := time.monotonic() - started_at)
-        found[f"TiKV CPU s, {name}"].append(tikv_seconds(cluster) - before - idle_rate * seconds)
+        found[f"wall s, {name}"] = seconds = time.monotonic() - started_at
+        found[f"TiKV CPU s, {name}"] = tikv_seconds(cluster) - before - idle_rate * seconds
         return result
 
-    for number in range(ROUNDS):
-        timed("br", br, "backup", "full", "--checksum=false", "-s", cluster.home / f"br{number}")
-        for mode, options in MODES.items():
-            size = timed(f"full {mode}", back_up, f"{mode}{number}", *options)["size"]
-        with cluster.sql() as sql:
-            for table in range(TABLES):
-                update(sql, table, rng.sample(range(ROWS), ROWS // 100))
-        for mode, options in MODES.items():
-            night = timed(f"night {mode}", back_up, f"{mode}{number}", *options)
-            found[f"traffic {mode}"].append((night["size"] + night["repository_bytes_read"]) / size)
-    return {"full bytes": size} | {name: statistics.median(own) for name, own in found.items()}
+    for mode, options in MODES.items():
+        size = timed(f"full {mode}", back_up, mode, *options)["size"]
+    with cluster.sql() as sql:
+        for table in range(TABLES):
+            update(sql, table, rng.sample(range(ROWS), ROWS // 100))
+    for mode, options in MODES.items():
+        night = timed(f"night {mode}", back_up, mode, *options)
+        found[f"traffic {mode}"] = (night["size"] + night["repository_bytes_read"]) / size
+    print(found, flush=True)
+    return {"full bytes": size} | found
 
 
 @contextmanager
@@ -121,9 +120,10 @@ def measure_latency(cluster):
             spans["no backup"].append((started_at, time.time()))
             for mode, options in MODES.items():
                 started_at = time.time()
-                report = back_up(cluster, f"busy-{mode}{number}-{started_at}", *options)
-                spans[f"full {mode}"].append((started_at, now := time.time()))
-            spans["confirmation alone"].append((now - report["confirmation"]["seconds"], now))
+                report = back_up(cluster, f"busy-{mode}{number}", *options)
+                now, after = time.time(), report.get("confirmation", {}).get("seconds", 0)
+                spans[f"scan {mode}"].append((started_at, now - after))
+            spans["after the scan"].append((now - after, now))
     found = {"idle share": statistics.median(idle)}
     for name, own in spans.items():
         times = [took for at, took in latencies if any(start <= at < end for start, end in own)]
