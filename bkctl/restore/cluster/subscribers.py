@@ -3,7 +3,8 @@
     /tidb/cdc/CLUSTER/NAMESPACE/changefeed/info/NAME     ChangeFeedInfo as JSON, in PD's etcd
 
 A changefeed fails for good at a RENAME TABLE from a name that its filter excludes to one that it
-selects. Source: TiCDC's cdc/puller/ddl_puller.go.
+selects. Since 8.5.7, it can also route a table to another name, by the first rule that matches, and
+rewrites both names of a RENAME. Source: TiCDC's cdc/puller/ddl_puller.go and pkg/routing/router.go.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from bkctl.tidb.table_filter import TableFilter
 ALL_TABLES = KeySet.of([KeyRange(b"t", b"u")])
 _INFO = re.compile(rb"(?!__backup__/)[^/]+/[^/]+/changefeed/info/(.+)")
 _INFOS_PER_REQUEST = 16
+_LONGEST_NAME = 64
 
 
 class LogTask(Struct, frozen=True):
@@ -41,6 +43,20 @@ class LogTask(Struct, frozen=True):
         return "take a full backup when the restore has finished, as the log's new base"
 
 
+class Route(Struct, frozen=True):
+    """A rule that gives `tables` other names downstream, from `{schema}` and `{table}`."""
+
+    tables: TableFilter
+    schema: str
+    table: str
+
+    def keeps_apart(self, old: TableName) -> bool:
+        """Return whether the table `old` gets a valid name of its own, in its final database."""
+        name = (self.table or "{table}").replace("{schema}", old[0])
+        fits = len(name.replace("{table}", old[1])) <= _LONGEST_NAME
+        return fits and "{table}" in name and "{table}" not in self.schema
+
+
 class Changefeed(Struct, frozen=True):
     """A TiCDC changefeed that is running or can be resumed.
 
@@ -48,12 +64,14 @@ class Changefeed(Struct, frozen=True):
     - `is_mirror`: whether it applies all events of its tables to a database. Otherwise, it can
       route or drop rows by their table's name, or skip a RENAME TABLE.
     - `may_skip_ddl`: whether it has event filters, or may have some.
+    - `routes`: its rules for table routing, in order.
     """
 
     label: str
     tables: TableFilter | None = None
     is_mirror: bool = False
     may_skip_ddl: bool = True
+    routes: tuple[Route, ...] = ()
 
     @property
     def remedy(self) -> str:
@@ -70,7 +88,11 @@ class Changefeed(Struct, frozen=True):
         That is so if its downstream gets the same result as from loading the table as `new`.
         """
         taken = self.takes(old), self.takes(new)
-        return not any(taken) or (all(taken) and self.is_mirror)
+        first, second = (
+            next((e for e in self.routes if e.tables.takes(*n)), None) for n in (old, new)
+        )
+        is_routed_alike = first is second and (first is None or first.keeps_apart(old))
+        return not any(taken) or (all(taken) and self.is_mirror and is_routed_alike)
 
 
 Subscriber = LogTask | Changefeed
@@ -134,7 +156,18 @@ class _Filter(Struct, frozen=True, rename="kebab"):
     event_filters: list[object] | None = None
 
 
+class _Dispatcher(Struct, frozen=True, rename="kebab"):
+    matcher: list[str] | None = None
+    target_schema: str = ""
+    target_table: str = ""
+
+
+class _Sink(Struct, frozen=True):
+    dispatchers: list[_Dispatcher] | None = None
+
+
 class _Config(Struct, frozen=True, rename="kebab"):
+    sink: _Sink | None = None
     case_sensitive: bool = False
     filter: _Filter = _Filter()
 
@@ -158,10 +191,23 @@ def _changefeeds(pd: PdClient) -> Iterator[Changefeed]:
         if info.state in ("finished", "removed"):
             continue
         config = info.config
-        if (tables := TableFilter.of_recorded(config.filter.rules or ["*.*"])) is None:
+        tables = _filter_of(config.filter.rules or ["*.*"], config)
+        if tables is None:
             yield Changefeed(label)
             continue
+        rules = (config.sink and config.sink.dispatchers) or ()
+        routing = [each for each in rules if each.target_schema or each.target_table]
+        routes = tuple(
+            Route(own, each.target_schema, each.target_table)
+            for each in routing
+            if (own := _filter_of(each.matcher or [], config)) is not None
+        )
         is_database = info.sink_uri.lower().startswith(("mysql", "tidb"))
-        tables = tables.case_sensitive() if config.case_sensitive else tables
         has_event_filters = bool(config.filter.event_filters)
-        yield Changefeed(label, tables, is_database and not has_event_filters, has_event_filters)
+        is_mirror = is_database and not has_event_filters and len(routes) == len(routing)
+        yield Changefeed(label, tables, is_mirror, has_event_filters, routes)
+
+
+def _filter_of(rules: list[str], config: _Config) -> TableFilter | None:
+    tables = TableFilter.of_recorded(rules)
+    return tables.case_sensitive() if tables is not None and config.case_sensitive else tables

@@ -23,8 +23,10 @@ FILTERED_LOG = {b"/tidb/br-stream/info/pitr": b"", b"/tidb/br-stream/ranges/pitr
 FEED = b"/tidb/cdc/default/default/changefeed/info/standby"
 
 
-def feed(*rules, sink="mysql://standby", state="normal", events=None, exact_case=False):
+def feed(*rules, sink="mysql://standby", state="normal", events=None, exact_case=False, routes=()):
     config = {"filter": {"rules": rules, "event-filters": events}, "case-sensitive": exact_case}
+    fields = "matcher", "target-schema", "target-table"
+    config["sink"] = {"dispatchers": [dict(zip(fields, each, strict=True)) for each in routes]}
     return {FEED: json.dumps({"state": state, "sink-uri": sink, "config": config}).encode()}
 
 
@@ -87,6 +89,12 @@ def site(made, tmp_path, monkeypatch):
         (feed("shop.*", "!shop.orders"), False, False),
         (feed("shop.*", sink="kafka://broker"), False, False),
         (feed("shop.*", events=[{"ignore-event": ["rename table"]}]), False, False),
+        (feed(routes=[(["shop.*"], "copy", "{schema}_{table}")]), False, True),
+        (feed(routes=[(["shop.orders"], "", ""), (["other.*"], "a", "b")]), False, True),
+        (feed(routes=[(["shop.orders"], "copy", ""), (["*.*"], "rest", "")]), False, False),
+        (feed(routes=[(["shop.*"], "", "everything")]), False, False),
+        (feed(routes=[(["shop.*"], "{table}", "")]), False, False),
+        (feed(routes=[(["shop.*"], "", "x" * 50 + "{table}")]), False, False),
         (feed("@rules.txt"), False, False),
         ({FEED: b"?"}, False, False),
     ],
