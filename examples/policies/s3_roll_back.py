@@ -15,6 +15,8 @@ from typing import Any
 import botocore.session
 
 _STATE = re.compile(r"bkctl\.lock$|\.bkctl-|[^/]+/(checkpoint|parts|parts-done)/")
+# A copy would get the bucket's defaults for these.
+_KEPT = "StorageClass", "ServerSideEncryption", "SSEKMSKeyId", "BucketKeyEnabled"
 
 
 def roll_back(client: Any, bucket: str, prefix: str, time: datetime) -> None:
@@ -30,7 +32,10 @@ def roll_back(client: Any, bucket: str, prefix: str, time: datetime) -> None:
         wanted = next((each for each in history if each["LastModified"] <= time), history[-1])
         if "ETag" in wanted and not wanted["IsLatest"]:
             source = {"Bucket": bucket, "Key": key, "VersionId": wanted["VersionId"]}
-            client.copy_object(Bucket=bucket, Key=key, CopySource=source)
+            kept = {
+                name: value for name, value in client.head_object(**source).items() if name in _KEPT
+            }
+            client.copy_object(Bucket=bucket, Key=key, CopySource=source, **kept)
             print(f"restored {key!a}")
         if key.endswith("/backupmeta") and wanted["LastModified"] > time:
             print(f"newer, so it may be forged: {key!a}")

@@ -57,6 +57,7 @@ UNSUPPORTED_STATUSES = frozenset({400, 405, 501})
 _EXPIRED = ("ExpiredToken", "ExpiredTokenException", "TokenRefreshRequired")
 _DAMAGES = (IncompleteReadError, ResponseParserError, ValueError, KeyError, RecursionError)
 _CREDENTIALS = "check the access key, its secret and the session token"
+_KMS_RIGHTS = "kms:GenerateDataKey and kms:Decrypt for the KMS key that is used"
 # The actions of the operations that have another name in a policy.
 _ACTIONS = {
     **dict.fromkeys(
@@ -141,7 +142,8 @@ def _answer_failure(url: str, name: str, what: str, error: ClientError, check: s
     message = str(details.get("Message", ""))
     is_key_unusable = code.upper().startswith("KMS") and code not in _TRANSIENT_CODES
     if code == "AccessDenied" and not check:
-        check = missing_right(f"s3:{_ACTIONS.get(error.operation_name, error.operation_name)}")
+        action = f"s3:{_ACTIONS.get(error.operation_name, error.operation_name)}"
+        check = missing_right(_KMS_RIGHTS if "kms:" in message else action)
     storage_error = status_failure(
         url,
         name,

@@ -66,6 +66,13 @@ def test_rejected_credentials_and_missing_privileges_are_reported(
     assert clock.slept == []
 
 
+def test_a_denied_kms_key_is_not_taken_for_a_missing_right_of_s3() -> None:
+    body = b"<Error><Code>AccessDenied</Code><Message>may not kms:Decrypt</Message></Error>"
+    with answering(403, body, "application/xml") as endpoint:
+        storage, _ = retrying(f"s3://bucket/p?endpoint={endpoint}&{KEYS}")
+        refused(storage, "these credentials have kms:GenerateDataKey and kms:Decrypt")
+
+
 @pytest.mark.parametrize("status", [301, 302, 307])
 @pytest.mark.parametrize("code", ["", "PermanentRedirect", "TemporaryRedirect"])
 def test_an_endpoint_that_redirects_for_ever_is_reported(status: int, code: str) -> None:
