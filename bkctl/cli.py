@@ -13,17 +13,19 @@ import importlib
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn, cast
 
 import typer
 from typer.core import TyperCommand, TyperGroup
 
 from bkctl import __version__, build_commit
+from bkctl.commands.framework.br_habits import with_br_hint
 from bkctl.commands.framework.config_file import (
     ignoring_settings,
+    is_ignored,
     value_origin,
     warn_about_misspelled_variables,
     warn_about_readable_secrets,
@@ -42,7 +44,7 @@ from bkctl.commands.options.store_choice import overridden_options
 from bkctl.commands.parsing.scalars import enable_fast_parsing
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.commands.runtime.remedies import PARAMS, with_remedy
-from bkctl.errors import BkctlError
+from bkctl.errors import BkctlError, UsageError
 from bkctl.process import interrupts, phases, streams
 from bkctl.process.files.access import private_files
 from bkctl.process.shortage import describe_failure, shortage_from_error
@@ -50,6 +52,11 @@ from bkctl.process.surroundings import working_directory
 from bkctl.process.watchdog import WATCHDOG
 from bkctl.ui.terminal import log, quiet, redaction, secrets
 from bkctl.ui.terminal import table_names as naming
+
+if TYPE_CHECKING:
+    from bkctl.commands.runtime.backup_reporting import OutcomeReporter
+
+_WORDS, _EARLY = "bkctl.words", "bkctl.early_reporter"
 
 HELP = """Take consistent, verifiable backups of TiKV stores directly from their RocksDB
 directories, and restore them.
@@ -174,6 +181,7 @@ class BkctlGroup(TyperGroup):
         secrets.remember([*args, *(v for k, v in os.environ.items() if k.startswith("BKCTL_"))])
         if args[0] == "help":
             args = [*args[1:], "--help"]
+        ctx.meta[_WORDS] = tuple(args)
         ctx.meta["bkctl.json"] = _asks_for_json(args)  # also applies if the command is unknown
         try:
             return super().parse_args(ctx, args)
@@ -182,7 +190,7 @@ class BkctlGroup(TyperGroup):
                 raise
         except typer.TyperException as e:
             self._explain_misplaced(ctx, args, e)
-            _exit_with_usage_error(e, is_json=ctx.meta["bkctl.json"])
+            _exit_with_usage_error(e, ctx.meta[_WORDS], is_json=ctx.meta["bkctl.json"])
 
     def _explain_misplaced(self, ctx: Any, args: list[str], error: Any) -> None:
         """Reword a usage error about a subcommand's option that was written before the subcommand.
@@ -252,9 +260,11 @@ class BkctlGroup(TyperGroup):
         redaction.use(False)
 
         def describe(error: BkctlError) -> str:
-            return with_remedy(error, ctx.invoked_subcommand, ctx.meta.get(PARAMS, {}))
+            message = with_remedy(error, ctx.invoked_subcommand, ctx.meta.get(PARAMS, {}))
+            is_usage = isinstance(error, UsageError)
+            return with_br_hint(message, ctx.meta[_WORDS]) if is_usage else message
 
-        with private_files(), error_boundary(describe):
+        with private_files(), error_boundary(describe, ctx.meta[_WORDS]), _reporting_refusal(ctx):
             return super().invoke(ctx)
 
 
@@ -326,7 +336,9 @@ class BkctlCommand(TyperCommand):
         # --redact is eager, but an error in another option may be reported before it is parsed.
         redaction.use("--redact" in args or bool(os.environ.get("BKCTL_REDACT")))
         WATCHDOG.limits_stalls = self.name in _SCHEDULED
-        WATCHDOG.report = partial(_report_early_end, ctx, self, list(args))
+        early = partial(_early_reporter, ctx, self, list(args))
+        WATCHDOG.report = lambda error: early().report_abandoned(error)
+        ctx.meta[_EARLY] = early, WATCHDOG.report
         log_file = _peek_option(args, "--log-file", "BKCTL_LOG_FILE")
         bare_options = getattr(sys.modules[_MODULES[self.name or ""]], "BARE_OPTIONS", {})
         args = _with_implied_values(args, bare_options)
@@ -346,20 +358,38 @@ class BkctlCommand(TyperCommand):
             raise
 
 
-def _report_early_end(ctx: Any, command: TyperCommand, args: list[str], error: BkctlError) -> None:
-    """Report a command that the watchdog ends, if it has no hooks or hangs on an option's path."""
+@contextlib.contextmanager
+def _reporting_refusal(ctx: Any) -> Iterator[None]:
+    """Run the hook and write the metrics of a command that fails before it can do that itself.
+
+    After an unknown option or one without a value, the other words may be misread.
+    """
+    try:
+        yield
+    except (BkctlError, OSError, typer.TyperException) as e:
+        early, report = ctx.meta.get(_EARLY, (None, None))
+        if report is WATCHDOG.report and not hasattr(e, "option_name"):
+            is_parsing = isinstance(e, typer.TyperException)
+            early().report_refusal(UsageError(cast("Any", e).format_message()) if is_parsing else e)
+        raise
+
+
+def _early_reporter(ctx: Any, command: TyperCommand, args: list[str]) -> OutcomeReporter:
+    """Return the reporter for a command whose options may not all have been evaluated."""
     from bkctl.commands.options.hooks import Hooks
     from bkctl.commands.runtime.command_reporting import early_reporter
 
     def setting(name: str) -> str:
-        if all(each.name != name for each in command.params) or "--dry-run" in args:
+        is_dry = "--dry-run" in args or ctx.params.get("dry_run")
+        if is_dry or all(each.name != name for each in command.params):
             return ""
-        typed = _peek_option(args, f"--{name.replace('_', '-')}", f"BKCTL_{name.upper()}")
+        variable = "" if is_ignored(ctx, name) else f"BKCTL_{name.upper()}"
+        typed = _peek_option(args, f"--{name.replace('_', '-')}", variable)
         return typed or str((ctx.default_map or {}).get(name) or "")
 
     path = setting("metrics_file")
     hooks = Hooks(on_failure=setting("on_failure"), metrics_file=Path(path) if path else None)
-    early_reporter(command.name or "", hooks).report_abandoned(error)
+    return early_reporter(command.name or "", hooks)
 
 
 def _with_implied_values(args: list[str], implied: Mapping[str, str]) -> list[str]:
@@ -390,12 +420,15 @@ def _peek_option(args: list[str], option: str, variable: str) -> str:
 
 
 @contextlib.contextmanager
-def error_boundary(describe: Callable[[BkctlError], str] = str) -> Iterator[None]:
+def error_boundary(
+    describe: Callable[[BkctlError], str] = str, words: Sequence[str] = ()
+) -> Iterator[None]:
     """Report an expected error in the block as one line on stderr, and exit with its exit code.
 
     Expected errors are BkctlError, usage errors, OSError, interrupts and exhausted memory or
     threads. They are converted to `typer.Exit`; a closed pipe exits without a message. Any other
-    exception is a bug, and propagates. `describe` returns the message of a BkctlError.
+    exception is a bug, and propagates. `describe` returns the message of a BkctlError, and
+    `words` are the command line.
     """
     try:
         with _signals_unwind():
@@ -427,7 +460,7 @@ def error_boundary(describe: Callable[[BkctlError], str] = str) -> Iterator[None
         _log_error(e, "interrupted")
         raise typer.Exit(exit_code_of(e)) from None
     except typer.TyperException as e:
-        _exit_with_usage_error(e, is_json=log.is_json())
+        _exit_with_usage_error(e, words, is_json=log.is_json())
     except Exception as e:
         if (shortage := shortage_from_error(e)) is None:
             raise
@@ -435,15 +468,16 @@ def error_boundary(describe: Callable[[BkctlError], str] = str) -> Iterator[None
         raise typer.Exit(1) from None
 
 
-def _exit_with_usage_error(error: Any, *, is_json: bool) -> NoReturn:
+def _exit_with_usage_error(error: Any, words: Sequence[str], *, is_json: bool) -> NoReturn:
     """Log a command-line usage error as one line, and exit with its exit code."""
-    if near := getattr(error, "possibilities", None):
-        error.message += f". Did you mean {near[0]}?"
-        error.possibilities = None
-    message = error.format_message()
+    near, error.possibilities = getattr(error, "possibilities", None), None
+    plain = error.format_message()
+    message = with_br_hint(plain, words, getattr(error, "option_name", ""))
+    if message == plain and near:
+        message += f". Did you mean {near[0]}?"
     if is_json:
         log.use(log.LogFormat.JSON)
-    elif not near and message.startswith(("No such", "Missing")):
+    elif message == plain and message.startswith(("No such", "Missing")):
         command = error.ctx.command_path if error.ctx else "bkctl"
         message = f"{message.rstrip('.')}; see {command} --help"
     log.error("error", message, kind="other", exit_code=error.exit_code)

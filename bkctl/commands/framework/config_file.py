@@ -106,6 +106,11 @@ def ignoring_settings(ctx: Any, command: Any, names: Iterable[str]) -> Iterator[
         os.environ.update(hidden)
 
 
+def is_ignored(ctx: Any, name: str) -> bool:
+    """Return whether --ignore-setting names the option `name`."""
+    return name in ctx.meta.get(_IGNORED, ())
+
+
 def settings_for(ctx: typer.Context, command: str) -> list[str]:
     """Return the options of `command` that the configuration file or the environment sets."""
     group: Any = ctx.find_root().command

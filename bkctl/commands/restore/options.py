@@ -192,6 +192,10 @@ class RestoreOptions(OptionGroup, frozen=True):
                     f"{name} cannot be used with {exact}, which would replace intact data with an "
                     "incomplete copy. Restore into a new directory, or into new tables with --tidb"
                 )
+        if pd is None and directory.to is None and self.tidb.tidb is not None:
+            raise UsageError(
+                "--tidb also needs that cluster's PD, to load the rows; add --pd HOST:2379"
+            )
         backup, cipher = self.backup or self.name, self.encryption.cipher()
         request = RestoreRequest(
             BackupChoice(backups.spec(cipher), backup, backups.at, backups.store_id, cipher),

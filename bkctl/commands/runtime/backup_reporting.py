@@ -124,6 +124,12 @@ class OutcomeReporter:
 
         return TaskMetrics(self._command)
 
+    def report_refusal(self, error: BaseException) -> None:
+        """Report a command that has failed before it could enter this reporter."""
+        self._on_unwritable = lambda e: log.warning("metrics_file", str(e))
+        self._begin()
+        self.__exit__(type(error), error, None)
+
     def report_abandoned(self, error: BkctlError) -> None:
         """Report a command that the watchdog ends. Any file, including the log, may hang."""
         from bkctl.commands.runtime.run_hooks import HOOK_SECONDS, run_hook

@@ -10,8 +10,10 @@ from collections.abc import Iterable
 
 _MASK = "***"
 _IN_URL = re.compile(
-    r"(?i)((?:[?&](?:sig|access[-_]key)|(?:secret[-_]access|account|encryption)[-_]key"
-    r"""|(?:session|sas)[-_]token)=)(?!\*\*\*)[^&\s'"\\]+"""
+    r"(?i)((?:[?&](?:sig|access[-_]key)|(?:secret[-_]access|account|encryption)[-_]?key"
+    r"""|(?:session|sas)[-_]token|SharedAccessSignature)=)(?!\*\*\*)[^&\s'"\\]+"""
+    # A bucket has no port, so its URL's password can have slashes. A path has lost one of its own.
+    r"""|(\b(?:s3|gc?s|azure|azblob)://?[^/?\s:@'"\\]*:)[^\s'"\\]+(?=@)"""
     r"""|(://[^/\s:@'"\\]*:)[^/\s'"\\]+(?=@)"""
 )
 # An AES key in hexadecimal or in Base64, alone or after `--option=`.
@@ -40,4 +42,4 @@ def mask(text: str) -> str:
     """Return a message or a JSON text with `***` in place of each secret."""
     for key in _typed:
         text = re.sub(f"(?i){re.escape(key[:_LEAST_QUOTED])}[A-Za-z0-9+/]*=?", _MASK, text)
-    return _IN_URL.sub(rf"\1\2{_MASK}", text)
+    return _IN_URL.sub(rf"\1\2\3{_MASK}", text)
