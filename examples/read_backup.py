@@ -21,6 +21,7 @@ from rocksdict import Options, Rdict
 
 Message = defaultdict[int, list[Any]]
 Ranges = list[tuple[str, str]]  # Keys in lower-case hexadecimal sort as their bytes do.
+FORMAT = 10
 UNBOUNDED = "g"  # Sorts after every such key.
 
 
@@ -71,11 +72,32 @@ def read_report(backup: Path) -> dict[str, Any]:
     """Read the report of a finished backup that is not partial."""
     if not (backup / "backupmeta").is_file():
         raise ValueError(f"{backup} is unfinished or does not exist")
-    report = dict(json.loads((backup / "report.json").read_bytes()))
+    data = (backup / "report.json").read_bytes()
+    report = dict(json.loads(data))
+    if b'"head_sha256":"' in data or b'\n  "sha256":"' in data:
+        lines = b"".join(data.splitlines(keepends=True)[:-2])
+        if hashlib.sha256(lines).hexdigest() != report.get("sha256"):
+            raise ValueError(f"the report of {backup} has a wrong SHA-256 hash")
+    if report.get("min_format", 0) > FORMAT:
+        raise ValueError(f"{backup} has a newer format")
     if report["status"] != "ok":
         raise ValueError(f"{backup} is {report['status']}")
     report.setdefault("covered", [{"start_key": "", "end_key": "", "start_ts": report["start_ts"]}])
     return report
+
+
+def check_chain(newest_first: list[Path]) -> None:
+    """Raise ValueError if a chain is incomplete or inconsistent, and warn if that is unknown."""
+    report = read_report(newest := newest_first[0])
+    for backup in newest_first:
+        if read_report(backup).get("confirmation", {}).get("difference"):
+            raise ValueError(f"{backup} differed from TiKV")
+    if report.get("uncovered"):
+        raise ValueError(f"{newest} lacks some of the requested keys")
+    if report.get("minority"):
+        raise ValueError(f"{newest} may lack writes, because some Regions had no quorum")
+    if report.get("complete_through") == 0:
+        print(f"warning: {newest} is not known to have all writes", file=sys.stderr)
 
 
 def covered(report: dict[str, Any], *, full_only: bool = False) -> Ranges:
@@ -155,7 +177,7 @@ def records(
 
 
 def main(repository: str, name: str, key_file: str = "") -> None:
-    """Print the visible pairs in key order."""
+    """Print the visible pairs in key order, and then fail if they may be incomplete or wrong."""
     secret = bytes.fromhex(Path(key_file).read_text(encoding="ascii")) if key_file else b""
     chain = find_chain(Path(repository, name))
     with ExitStack() as stack:
@@ -165,6 +187,7 @@ def main(repository: str, name: str, key_file: str = "") -> None:
             _, value = next(pairs)  # The merge is stable, so the newest backup comes first.
             if value is not None:
                 print(key, value.hex())
+    check_chain(list(chain))
 
 
 if __name__ == "__main__":

@@ -57,7 +57,7 @@ class Confirmer:
         is_cancelled: Callable[[], bool],
         notify: Callable[[str], None],
     ) -> None:
-        self._request, self._is_cancelled, self._notify = request, is_cancelled, notify
+        self.request, self._is_cancelled, self._notify = request, is_cancelled, notify
         self._was_importing = False
         self._early: EarlyAnswers = {}
         self._scan_seconds: float | None = None
@@ -115,7 +115,7 @@ class Confirmer:
 
         `is_live` means that some store was running, and `saw_damage` that some store is corrupt.
         """
-        request, early, self._early = self._request, self._early, {}
+        request, early, self._early = self.request, self._early, {}
         if not request.confirms or request.cluster is None or storage.discards:
             return report
         # Imported late, because they load NumPy.
@@ -194,9 +194,9 @@ class Confirmer:
             api_version=api_version,
             keyspaces=keyspaces,
             window=window,
-            tables=self._request.tables,
-            read_limit=self._request.source.read_limit,
-            resolves_locks=self._request.resolve_locks,
+            tables=self.request.tables,
+            read_limit=self.request.source.read_limit,
+            resolves_locks=self.request.resolve_locks,
             connect=self._connect,
             check_gc=partial(self._check_gc, end_ts),
             is_cancelled=self._is_cancelled,
@@ -205,15 +205,15 @@ class Confirmer:
     def _connect(self) -> PdClient:
         from bkctl.clients.pd import PdClient
 
-        assert self._request.cluster is not None
-        return PdClient(self._request.cluster.pd, self._request.cluster.tls, seconds=_PD_SECONDS)
+        assert self.request.cluster is not None
+        return PdClient(self.request.cluster.pd, self.request.cluster.tls, seconds=_PD_SECONDS)
 
     def _check_gc(self, end_ts: int) -> None:
         """Raise ClusterError unless GC is kept from `end_ts`.
 
         PD's safe point does not tell, because TiDB deletes dropped tables before it advances it.
         """
-        hold = self._request.gc_hold
+        hold = self.request.gc_hold
         if hold is not None and hold.is_set and hold.protects(end_ts):
             hold.confirm()
         elif time.time() - physical_ms(end_ts) / 1000 > _SAFE_FROM_GC_SECONDS:
@@ -226,7 +226,7 @@ class Confirmer:
             self._notify(message)
             return
         with suppress(StorageError):  # The warning has been given.
-            record_base_damage(storage, base, self._request.cipher, message, self._notify)
+            record_base_damage(storage, base, self.request.cipher, message, self._notify)
 
 
 class _FinishedFiles(Listener):

@@ -35,6 +35,7 @@ from bkctl.backup.publish.report import (
 from bkctl.backup.publish.resume import was_started_by_table
 from bkctl.backup.publish.run_summary import summarize_run
 from bkctl.backup.publish.throughput import PaceNotes
+from bkctl.backup.publish.unknown_features import with_unknown_features
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.second_scan import SecondScan
 from bkctl.backup.state import BackupSetup, Claimed
@@ -327,6 +328,8 @@ def publish(
             notify=notify,
         )
         report = structs.replace(report, notes=(*report.notes, *notes))
+    base = setup.base.chain
+    report = with_unknown_features(report, meta.files, setup.storage, base, request, notify)
     report = structs.replace(report, lineages=claimed.lineages)
     retain_bases_of(setup.storage, report)
     report = claimed.backup_dir.publish(meta, report, repository.lock.check)

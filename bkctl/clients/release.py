@@ -23,6 +23,9 @@ class Release(Struct, frozen=True, order=True):
         return f"{self.major}.{self.minor}"
 
 
+NEWEST_KNOWN_MAJOR = 9
+
+
 def oldest_release(stores: Iterable[StoreInfo]) -> Release | None:
     """Return the oldest release among the TiKV stores, or None if none reports a version."""
     versions = (_VERSION.match(store.version) for store in stores if not store.is_tiflash)

@@ -1,5 +1,6 @@
 """Compare the reader that follows docs/format.md with `bkctl restore`."""
 
+import json
 import random
 import re
 import subprocess
@@ -70,3 +71,37 @@ def test_tables_with_index_files(tmp_path, monkeypatch):
 def test_chain_of_an_earlier_release(tmp_path, release):
     pairs = Stored(release, tmp_path).pairs("third")
     assert read(tmp_path / "chain", "third") == dict(map(bytes.fromhex, e) for e in pairs.items())
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"uncovered": [{"start_key": "00", "end_key": "01"}]}, "lacks some of the requested keys"),
+        ({"minority": [2]}, "may lack writes"),
+        ({"confirmation": {"difference": "it differs"}}, "differed from TiKV"),
+        ({"min_format": 11}, "newer format"),
+        (None, "wrong SHA-256"),
+    ],
+)
+def test_the_reader_fails_for_a_flawed_backup(tmp_path, change, message):
+    assert Stored(RELEASES[0], tmp_path).backup(tmp_path / "repo", "b", "third").code == 0
+    text = (path := tmp_path / "repo/b/report.json").read_text()
+    path.write_text(
+        json.dumps(json.loads(text) | change) if change else text.replace("zstd", "zste")
+    )
+    command = sys.executable, READER, tmp_path / "repo", "b"
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, message in done.stderr) == (1, True)
+
+
+def test_a_filtered_backup_of_the_same_time_is_not_taken_for_the_base(tmp_path):
+    stored, repository = Stored(RELEASES[0], tmp_path), tmp_path / "repo"
+    assert stored.backup(repository, "a", "first", "--filter", "test.a").code == 0
+    assert stored.backup(tmp_path / "other", "b", "first").code == 0
+    start = "--start-ts", stored.end_ts("first")
+    assert stored.backup(tmp_path / "third", "c", "second", *start).code == 0
+    (tmp_path / "other/b").rename(repository / "b")
+    (tmp_path / "third/c").rename(repository / "c")
+    assert read(repository, "c") == dict(
+        map(bytes.fromhex, e) for e in stored.pairs("second").items()
+    )

@@ -36,6 +36,7 @@ from bkctl.backup.publish.br_schemas import is_for_tables, with_schemas
 from bkctl.backup.publish.cache_update import update_cache
 from bkctl.backup.publish.keyspaces import with_keyspaces
 from bkctl.backup.publish.report import with_statistics
+from bkctl.backup.publish.unknown_features import with_unknown_features
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS, KeySet
@@ -560,6 +561,10 @@ class _Sealing:
                 notify=self._notify,
             )
             report = structs.replace(report, notes=(*report.notes, *notes))
+        request = self._confirmer.request if self._confirmer else None
+        report = with_unknown_features(
+            report, meta.files, self._folder.storage, base.chain, request, self._notify
+        )
         warnings = list(self._describe_store_problems(quorum))
         retain_bases_of(self._folder.storage, report)
         report = self._folder.backup_dir.publish(meta, report, check)

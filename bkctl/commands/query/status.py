@@ -71,6 +71,7 @@ def status(
     """Run `bkctl status`: print a repository's health, and exit with the code of its verdict."""
     from bkctl.repository.catalog.health import StatusRequest, assess_chains
     from bkctl.repository.catalog.listing import read_catalog
+    from bkctl.repository.catalog.log_truncation import find_truncations
     from bkctl.ui.reports import statuses
 
     limit = None if max_age is None else duration("--max-age", max_age)
@@ -85,7 +86,8 @@ def status(
         *arguments_for(Backups, backups.values() | {"storage": None}),
         *arguments_for(Encryption, encryption.values()),
     )
-    found = statuses.RepositoryStatus(catalog.url, chains, log_health, now, arguments)
+    truncations = tuple(find_truncations(catalog, log_health))
+    found = statuses.RepositoryStatus(catalog.url, chains, log_health, now, arguments, truncations)
     document = statuses.status_document(found)
     if output.json:
         print_json(document)

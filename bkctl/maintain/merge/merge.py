@@ -340,6 +340,7 @@ def _report(
         notes=chain.holes,
         lineages=chain.lineages,
         stopped=chain.stopped,
+        unknown=facts.unknown,
         keyspaces=chain.keyspaces,
         filter=facts.filter_rules,
         contents=_contents(request, chain, result),

@@ -33,7 +33,7 @@ from bkctl.process import interrupts
 from bkctl.repository.backup_dir.encryption import ends_as_sst, without_unused_ivs
 from bkctl.repository.backup_dir.own_files import select_own_files
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backup_dir.report_file import ReportChecksum, read_head
+from bkctl.repository.backup_dir.report_file import ReportCheck, read_head
 from bkctl.repository.backupmeta.br_compat import is_own
 from bkctl.repository.backupmeta.encrypted_meta import (
     IV_SIZE,
@@ -542,11 +542,14 @@ class BackupDir:
 def _parse_report(stored: StoredObject, where: str, *, figures_only: bool = False) -> Report:
     if stored.size > _MAX_REPORT_BYTES:
         raise CorruptionError(f"{where}: the file is larger than {_MAX_REPORT_BYTES} bytes")
-    checksum = ReportChecksum()
-    stream = ByteStream(stored.read_at, 0, stored.size, checksum.update)
+    check = ReportCheck()
+    stream = ByteStream(stored.read_at, 0, stored.size, check.update)
+    stream.peek()
+    if check.is_too_new:  # Its fields may have other types.
+        stream.read_to_end()
+        check.require_valid(where)
     report = Report.read(stream, where, figures_only=figures_only)
-    if checksum.is_wrong:
-        raise CorruptionError(f"{where}: the file does not match its SHA-256, so it is corrupt")
+    check.require_valid(where)
     return report
 
 

@@ -20,6 +20,7 @@
      "parts": [{"store_id", "host", "pinned_at", "ranges", "files"}...],
      "pace": see `report_throughput`,
      "confirmation": see `report_confirmation`,
+     "unknown": {"release", "tables"},
      "held_back_bytes",
      "keyspaces": [{"id", "name", "state"}...],
      "backupmeta_sha256"}
@@ -55,6 +56,7 @@ optional:
     parts              for per-store backups: each store's snapshot time, ranges and files
     pace               the throughput of the final run, excluding runs that it resumed
     confirmation       the comparison with TiKV's checksums; omitted if none was attempted
+    unknown            what the cluster has that this bkctl does not know; omitted if nothing
     held_back_bytes    the peak size of the files that TiKV had deleted, but that the
                        store snapshots kept open; the total of all stores, omitted if 0
     keyspaces          all keyspaces of an API V2 cluster; omitted if they are unknown
@@ -89,6 +91,7 @@ from bkctl.repository.backup_dir.report_fields import (
 from bkctl.repository.backup_dir.report_file import encode_report
 from bkctl.repository.backup_dir.report_replica import ReplicaNote as ReplicaNote
 from bkctl.repository.backup_dir.report_throughput import Pace
+from bkctl.repository.backup_dir.report_unknown import Unknown
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.store.format.version_state import Lineage
 
@@ -241,6 +244,7 @@ class Report(Struct, frozen=True):
     repository_bytes_read: Count | None = None
     cost_notes: tuple[str, ...] = ()
     confirmation: Confirmation | None = None
+    unknown: Unknown | None = None
 
     @property
     def difference(self) -> str:
@@ -325,6 +329,7 @@ class Report(Struct, frozen=True):
             contents=list(map(_written_digest, self.contents)),
             pace=None if self.pace is None else self.pace.to_json_dict(),
             confirmation=self.confirmation and self.confirmation.to_json_dict(),
+            unknown=self.unknown and structs.asdict(self.unknown),
             held_back_bytes=self.held_back_bytes,
             keyspaces=list(map(structs.asdict, self.keyspaces)),
             backupmeta_sha256=self.backupmeta_sha256.hex(),

@@ -2,13 +2,15 @@
 
     {
       "format": 10,
+      "min_format": 10,                the oldest format whose releases can read the backup
       "name": ...,                     the head: all fields that describe the backup as a whole
       "head_sha256":"<hex>",           of all bytes before this line
       "replicas": [ ... ],             the lists that grow with the cluster, one entry per line
       "sha256":"<hex>"                 of all bytes before this line
     }
 
-Reports before format 10 have neither this order nor the checksums.
+Reports before format 10 have neither this order nor the checksums. Later formats must keep the
+first three lines and the last two, so that this release can tell them from corruption.
 """
 
 from __future__ import annotations
@@ -21,20 +23,29 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from bkctl.codec.stream import ReadAt
+from bkctl.errors import CorruptionError, ReadError
 
-_FORMAT = 10
+FORMAT, _MIN_FORMAT = 10, 10
 _START = b'{\n  "format": '
+_FORMATS = re.compile(rb'{\n  "format": \d+,\n  "min_format": (\d{1,9}),\n')
+_HEAD_MARK = b'\n  "head_sha256":"'
 _HEAD_END = re.compile(rb'  "head_sha256":"([0-9a-f]{64})",\n')
 _END = re.compile(rb'  "sha256":"([0-9a-f]{64})"\n}\n')
-_END_BYTES = 80
+_START_BYTES, _END_BYTES = 64, 80
 _NEVER_IN_HEAD = ("replicas", "contents", "lineages", "skipped", "decided_locks", "pace", "notes")
 _MOST_HEAD_ENTRIES = 1000
 _HEAD_STEP, _MAX_HEAD = 4 << 10, 1 << 20
 
 
+class TooNewError(ReadError):
+    """A later release wrote the backup, in a format that this one must not interpret."""
+
+    kind = "other"
+
+
 def encode_report(document: Mapping[str, object]) -> bytes:
     """Return the file for a report's fields. A long list may be an iterator."""
-    head: dict[str, object] = {"format": _FORMAT}
+    head: dict[str, object] = {"format": FORMAT, "min_format": _MIN_FORMAT}
     rest: dict[str, object] = {}
     for name, value in document.items():
         is_long = isinstance(value, list) and len(value) > _MOST_HEAD_ENTRIES
@@ -55,8 +66,10 @@ def encode_report(document: Mapping[str, object]) -> bytes:
 
 
 def read_head(read_at: ReadAt) -> bytes | None:
-    """Return the head as a JSON object, or None unless the report has an intact one."""
+    """Return the head as a JSON object, or None unless the report has an intact, known one."""
     data = read_at(0, _HEAD_STEP)
+    if _min_format(data) > FORMAT:
+        return None
     while data.startswith(_START) and len(data) <= _MAX_HEAD:
         if end := _HEAD_END.search(data):
             head = data[: end.start()]
@@ -67,23 +80,41 @@ def read_head(read_at: ReadAt) -> bytes | None:
     return None
 
 
-class ReportChecksum:
-    """Checks a report's last line against the bytes that are passed to `update`."""
+class ReportCheck:
+    """Checks the format and the checksum of a report, all of which is passed to `update`."""
 
     def __init__(self) -> None:
-        self._hash, self._end = hashlib.sha256(), b""
+        self._hash, self._start, self._end = hashlib.sha256(), b"", b""
+        self._has_head = False
 
     def update(self, data: bytes | memoryview) -> None:
         """Take the file's next bytes."""
         joined = self._end + data
+        self._start += data[: _START_BYTES - len(self._start)]
+        self._has_head = self._has_head or _HEAD_MARK in joined
         self._hash.update(joined[:-_END_BYTES])
         self._end = joined[-_END_BYTES:]
 
     @property
-    def is_wrong(self) -> bool:
-        """Whether the file ends with a checksum that does not match."""
+    def is_too_new(self) -> bool:
+        """Whether the file's start says that this release cannot read the backup."""
+        return _min_format(self._start) > FORMAT
+
+    def require_valid(self, where: str) -> None:
+        """Raise CorruptionError or TooNewError. Either hash's line shows that the file has them."""
         end = _END.fullmatch(self._end)
-        return end is not None and end[1].decode() != self._hash.hexdigest()
+        if (end or self._has_head) and (end and end[1].decode()) != self._hash.hexdigest():
+            raise CorruptionError(f"{where}: the file does not match its SHA-256, so it is corrupt")
+        if self.is_too_new:
+            raise TooNewError(
+                f"{where}: the backup needs format {_min_format(self._start)}, but this bkctl "
+                f"knows only the formats up to {FORMAT}; use a newer bkctl"
+            )
+
+
+def _min_format(start: bytes) -> int:
+    found = _FORMATS.match(start)
+    return int(found[1]) if found else 0
 
 
 def _hex_digest(data: bytes | bytearray) -> bytes:

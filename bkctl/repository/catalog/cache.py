@@ -28,6 +28,7 @@ import msgspec
 from bkctl.errors import StorageError
 from bkctl.keys import KeyRange
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report_file import FORMAT
 from bkctl.repository.backupmeta.names import CACHE_FOLDER, REPORT_NAME
 from bkctl.storage.base import NotFoundError, ObjectInfo, Storage
 
@@ -54,7 +55,8 @@ def fingerprint_of(backup_dir: BackupDir, meta: ObjectInfo, claim: bytes) -> byt
     is_at_root = not backup_dir.object_name("")
     if is_at_root or report is None or meta.size + report.size < _MIN_METADATA_BYTES:
         return b""
-    digest = blake2b(claim, digest_size=_CHECKSUM_SIZE)
+    # The entries of a later release must not hide that a backup is too new for this one.
+    digest = blake2b(claim, digest_size=_CHECKSUM_SIZE, salt=b"%d" % FORMAT)
     for info in (meta, report):
         digest.update(f"{info.name} {info.size} {info.modified}".encode())
         try:

@@ -208,6 +208,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             staleness,
             forgery or plaintext,
             _unsampled(backups),
+            newest.facts.unknown.describe() if newest.facts.unknown else "",
         )
         if chains.problem(newest) or best is None or any(map(_prevents_access, problems)):
             condition = Condition.DAMAGED

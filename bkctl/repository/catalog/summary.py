@@ -37,6 +37,7 @@ from bkctl.repository.backup_dir.pins_tags import NO_MARKS, UNREADABLE, Marks, r
 from bkctl.repository.backup_dir.recovery_point import infer_recovery_point
 from bkctl.repository.backup_dir.report import MODES, KeyRange, Report, StoreSequence
 from bkctl.repository.backup_dir.report_confirmation import Confirmation
+from bkctl.repository.backup_dir.report_unknown import Unknown
 from bkctl.repository.backup_dir.table_scope import TableScope
 from bkctl.repository.backupmeta.br_compat import detect_layout, is_own, least_br
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError, key_problem
@@ -146,6 +147,7 @@ class BackupFacts(Struct, frozen=True):
     - `key_check`: a fingerprint of the encryption key.
     - `br_tables`: the databases and tables of a backup taken by br.
     - `sequences`: the stores' RocksDB sequence numbers at the time of the backup.
+    - `stopped`, `unknown`: as in the report.
     - `confirmed` and the fields after it: the result of the comparison with TiKV.
     """
 
@@ -176,6 +178,8 @@ class BackupFacts(Struct, frozen=True):
     api_version: int | None = None
     br_tables: TableScope | None = None
     sequences: tuple[StoreSequence, ...] = ()
+    stopped: bool = False
+    unknown: Unknown | None = None
     confirmed: float = 0.0
     difference: str = ""
     ends_chain: bool = False
@@ -702,9 +706,12 @@ def _with_report(facts: BackupFacts, report: Report | None, claim: Claim) -> Bac
         is_merged=bool(claim.merged or (report and report.merged_from)),
         merged_sha256=report.merged_sha256 if report else b"",
         same_as=_other_names(report, claim),
-        filter_rules=claim.filter_rules or _normalized(report.filter if report else ()),
+        # The filter selects the tables of an export, and only the report has a checksum.
+        filter_rules=_normalized(report.filter if report else ()) or claim.filter_rules,
         key_check=claim.key_check,
         sequences=report.store_sequences if report else (),
+        stopped=bool(report and report.stopped),
+        unknown=report.unknown if report else None,
         confirmed=confirmation.share,
         difference=confirmation.difference,
         ends_chain=confirmation.ends_chain,

@@ -15,6 +15,7 @@ from bkctl.keys import KeySet
 from bkctl.regions.keyspace import Keyspace, merge_keyspaces
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backup_dir.report_confirmation import Confirmation
+from bkctl.repository.backup_dir.report_unknown import Unknown
 from bkctl.repository.catalog import cache
 from bkctl.repository.catalog.chain_coverage import ChainLink, ChainSoFar
 from bkctl.repository.catalog.loaded_chain import load_chain
@@ -36,6 +37,7 @@ class BaseChain(Struct, frozen=True):
     - `last`: the last backup's key ranges, with its digests and the state of its stores.
     - `full_size`: the bytes of the SST files of its full backup.
     - `confirmation`: how the last backup compared with TiKV's checksums, if it was compared.
+    - `unknown`: what the last backup has met that its bkctl did not know.
     """
 
     backups: tuple[BackupRef, ...]
@@ -45,6 +47,7 @@ class BaseChain(Struct, frozen=True):
     last: ChainLink
     full_size: int
     confirmation: Confirmation | None = None
+    unknown: Unknown | None = None
 
 
 def load_base_chain(storage: Storage, backups: Sequence[BackupSummary]) -> BaseChain:
@@ -74,4 +77,5 @@ def load_base_chain(storage: Storage, backups: Sequence[BackupSummary]) -> BaseC
         so_far.last,
         full_size,
         report.confirmation if report else None,
+        report.unknown if report else None,
     )

@@ -8,6 +8,7 @@ set. The fields are those of TiDB's meta/model package.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -95,12 +96,17 @@ _TABLE = _Layout(
 )
 
 
+def unknown_features(document: Mapping[str, object]) -> list[str]:
+    """Name the fields and versions in a table's JSON definition that bkctl does not know."""
+    return list(dict.fromkeys(_find_unknown(document, _TABLE, "")))
+
+
 def read_known_model(document: Document) -> Table:
     """Parse a table's JSON definition, and check that bkctl knows every feature that it uses.
 
     Raise UnsupportedTableError if the definition is invalid or has an unknown feature.
     """
-    if unknown_fields := list(dict.fromkeys(_find_unknown(document, _TABLE, ""))):
+    if unknown_fields := unknown_features(document):
         raise UnsupportedTableError(
             f"the table's metadata has {', '.join(unknown_fields)}, "
             f"which this version of bkctl does not know; {_UPGRADE_ADVICE}"
@@ -158,7 +164,7 @@ def describe_omissions(document: Document) -> Iterator[str]:
 
 
 def _find_unknown(document: Mapping[str, object], layout: _Layout, path: str) -> Iterator[str]:
-    known = layout.fields.split()
+    known = _names_in(layout.fields)
     for name, value in document.items():
         if name in layout.children:
             for child in value if isinstance(value, list) else [value]:
@@ -169,6 +175,11 @@ def _find_unknown(document: Mapping[str, object], layout: _Layout, path: str) ->
                 yield f"{path}{name} {value!a:.40}"
         elif name not in known and _is_set(value):
             yield f"the field {path + name!a}"
+
+
+@cache
+def _names_in(fields: str) -> frozenset[str]:
+    return frozenset(fields.split())
 
 
 def _is_set(value: object) -> bool:

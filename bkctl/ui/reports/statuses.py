@@ -11,6 +11,7 @@ from bkctl.codec.tso import physical_ms, to_datetime
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding
 from bkctl.repository.catalog.health import ChainHealth, Condition, LogHealth, Problem, Verified
+from bkctl.repository.catalog.log_truncation import Truncation
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_duration, format_share
 from bkctl.ui.terminal.output import Page
@@ -30,6 +31,7 @@ class RepositoryStatus(Struct, frozen=True):
     """The health of the repository at `url`, at the Unix time `now`.
 
     `arguments` are options, such as the key file, to add to suggested commands that read backups.
+    `truncations` are the parts of log backups that no backup needs.
     """
 
     url: str
@@ -37,6 +39,7 @@ class RepositoryStatus(Struct, frozen=True):
     log: LogHealth | None
     now: float
     arguments: tuple[str, ...] = ()
+    truncations: tuple[Truncation, ...] = ()
 
     @property
     def condition(self) -> Condition:
@@ -64,6 +67,10 @@ def status_document(status: RepositoryStatus) -> dict[str, object]:
             "findings": list(map(_finding_document, log.findings)),
             "gaps": list(map(redaction.text, log.gaps)),
         },
+        "log_truncations": [
+            {"storage": each.url, "until_ts": each.until_ts, "command": each.command}
+            for each in status.truncations
+        ],
     }
 
 
@@ -165,6 +172,12 @@ def print_status(page: Page, status: RepositoryStatus) -> None:
             page.line(f"  gap         {gap}")
         if log.gaps:
             page.line("  next        take a backup now, which has the missing data")
+    for each_log in status.truncations:
+        page.line("")
+        page.line(
+            f"No backup here needs the log before {_time(each_log.until_ts)}. To remove that part:"
+        )
+        page.line(f"  {each_log.command}")
 
 
 def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple[str, str]]:
@@ -175,7 +188,9 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
         yield "restorable", f"{count}, as of {' to '.join(ends)}" if ends else count
         age = "of unknown age" if chain.age is None else f"{format_duration(chain.age)} old"
         yield "newest", f"{last.name}, {age}"
-        if UNKNOWN_TIME < last.facts.reach < (last.facts.end_ts or 0):
+        if last.facts.stopped:
+            yield "", "the stores were stopped; no write that they had acknowledged is missing"
+        elif UNKNOWN_TIME < last.facts.reach < (last.facts.end_ts or 0):
             yield "", f"the backup is known to have all writes up to {_time(last.facts.reach)}"
         yield (
             "restore",

@@ -29,6 +29,11 @@ def test_the_parent_directory_of_all_stores_is_enough(stores, tmp_path):
     shown = {each["key"]: each["value"] for each in found}
     for key, value in newest.items():
         assert shown[key.hex().upper()] == value.hex().upper()
+    status = bkctl("status", "--storage", repository).stdout
+    assert ("no write that they had acknowledged" in status, "writes up to" in status) == (
+        True,
+        False,
+    )
 
 
 @pytest.mark.usefixtures("at_once")

@@ -1,0 +1,65 @@
+"""Determine how much of a br log backup the repository's backups no longer need."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
+from bkctl.repository.catalog.health import LogHealth
+from bkctl.repository.catalog.listing import Catalog
+from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.repository.catalog.summary import BackupState
+
+
+class Truncation(Struct, frozen=True):
+    """The log at `url` is not needed before `until_ts`."""
+
+    url: str
+    until_ts: int
+
+    @property
+    def command(self) -> str:
+        """The command that removes that part."""
+        words = "br", "log", "truncate", "--until", str(self.until_ts), "--storage", self.url
+        return shlex.join(words)
+
+
+def find_truncations(catalog: Catalog, named: LogHealth | None) -> Iterator[Truncation]:
+    """Yield a truncation for each log with an unneeded part: the `named` one, and those listed."""
+    logs = {
+        f"{catalog.url.rstrip('/')}/{each.name}": (
+            each.facts.cluster_id or 0,
+            LogRange(each.facts.start_ts or 0, each.facts.end_ts or 0),
+        )
+        for each in catalog.backups
+        if each.state is BackupState.LOG
+    }
+    if named is not None:
+        logs[named.url.rstrip("/")] = named.cluster_id, named.range
+    for url, (cluster_id, times) in logs.items():
+        if (until_ts := _needed_from(catalog, cluster_id, times)) > times.start_ts:
+            yield Truncation(url, until_ts)
+
+
+def _needed_from(catalog: Catalog, cluster_id: int, log: LogRange) -> int:
+    """Return the earliest time from which a backup continues with the log, or 0 if unknown.
+
+    Unfinished and unreadable backups count too, because they can become usable.
+    """
+    points, has_base = [], False
+    for each in catalog.backups:
+        facts = each.facts
+        is_other = cluster_id and facts.cluster_id not in (None, cluster_id)
+        if is_other or facts.mode in ("raw", "log"):
+            continue
+        if not facts.end_ts:
+            if each.state is not BackupState.UNFINISHED:
+                return 0
+        elif facts.end_ts >= log.start_ts:
+            # The log supplies the writes between a backup's recovery point and its end.
+            points.append(facts.reach if facts.reach > UNKNOWN_TIME else facts.end_ts)
+            has_base |= each.is_whole and facts.end_ts <= log.end_ts
+    return min(points) if has_base else 0

@@ -1,0 +1,92 @@
+"""No command takes corrupt or too new metadata for valid."""
+
+import random
+import shutil
+
+import pytest
+
+from bkctl.errors import CorruptionError
+from bkctl.repository.backup_dir import report_file
+from bkctl.repository.catalog import cache
+from tests.support.backup_schedule import store_shows
+from tests.support.console import bkctl
+from tests.support.soak import rounds
+from tests.system.compatibility.stored import RELEASES, Stored
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+
+@pytest.mark.parametrize("scope", [(), ("--filter", "test.a"), ("--start-key", "74")])
+def test_a_flipped_bit_is_reported_or_changes_no_result(tmp_path, scope):
+    stored, repository, rng = Stored(RELEASES[0], tmp_path), tmp_path / "repo", random.Random(1)
+    for name in ("first", "second"):
+        assert stored.backup(repository, name, name, "--incremental", *scope).code == 0
+
+    def restore(number):
+        to = tmp_path / f"restored{number}"
+        done = bkctl("restore", "latest", "--storage", repository, "--to", to, "--warnings-only")
+        return None if done.code else store_shows(to)
+
+    expected = restore("")
+    assert expected
+    names = "backupmeta", "report.json", "backup.lock"
+    files = [repository / backup / name for backup in ("first", "second") for name in names]
+    for number in range(rounds(40, 334)):
+        data = (path := rng.choice(files)).read_bytes()
+        at, bit = rng.randrange(len(data)), 1 << rng.randrange(8)
+        path.write_bytes(data[:at] + bytes([data[at] ^ bit]) + data[at + 1 :])
+        assert restore(number) in (None, expected), (path, at, bit)
+        path.write_bytes(data)
+        shutil.rmtree(repository / ".bkctl-checks", ignore_errors=True)
+    assert restore("again") == expected
+
+
+def test_every_flipped_bit_fails_the_checksum():
+    data = report_file.encode_report({"name": "a", "notes": ["b"]})
+    for at in range(8 * len(data)):
+        flipped = bytearray(data)
+        flipped[at // 8] ^= 1 << at % 8
+        check = report_file.ReportCheck()
+        for start in range(0, len(data), 7):
+            check.update(bytes(flipped[start : start + 7]))
+        with pytest.raises(CorruptionError):
+            check.require_valid("")
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_a_backup_that_is_too_new_is_left_alone(tmp_path, monkeypatch, is_cached):
+    stored, repository = Stored(RELEASES[0], tmp_path), tmp_path / "repo"
+    monkeypatch.setattr(cache, "_MIN_METADATA_BYTES", 0 if is_cached else 1 << 30)
+    assert stored.backup(repository, "old", "first").code == 0
+    with monkeypatch.context() as later:
+        for module, name in (
+            (report_file, "FORMAT"),
+            (report_file, "_MIN_FORMAT"),
+            (cache, "FORMAT"),
+        ):
+            later.setattr(module, name, 11)
+        assert stored.backup(repository, "new", "second", "--incremental").code == 0
+    to = "--to", tmp_path / "restored"
+    for words in (
+        ("restore", "latest", *to),
+        ("restore", "new", *to),
+        ("status",),
+        ("delete", "new"),
+    ):
+        done = bkctl(*words, "--storage", repository)
+        assert (done.code, "use a newer bkctl" in done.stderr) == (1, True), done.stderr
+    done = stored.backup(repository, "next", "third", "--incremental")
+    assert (done.code, "use a newer bkctl" in done.stderr) == (0, True)
+    assert done.document["base"] != "new"
+    assert stored.backup(repository, "full", "third").code == 0
+    assert bkctl("prune", "--storage", repository, "--keep-last", 1).code == 0
+    assert {"old", "new"} <= {each.parent.name for each in repository.glob("*/backupmeta")}
+    assert bkctl("restore", "old", *to, "--storage", repository).code == 0
+
+
+def test_the_filter_is_taken_from_the_report(tmp_path):
+    stored, repository = Stored(RELEASES[0], tmp_path), tmp_path / "repo"
+    assert stored.backup(repository, "b", "first", "--filter", "test.a").code == 0
+    lock = repository / "b/backup.lock"
+    lock.write_text(lock.read_text().replace("test.a", "test.c"))
+    assert "'test.a'" in bkctl("status", "--storage", repository).stdout

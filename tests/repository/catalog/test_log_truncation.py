@@ -1,0 +1,37 @@
+"""`status` says how much of a log can go."""
+
+import pytest
+
+from tests.support.backup_schedule import Nights, at
+from tests.support.br.log_writer import LogWriter
+from tests.support.console import bkctl
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+
+@pytest.mark.parametrize("place", ["repo/log", "the log"])
+def test_the_log_is_kept_from_the_oldest_backup_that_it_continues(tmp_path, place):
+    def advised():
+        named = ("--log", tmp_path / place) * (place == "the log")
+        words = "status", "--storage", site.repository, *named
+        found = bkctl(*words, "--json").document["log_truncations"]
+        assert all(each["command"] in bkctl(*words).stdout for each in found)
+        assert all(each["storage"] == f"local://{tmp_path / place}" for each in found)
+        return [each["until_ts"] for each in found]
+
+    site = Nights(tmp_path, incremental=False)
+    site.put(b"a", 9000)
+    site.put(b"a", 1)
+    site.back_up("before", 100)
+    LogWriter(tmp_path / place, at(150)).finish(at(450))
+    site.back_up("after", 500)
+    assert advised() == []
+    for minute in (200, 300, 400):
+        site.back_up(f"at{minute}", minute)
+    site.store.close()
+    assert advised() == [at(200)]
+    assert bkctl("delete", "at200", "--storage", site.repository).code == 0
+    assert advised() == [at(300)]
+    for name in ("backupmeta", "report.json", "backup.lock"):
+        (site.repository / "at400" / name).write_text("?")
+    assert advised() == []
