@@ -56,7 +56,7 @@ from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import is_refused, later_commit_notes
 from bkctl.source.planned import allow_omission, has_unreadable_keys, scan_plan
-from bkctl.source.planning import CheckedPlan
+from bkctl.source.planning import CheckedPlan, may_have_schemas
 from bkctl.source.recovery_point import (
     is_clock_behind,
     is_complete_at_end_ts,
@@ -328,8 +328,10 @@ def publish(
             notify=notify,
         )
         report = structs.replace(report, notes=(*report.notes, *notes))
-    base = setup.base.chain
-    report = with_unknown_features(report, meta.files, setup.storage, base, request, notify)
+    # A backup file can span TiDB's meta keys although no store has any.
+    is_tidb = may_have_schemas(file for each in scanned.plan.read.reads for file in each.files)
+    files = meta.files if is_tidb else ()
+    report = with_unknown_features(report, files, setup.storage, setup.base.chain, request, notify)
     report = structs.replace(report, lineages=claimed.lineages)
     retain_bases_of(setup.storage, report)
     report = claimed.backup_dir.publish(meta, report, repository.lock.check)

@@ -100,6 +100,7 @@ def early_reporter(command: str, hooks: Hooks) -> OutcomeReporter:
     """Return the reporter for any command that has not got past its options."""
     if command in ("backup", "seal"):
         return OutcomeReporter("backup", hooks, partial(early_failure_report, "", time.time()))
+    _CurrentRun.outcome = CommandOutcome("", "")
     return OutcomeReporter(command, hooks, lambda error: _outcome(command, error, 0.0))
 
 

@@ -24,7 +24,7 @@ def test_a_flipped_bit_is_reported_or_changes_no_result(tmp_path, scope):
 
     def restore(number):
         to = tmp_path / f"restored{number}"
-        done = bkctl("restore", "latest", "--storage", repository, "--to", to, "--warnings-only")
+        done = bkctl("restore", "second", "--storage", repository, "--to", to, "--warnings-only")
         return None if done.code else store_shows(to)
 
     expected = restore("")
