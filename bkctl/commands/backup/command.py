@@ -38,11 +38,6 @@ A backup is published atomically, and only if every key range succeeds and all k
 its keys are read from other replicas. If no replica has them, --skip-damaged backs up the data that
 is still readable (docs/rescue.md).
 
-If Regions split, merged or moved after the Region map was created, bkctl plans again, up to three
-times: it takes a new snapshot of a running store and reloads the map (from --pd with --region-map
-pd). A range that still conflicts with the store is read using the store's own Region records, if
-they prove that Regions led by this store have split or merged. Otherwise the range fails.
-
 With a PD, the backup is compared with TiKV's own checksums before it is published. Keys that differ
 are scanned again. If they still differ, the next backup is a full one (docs/verify.md).
 

@@ -61,10 +61,8 @@ With --to, bkctl creates a RocksDB directory that you can read with bkctl verify
 or any other RocksDB tool. TiKV cannot start on it. --to must not exist or must be empty. The
 directory appears atomically when the restore is complete, and not at all if the backup is corrupt.
 
-If a restore into a directory fails or is killed, the downloaded files stay in DIR.bkctl-tmp-...,
-and the next restore to DIR reuses them. Remove that directory if you will not retry. --update
-brings a previously restored directory up to date atomically, and downloads only the missing files.
-It refuses a directory that has been written to.
+--update brings a previously restored directory up to date atomically, and downloads only the
+missing files. A failed restore leaves its downloads in DIR.bkctl-tmp-... for the next one.
 
 A partial backup needs --partial, and a corrupt one --skip-damaged. The lost keys and the damaged
 tables are listed. --tidb rebuilds their indexes; --pd removes the index entries of lost rows, and
