@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -61,6 +63,24 @@ class StorageSpec(Struct, frozen=True):
             f"{name}={_mask_option_value(name, value)}" for name, value in self.options
         )
         return f"{place}?{query}" if query else place
+
+    @property
+    def argument(self) -> str:
+        """The URL for a printed command of bkctl or br, with `***` in place of each secret."""
+        if self.scheme == "local":
+            return f"local://{quote(os.fsencode(self.path))}"
+        shown = replace(self, prefix=quote(self.prefix)).display
+        for name, value in self.options:
+            # Messages mask these too, but they only refer to a secret.
+            if name == "sse-kms-key-id" or (name == "credentials-file" and os.path.exists(value)):
+                shown = shown.replace(f"{name}={MASK}", f"{name}={quote(value, safe='/:*')}")
+        return shown
+
+    def below(self, name: str) -> StorageSpec:
+        """Return the URL of a subdirectory, with the same options; "" names this directory."""
+        if self.bucket:
+            return replace(self, prefix=f"{self.prefix}/{name}".strip("/"))
+        return replace(self, path=os.path.normpath(os.path.join(self.path, name)))
 
     @property
     def is_archive(self) -> bool:

@@ -61,7 +61,12 @@ def test_a_refusal_runs_the_hook_once_and_writes_the_metrics(
 
 @pytest.mark.parametrize("command", ["backup", "list", "verify", "restore"])
 @pytest.mark.parametrize(
-    "stray", ["s3://KEY:top/secret@bucket/x", "AccountName=a;AccountKey=top/secret==;Suffix=b"]
+    "stray",
+    [
+        "s3://KEY:top/secret@bucket/x",
+        "ks3://KEY:top/secret@bucket",
+        "AccountName=a;AccountKey=top/secret==;Suffix=b",
+    ],
 )
 def test_a_stray_secret_is_masked(tmp_path, command, stray):
     done = bkctl(command, "--storage", tmp_path, stray)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import glob
-import os
 import re
 from typing import TYPE_CHECKING
-from urllib.parse import quote
 
 from msgspec.structs import replace
 
@@ -49,11 +47,7 @@ def without_secrets(url: str) -> str:
     if "://" not in url:
         return url
     spec = parse_storage(url)
-    shown = spec.display
-    for name, value in spec.options:
-        # Messages mask these too, but they only refer to a secret.
-        if name == "sse-kms-key-id" or (name == "credentials-file" and os.path.exists(value)):
-            shown = shown.replace(f"{name}={MASK}", f"{name}={quote(value, safe='/:*')}")
+    shown = spec.argument
     return shown if MASK in shown or spec.passed_over else url
 
 

@@ -82,11 +82,12 @@ def status(
         chains = assess_chains(storage, catalog, request)
         if log_backup.log_url is not None:
             log_health = _assess_log(storage, log_backup, chains, backups, cipher)
+        named = {log_backup.spec(): log_health} if log_health else {}
+        truncations = tuple(find_truncations(storage, backups.spec(), catalog, named))
     arguments = (
         *arguments_for(Backups, backups.values() | {"storage": None}),
         *arguments_for(Encryption, encryption.values()),
     )
-    truncations = tuple(find_truncations(catalog, log_health))
     found = statuses.RepositoryStatus(catalog.url, chains, log_health, now, arguments, truncations)
     document = statuses.status_document(found)
     if output.json:

@@ -56,7 +56,9 @@ class Destination:
     @property
     def where(self) -> str:
         """The URL of the directory, for messages."""
-        return self.storage.url if self.storage.discards else f"{self.storage.url}/{self.name}"
+        url = self.storage.url
+        place, *query = (url,) if url.startswith("local:") else url.partition("?")
+        return url if self.storage.discards else f"{place}/{self.name}{''.join(query)}"
 
     def saved_settings(self) -> Mapping[str, object]:
         """Return the settings of this directory's unfinished export, or {} if there is none."""

@@ -3,45 +3,51 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from msgspec import Struct
 
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.health import LogHealth
-from bkctl.repository.catalog.listing import Catalog
+from bkctl.repository.catalog.listing import Catalog, open_backup
 from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.catalog.summary import BackupState
+from bkctl.storage.base import Storage
+from bkctl.storage.spec import StorageSpec
 
 
 class Truncation(Struct, frozen=True):
-    """The log at `url` is not needed before `until_ts`."""
+    """The `log` is not needed before `until_ts`."""
 
-    url: str
+    log: StorageSpec
     until_ts: int
 
     @property
     def command(self) -> str:
         """The command that removes that part."""
-        words = "br", "log", "truncate", "--until", str(self.until_ts), "--storage", self.url
-        return shlex.join(words)
+        return f"br log truncate --until {self.until_ts} --storage {shlex.quote(self.log.argument)}"
 
 
-def find_truncations(catalog: Catalog, named: LogHealth | None) -> Iterator[Truncation]:
-    """Yield a truncation for each log with an unneeded part: the `named` one, and those listed."""
-    logs = {
-        f"{catalog.url.rstrip('/')}/{each.name}": (
+def find_truncations(
+    storage: Storage, spec: StorageSpec, catalog: Catalog, named: Mapping[StorageSpec, LogHealth]
+) -> Iterator[Truncation]:
+    """Yield a truncation for each log with an unneeded part: the `named` ones, and those listed.
+
+    `storage`, `spec` and `catalog` are the repository's.
+    """
+    listed = [
+        (
+            spec.below(open_backup(storage, each.name).object_name("")),
             each.facts.cluster_id or 0,
             LogRange(each.facts.start_ts or 0, each.facts.end_ts or 0),
         )
         for each in catalog.backups
         if each.state is BackupState.LOG
-    }
-    if named is not None:
-        logs[named.url.rstrip("/")] = named.cluster_id, named.range
-    for url, (cluster_id, times) in logs.items():
+    ]
+    logs = *listed, *((log, health.cluster_id, health.range) for log, health in named.items())
+    for log, cluster_id, times in {each[0].display: each for each in logs}.values():
         if (until_ts := _needed_from(catalog, cluster_id, times)) > times.start_ts:
-            yield Truncation(url, until_ts)
+            yield Truncation(log, until_ts)
 
 
 def _needed_from(catalog: Catalog, cluster_id: int, log: LogRange) -> int:

@@ -68,7 +68,7 @@ def status_document(status: RepositoryStatus) -> dict[str, object]:
             "gaps": list(map(redaction.text, log.gaps)),
         },
         "log_truncations": [
-            {"storage": each.url, "until_ts": each.until_ts, "command": each.command}
+            {"storage": each.log.display, "until_ts": each.until_ts, "command": each.command}
             for each in status.truncations
         ],
     }
@@ -175,7 +175,8 @@ def print_status(page: Page, status: RepositoryStatus) -> None:
     for each_log in status.truncations:
         page.line("")
         page.line(
-            f"No backup here needs the log before {_time(each_log.until_ts)}. To remove that part:"
+            f"No backup here needs the log before {_time(each_log.until_ts)}. Unless an older "
+            "backup elsewhere does, remove that part:"
         )
         page.line(f"  {each_log.command}")
 

@@ -13,7 +13,7 @@ _IN_URL = re.compile(
     r"(?i)((?:[?&](?:sig|access[-_]key)|(?:secret[-_]access|account|encryption)[-_]?key"
     r"""|(?:session|sas)[-_]token|SharedAccessSignature)=)(?!\*\*\*)[^&\s'"\\]+"""
     # A bucket has no port, so its URL's password can have slashes. A path has lost one of its own.
-    r"""|(\b(?:s3|gc?s|azure|azblob)://?[^/?\s:@'"\\]*:)[^\s'"\\]+(?=@)"""
+    r"""|(\b(?:k?s3|gc?s|azure|azblob)://?[^/?\s:@'"\\]*:)[^\s'"\\]+(?=@)"""
     r"""|(://[^/\s:@'"\\]*:)[^/\s'"\\]+(?=@)"""
 )
 # An AES key in hexadecimal or in Base64, alone or after `--option=`.

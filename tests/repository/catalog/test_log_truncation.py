@@ -1,7 +1,11 @@
 """`status` says how much of a log can go."""
 
+import shlex
+
 import pytest
 
+from bkctl.storage.url import open_storage, parse_storage
+from tests.storage.servers import s3_server
 from tests.support.backup_schedule import Nights, at
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
@@ -9,14 +13,16 @@ from tests.support.console import bkctl
 pytestmark = pytest.mark.usefixtures("one_process")
 
 
-@pytest.mark.parametrize("place", ["repo/log", "the log"])
+@pytest.mark.parametrize("place", ["repo/log", "the log?%41"])
 def test_the_log_is_kept_from_the_oldest_backup_that_it_continues(tmp_path, place):
     def advised():
-        named = ("--log", tmp_path / place) * (place == "the log")
+        named = ("--log", tmp_path / place) * ("repo" not in place)
         words = "status", "--storage", site.repository, *named
         found = bkctl(*words, "--json").document["log_truncations"]
         assert all(each["command"] in bkctl(*words).stdout for each in found)
         assert all(each["storage"] == f"local://{tmp_path / place}" for each in found)
+        for each in found:
+            assert parse_storage(shlex.split(each["command"])[-1]).path == str(tmp_path / place)
         return [each["until_ts"] for each in found]
 
     site = Nights(tmp_path, incremental=False)
@@ -35,3 +41,23 @@ def test_the_log_is_kept_from_the_oldest_backup_that_it_continues(tmp_path, plac
     for name in ("backupmeta", "report.json", "backup.lock"):
         (site.repository / "at400" / name).write_text("?")
     assert advised() == []
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("place", ["repo/log", "repo"])
+def test_the_command_for_a_bucket_names_the_log_with_the_options(tmp_path, place):
+    site = Nights(tmp_path, incremental=False)
+    site.put(b"a", 9000)
+    site.put(b"a", 1)
+    site.back_up("base", 200)
+    site.store.close()
+    LogWriter(tmp_path / place, at(150)).finish(at(450))
+    with s3_server() as endpoint:
+        options = f"access-key=hidden&endpoint={endpoint}&region=eu&secret-access-key=hidden"
+        with open_storage(parse_storage(url := f"s3://bucket/repo?{options}")) as storage:
+            for path in site.repository.rglob("*"):
+                if path.is_file():
+                    storage.write(str(path.relative_to(site.repository)), path.read_bytes())
+        (found,) = bkctl("status", "--storage", url, "--json").document["log_truncations"]
+    expected = f"s3://bucket/{place}?{options.replace('hidden', '***')}"
+    assert (found["storage"], shlex.split(found["command"])[-1]) == (expected, expected)
