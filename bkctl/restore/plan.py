@@ -174,6 +174,11 @@ def make_restore_plan(
         requested &= selected
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
+        if corrupt := next((each for each in chain if each.report_damage), None):
+            raise DamagedBackupError(
+                f"{storage.url}: backup {corrupt.name}: {corrupt.report_damage}. Use another "
+                "backup or copy, or add --allow-gaps to restore the keys that are certain"
+            )
         raise UsageError(
             f"{storage.url}: cannot restore backup {chain[-1].name} completely: "
             f"{gap_refusal(holes)}. Restore an earlier backup, or add --allow-gaps to restore "

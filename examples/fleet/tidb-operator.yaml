@@ -47,7 +47,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.20.0
+              image: registry.example.com/bkctl:0.20.1
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
@@ -107,7 +107,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.20.0
+              image: registry.example.com/bkctl:0.20.1
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
@@ -167,7 +167,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.20.0
+              image: registry.example.com/bkctl:0.20.1
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:

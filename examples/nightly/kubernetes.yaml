@@ -71,7 +71,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.20.0
+              image: registry.example.com/bkctl:0.20.1
               command: ["/usr/local/bin/bkctl-nightly.sh"]
               env:
                 - name: BKCTL_CONFIG

@@ -56,7 +56,8 @@ def open_base(
     try:
         chain = choose(catalog := read_catalog_for(storage, choose))
         passed_over = catalog.passed_over(chain, at=ts, store_id=store_id)
-        return ChainReader(load_chain(storage, chain), cipher, passed_over, catalog.access_warnings)
+        warnings = *catalog.report_warnings(chain[-1]), *catalog.access_warnings
+        return ChainReader(load_chain(storage, chain), cipher, passed_over, warnings)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 

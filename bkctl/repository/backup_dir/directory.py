@@ -550,7 +550,7 @@ def _parse_report(stored: StoredObject, where: str, *, figures_only: bool = Fals
         check.require_valid(where)
     report = Report.read(stream, where, figures_only=figures_only)
     check.require_valid(where)
-    return report
+    return replace(report, is_rewritten=check.is_rewritten)
 
 
 class BackupEntry(Struct, frozen=True):

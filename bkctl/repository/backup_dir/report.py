@@ -245,6 +245,8 @@ class Report(Struct, frozen=True):
     cost_notes: tuple[str, ...] = ()
     confirmation: Confirmation | None = None
     unknown: Unknown | None = None
+    is_rewritten: bool = False
+    """Whether another program has written the file, which was read unchecked. It is not stored."""
 
     @property
     def difference(self) -> str:

@@ -27,11 +27,11 @@ from bkctl.errors import CorruptionError, ReadError
 
 FORMAT, _MIN_FORMAT = 10, 10
 _START = b'{\n  "format": '
-_FORMATS = re.compile(rb'{\n  "format": \d+,\n  "min_format": (\d{1,9}),\n')
+_MIN_FORMAT_FIELD = re.compile(rb'"min_format"\s*:\s*(\d{1,9})\s*[,}]')
 _HEAD_MARK = b'\n  "head_sha256":"'
 _HEAD_END = re.compile(rb'  "head_sha256":"([0-9a-f]{64})",\n')
 _END = re.compile(rb'  "sha256":"([0-9a-f]{64})"\n}\n')
-_START_BYTES, _END_BYTES = 64, 80
+_END_BYTES = 80
 _NEVER_IN_HEAD = ("replicas", "contents", "lineages", "skipped", "decided_locks", "pace", "notes")
 _MOST_HEAD_ENTRIES = 1000
 _HEAD_STEP, _MAX_HEAD = 4 << 10, 1 << 20
@@ -84,21 +84,26 @@ class ReportCheck:
     """Checks the format and the checksum of a report, all of which is passed to `update`."""
 
     def __init__(self) -> None:
-        self._hash, self._start, self._end = hashlib.sha256(), b"", b""
+        self._hash, self._min_format, self._end = hashlib.sha256(), 0, b""
         self._has_head = False
 
     def update(self, data: bytes | memoryview) -> None:
         """Take the file's next bytes."""
         joined = self._end + data
-        self._start += data[: _START_BYTES - len(self._start)]
+        self._min_format = self._min_format or _min_format(joined)
         self._has_head = self._has_head or _HEAD_MARK in joined
         self._hash.update(joined[:-_END_BYTES])
         self._end = joined[-_END_BYTES:]
 
     @property
     def is_too_new(self) -> bool:
-        """Whether the file's start says that this release cannot read the backup."""
-        return _min_format(self._start) > FORMAT
+        """Whether the bytes so far say that this release cannot read the backup."""
+        return self._min_format > FORMAT
+
+    @property
+    def is_rewritten(self) -> bool:
+        """Whether another program has written the file again, so that its hashes do not apply."""
+        return bool(self._min_format) and not self._has_head
 
     def require_valid(self, where: str) -> None:
         """Raise CorruptionError or TooNewError. Either hash's line shows that the file has them."""
@@ -107,13 +112,22 @@ class ReportCheck:
             raise CorruptionError(f"{where}: the file does not match its SHA-256, so it is corrupt")
         if self.is_too_new:
             raise TooNewError(
-                f"{where}: the backup needs format {_min_format(self._start)}, but this bkctl "
+                f"{where}: the backup needs format {self._min_format}, but this bkctl "
                 f"knows only the formats up to {FORMAT}; use a newer bkctl"
             )
 
 
-def _min_format(start: bytes) -> int:
-    found = _FORMATS.match(start)
+def rewritten_warning(name: str) -> str:
+    """Return the assumption with which the backup `name` is used if its report `is_rewritten`."""
+    return (
+        f"backup {name}: another program has rewritten report.json, so its checksum no longer "
+        "applies. bkctl assumes that no value has changed; if one has, keys can be missing. Put "
+        "the original file back"
+    )
+
+
+def _min_format(data: bytes) -> int:
+    found = _MIN_FORMAT_FIELD.search(data)
     return int(found[1]) if found else 0
 
 

@@ -251,7 +251,7 @@ class Chains:
         latest = self.latest_of(oldest_first)
         if latest is None:
             return oldest_first[-1]
-        corrupt = (each for each in reversed(oldest_first) if each.state is BackupState.DAMAGED)
+        corrupt = (each for each in reversed(oldest_first) if each.has_corrupt_metadata)
         return next((each for each in corrupt if each.as_of > latest.as_of), latest)
 
     def base_of(self, backup: BackupSummary) -> BackupSummary | None:

@@ -313,7 +313,7 @@ def _problems(
     # br's incremental backup can have a base with other tables.
     for backup in {each.name: each for each in (*chains.ancestry(newest), *backups)}.values():
         findings = list(backup.findings)
-        if backup.state is BackupState.DAMAGED and not findings:
+        if backup.damage and all(each.kind is not FindingKind.FILES for each in findings):
             findings.append(OpenFinding(FindingKind.FILES, backup.damage))
         lost_its_base = chains.is_orphan(backup) and chains.base_of(backup) is None
         if lost_its_base and not chains.access_problem(backup):

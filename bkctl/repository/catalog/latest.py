@@ -148,6 +148,7 @@ def recovery_point_warnings(
         for other in oldest_first
         if other.facts.scope == facts.scope
         and other.as_of > chosen.as_of
+        and not other.report_damage  # `Catalog.passed_over` names it.
         and (other.facts.is_lacking or other.facts.reach < facts.reach)
     ]
     if skipped:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from bkctl.errors import OutageError, ReadError, StorageError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report_file import rewritten_warning
 from bkctl.repository.backupmeta.names import (
     CACHE_FOLDER,
     CHECKS_FOLDER,
@@ -200,7 +201,7 @@ class Catalog(Struct, frozen=True):
                 "found that their chain differed from TiKV, and no import explains that",
             )
         if name not in (None, LATEST):
-            return *wrong, *self.access_warnings
+            return *wrong, *self.report_warnings(chosen), *self.access_warnings
         candidates = [
             backup
             for backup in self.chains.oldest_first
@@ -212,6 +213,7 @@ class Catalog(Struct, frozen=True):
         is_enough = tables is not None and chosen.facts.tables and has_tables(chosen, tables)
         return (
             *wrong,
+            *self.report_warnings(chosen),
             *self._damage_warnings(chosen, candidates),
             *(() if is_enough else scope_warnings(chosen, candidates)),
             *recovery_point_warnings(chosen, candidates),
@@ -220,11 +222,19 @@ class Catalog(Struct, frozen=True):
             *self.access_warnings,
         )
 
+    def report_warnings(self, chosen: BackupSummary) -> Iterator[str]:
+        """Yield a warning for each report in a backup's chain that is corrupt or unchecked."""
+        for each in self.chains.ancestry(chosen):
+            if each.report_damage:
+                yield f"backup {each.name}: {each.report_damage}"
+            elif each.facts.is_rewritten:
+                yield rewritten_warning(each.name)
+
     def _damage_warnings(
         self, chosen: BackupSummary, candidates: Sequence[BackupSummary]
     ) -> Iterator[str]:
         chains, key = self.chains, series_key(chosen)
-        if any(each.is_complete and each.damage for each in chains.ancestry(chosen)):
+        if any(e.is_complete and e.findings and e.damage for e in chains.ancestry(chosen)):
             intact = chains.latest_of(
                 each for each in candidates if series_key(each) == key and not chains.problem(each)
             )
@@ -250,8 +260,9 @@ class Catalog(Struct, frozen=True):
         end_ts = chain[-1].facts.end_ts or 0
         return tuple(
             backup.name
-            for backup in self.damaged
-            if backup not in chain
+            for backup in self.backups
+            if backup.has_corrupt_metadata
+            and backup not in chain
             and (store_id is None or backup.facts.store_id in (None, store_id))
             and (backup.facts.end_ts is None or end_ts < backup.facts.end_ts <= (at or MAX_TS))
         )

@@ -147,7 +147,7 @@ class BackupFacts(Struct, frozen=True):
     - `key_check`: a fingerprint of the encryption key.
     - `br_tables`: the databases and tables of a backup taken by br.
     - `sequences`: the stores' RocksDB sequence numbers at the time of the backup.
-    - `stopped`, `unknown`: as in the report.
+    - `stopped`, `unknown`, `is_rewritten`: as in the report.
     - `confirmed` and the fields after it: the result of the comparison with TiKV.
     """
 
@@ -180,6 +180,7 @@ class BackupFacts(Struct, frozen=True):
     sequences: tuple[StoreSequence, ...] = ()
     stopped: bool = False
     unknown: Unknown | None = None
+    is_rewritten: bool = False
     confirmed: float = 0.0
     difference: str = ""
     ends_chain: bool = False
@@ -247,6 +248,7 @@ class BackupSummary(Struct, frozen=True):
     - `is_failing`: whether it is unreadable because of an I/O error, and not by a refusal.
     - `is_brief`: whether backupmeta was not read, so that it may be corrupt, and `layout`,
       `least_br` and `api_version` are unknown.
+    - `report_damage`: how the report of a complete backup is corrupt, or "".
     """
 
     name: str
@@ -263,6 +265,7 @@ class BackupSummary(Struct, frozen=True):
     gap: str = ""
     is_failing: bool = False
     is_brief: bool = False
+    report_damage: str = ""
 
     @property
     def subject(self) -> str:
@@ -274,7 +277,13 @@ class BackupSummary(Struct, frozen=True):
         """The known corruption of this backup's own files, or ""."""
         if self.state is BackupState.DAMAGED:
             return self.remark or "it cannot be read"
-        return next((e.message for e in self.findings if e.kind is FindingKind.FILES), "")
+        recorded = (each.message for each in self.findings if each.kind is FindingKind.FILES)
+        return next(recorded, self.report_damage)
+
+    @property
+    def has_corrupt_metadata(self) -> bool:
+        """Whether backupmeta or the report is corrupt, so that `latest` prefers other backups."""
+        return self.state is BackupState.DAMAGED or bool(self.report_damage)
 
     @property
     def difference(self) -> str:
@@ -387,7 +396,7 @@ def summarize(
         brief = _read_brief(backup_dir, read_claim()) if may_be_brief and key else None
         summary = brief or _read_summary(backup_dir, meta_info, read_claim)
         # The tables of a backup that br took may be encrypted.
-        if summary.is_complete and summary.facts.br_tables is None:
+        if summary.is_complete and summary.facts.br_tables is None and not summary.damage:
             summary = replace(summary, fingerprint=key)
         if fills_cache:
             cache.write_entry(storage, name, summary.fingerprint, summary)
@@ -451,11 +460,18 @@ def _read_summary(
     claimed: bytes | None = None
     claim: Claim | None = None
     report: Report | None = None
+    report_damage = ""
     try:
         claim = parse_claim(claimed := read_claim())
+    except CorruptionError as e:
+        remark = remark or str(e)
+    try:
         report = backup_dir.read_report(figures_only=bool(claim and claim.mode))
     except CorruptionError as e:
         remark = remark or str(e)
+        # Beside a backup of br, a file of this name is somebody else's.
+        if meta and is_own(meta.head.br_version):
+            report_damage = str(e).removeprefix(f"{backup_dir.where}: ")
     if meta and report and report.backupmeta_sha256 not in (b"", meta.sha256):
         # A flipped bit in the end timestamp could change which backup is the newest.
         meta, state = None, BackupState.DAMAGED
@@ -472,7 +488,8 @@ def _read_summary(
         facts = _with_stored_files(facts, backup_dir)
         if not (claim.is_parted or claim.is_deleted):
             running = is_running(storage, claimed, claim.cluster_id, claim.store_id)
-    return BackupSummary(backup_dir.name, state, remark, claim, facts, created, NO_MARKS, running)
+    summary = BackupSummary(backup_dir.name, state, remark, claim, facts, created)
+    return replace(summary, is_running=running, report_damage=report_damage)
 
 
 def _summarize_log(
@@ -712,6 +729,7 @@ def _with_report(facts: BackupFacts, report: Report | None, claim: Claim) -> Bac
         sequences=report.store_sequences if report else (),
         stopped=bool(report and report.stopped),
         unknown=report.unknown if report else None,
+        is_rewritten=bool(report and report.is_rewritten),
         confirmed=confirmation.share,
         difference=confirmation.difference,
         ends_chain=confirmation.ends_chain,

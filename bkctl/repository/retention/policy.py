@@ -119,7 +119,8 @@ class RetentionGroup(Struct, frozen=True):
             facts.store_id,
             facts.window,
             facts.tables,
-            facts.is_lacking,
+            # In a group of its own, a corrupt backup would keep its chain forever.
+            facts.is_lacking and not backup.report_damage,
             ""
             if facts.br_tables is None
             else "selected"

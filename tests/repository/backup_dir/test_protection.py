@@ -1,5 +1,6 @@
 """No command takes corrupt or too new metadata for valid."""
 
+import json
 import random
 import shutil
 
@@ -24,8 +25,10 @@ def test_a_flipped_bit_is_reported_or_changes_no_result(tmp_path, scope):
 
     def restore(number):
         to = tmp_path / f"restored{number}"
-        done = bkctl("restore", "second", "--storage", repository, "--to", to, "--warnings-only")
-        return None if done.code else store_shows(to)
+        name = rng.choice(("second", "latest"))
+        done = bkctl("restore", name, "--storage", repository, "--to", to, "--warnings-only")
+        is_reported = done.code or "backup second is corrupt and was skipped" in done.stderr
+        return None if is_reported else store_shows(to)
 
     expected = restore("")
     assert expected
@@ -39,6 +42,51 @@ def test_a_flipped_bit_is_reported_or_changes_no_result(tmp_path, scope):
         path.write_bytes(data)
         shutil.rmtree(repository / ".bkctl-checks", ignore_errors=True)
     assert restore("again") == expected
+
+
+@pytest.fixture
+def chain(tmp_path):
+    """Return the stores of the chain `first` and `second` in tmp_path/repo."""
+    stored = Stored(RELEASES[0], tmp_path)
+    for name in ("first", "second"):
+        assert stored.backup(tmp_path / "repo", name, name, "--incremental").code == 0
+    return stored
+
+
+@pytest.mark.parametrize("name", ["first", "second"])
+def test_every_command_names_a_corrupt_report(tmp_path, chain, name):
+    def run(*words):
+        return bkctl(*words, "--storage", tmp_path / "repo")
+
+    path = tmp_path / "repo" / name / "report.json"
+    path.write_text(path.read_text().replace("zstd", "zste"))
+    assert run("status", "--json").document["status"] == "damaged"
+    for words in (("status",), ("restore", "second", "--to", tmp_path / "db"), ("scan", "second")):
+        done = run(*words)
+        assert done.code == 5
+        assert f"{name}: report.json: the file does not match its SHA-256" in done.stderr
+    done = run("restore", "latest", "--to", tmp_path / "latest")
+    assert "is corrupt" in done.stderr
+    assert "specify it by name" not in done.stderr
+
+    assert run("prune", "--keep-last", 1).code == 0
+    assert len(list(tmp_path.glob("repo/*/backupmeta"))) == 2
+    assert chain.backup(tmp_path / "repo", "full", "third").code == 0
+    assert run("prune", "--keep-last", 1).code == 0
+    assert [each.parent.name for each in tmp_path.glob("repo/*/backupmeta")] == ["full"]
+    assert run("status", "--json").document["status"] == "ok"
+
+
+@pytest.mark.parametrize("style", [{"indent": 2}, {"sort_keys": True, "separators": (",", ":")}])
+def test_a_rewritten_report_causes_a_warning_and_can_still_be_too_new(tmp_path, chain, style):
+    path, storage = tmp_path / "repo/first/report.json", ("--storage", tmp_path / "repo")
+    path.write_text(json.dumps(document := json.loads(path.read_text()), **style))
+    for words in (("restore", "--to", tmp_path / "db"), ("scan", "first"), ("verify",), ("merge",)):
+        done = bkctl(*words, *storage)
+        assert (done.code, done.stderr.count("has rewritten report.json")) == (0, 1), done.stderr
+    path.write_text(json.dumps(document | {"min_format": 11}, **style))
+    done = bkctl("scan", "first", *storage)
+    assert (done.code, "use a newer bkctl" in done.stderr) == (1, True)
 
 
 def test_every_flipped_bit_fails_the_checksum():
