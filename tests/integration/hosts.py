@@ -14,7 +14,9 @@ from tests.support.ssh_hosts import SshHosts
 
 
 @contextmanager
-def hosts_of(cluster: Cluster) -> Iterator[tuple[SshHosts, list[object]]]:
+def hosts_of(
+    cluster: Cluster, *, names_pd: bool = False
+) -> Iterator[tuple[SshHosts, list[object]]]:
     """Yield the hosts, and the options with which a command uses them.
 
     The hosts run the single file if `BKCTL_CLUSTER_HOST_FILE` names it.
@@ -23,6 +25,8 @@ def hosts_of(cluster: Cluster) -> Iterator[tuple[SshHosts, list[object]]]:
         if single_file := os.environ.get("BKCTL_CLUSTER_HOST_FILE"):
             program = shlex.quote(str(Path(single_file).resolve()))
             hosts.program.write_text(f'#!/bin/sh\nexec {program} "$@"\n')
+        if names_pd:
+            hosts.pd_ports = [int(each.rpartition(":")[2]) for each in cluster.pd.split(",")]
         for name, store in zip(cluster.store_names, cluster.stores, strict=True):
             hosts.add([store], first_port=int(cluster.address(name).rpartition(":")[2]))
         login = "--ssh-key", hosts.cluster_dir / "ssh/id_rsa", "--ssh-accept-new"

@@ -12,7 +12,7 @@ import pytest
 from tests.integration import workload
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.sql import Session, Truth
-from tests.integration.tools import assert_exports, bkctl, br, run_bkctl
+from tests.integration.tools import assert_exports, bkctl, br, log_checkpoint, run_bkctl
 from tests.integration.workload import Transfers, assert_accepts_new_rows
 
 pytestmark = pytest.mark.cluster
@@ -61,11 +61,6 @@ def _run_all(sql: Session, statements: tuple[str, ...]) -> None:
         sql.run(statement)
 
 
-def _checkpoint(log: Path) -> int:
-    files = log.glob("v1/global_checkpoint/*.ts")
-    return max((int.from_bytes(file.read_bytes(), "little") for file in files), default=0)
-
-
 def _import_rows(sql: Session, home: Path) -> bool:
     if b"-v6." in sql.run("SELECT VERSION()")[0][0]:
         return False
@@ -102,7 +97,7 @@ def history(release, tmp_path_factory):
             has_import = _import_rows(sql, home)
             end = sql.tso()
             truths = sql.truth(early), sql.truth(late)
-        source.wait_for("the log's checkpoint", lambda: _checkpoint(home / "log") > end)
+        source.wait_for("the log's checkpoint", lambda: log_checkpoint(home / "log") > end)
     assert len({path.name for path in home.glob("log/v1/2*/*/*")}) > 1, "only one store has logged"
     return History(home, *truths, has_import)
 

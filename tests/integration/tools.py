@@ -55,16 +55,27 @@ def br(cluster: Cluster, *words: object) -> None:
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-2000:]
 
 
+def log_checkpoint(log: Path) -> int:
+    """Return the TSO up to which a log backup is complete, or 0."""
+    files = log.glob("v1/global_checkpoint/*.ts")
+    return max((int.from_bytes(file.read_bytes(), "little") for file in files), default=0)
+
+
 def exported_rows(*source: object) -> dict[str, Counter[Row]]:
     """Export the database as CSV, and return the rows of each table that has any."""
     with tempfile.TemporaryDirectory() as directory:
         bkctl("export", *source, "--to", directory, "--format", "csv", "--filter", f"{DATABASE}.*")
-        tables: dict[str, Counter[Row]] = {}
-        for path in Path(directory).glob("*.csv"):
-            _, *rows = _parse_csv(path.read_bytes())
-            if rows:
-                tables.setdefault(path.name.split(".")[1], Counter()).update(rows)
-        return tables
+        return rows_in(Path(directory))
+
+
+def rows_in(directory: Path) -> dict[str, Counter[Row]]:
+    """Return the rows of each table of a CSV export that has any."""
+    tables: dict[str, Counter[Row]] = {}
+    for path in directory.glob("*.csv"):
+        _, *rows = _parse_csv(path.read_bytes())
+        if rows:
+            tables.setdefault(path.name.split(".")[1], Counter()).update(rows)
+    return tables
 
 
 def _parse_csv(text: bytes) -> list[Row]:

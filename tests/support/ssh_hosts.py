@@ -47,6 +47,7 @@ class SshHosts:
 
     Commands find bkctl at `program`. `commands` lists what the hosts have run, and
     `processes` has the last process of each host by SSH port. `shell` is the login shell.
+    The topology has PD only if `pd_ports` is set before a host is added.
     """
 
     def __init__(self, home: Path) -> None:
@@ -54,6 +55,7 @@ class SshHosts:
         self.cluster_dir = home / ".tiup" / "storage" / "cluster" / "clusters" / "prod"
         self.program = home / "host-bin" / "bkctl"
         self.commands, self.processes, self.shell = [], {}, "/bin/sh"
+        self.pd_ports = ()
         self._servers, self._instances, self._connections = [], [], {}
         self._key = asyncssh.generate_private_key("ssh-ed25519")
         (self.cluster_dir / "ssh").mkdir(parents=True)
@@ -110,6 +112,9 @@ class SshHosts:
                 }
             )
         meta = {"user": USER, "topology": {"tikv_servers": self._instances}}
+        if self.pd_ports:
+            pds = [{"host": "127.0.0.1", "client_port": port} for port in self.pd_ports]
+            meta["topology"]["pd_servers"] = pds
         (self.cluster_dir / "meta.yaml").write_text(yaml.safe_dump(meta))
         return server.get_port()
 
