@@ -24,6 +24,7 @@ from bkctl.storage.local import LocalStorage
 from tests.repository.catalog.test_listing import report
 from tests.repository.repositories import CONTENT, claim, save
 from tests.support.console import bkctl
+from tests.support.stored_report import report_fields
 
 HOSTILE = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>&amp;\x1b[2J\u202e"
 NAME = f"incr-{'x' * 60}\"'><b onclick=alert(1)>&lt;"
@@ -171,7 +172,7 @@ def test_the_backup_page_shows_its_chain_and_statistics(pages: dict[str, str]) -
 def test_missing_throughput_data_is_noted(repository: Path) -> None:
     path = repository / "full" / "report.json"
     before = path.read_bytes()
-    told = json.loads(before)
+    told = report_fields(before)
     del told["pace"]
     path.write_text(json.dumps(told))
     try:
