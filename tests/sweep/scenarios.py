@@ -58,6 +58,10 @@ def power_loss():
     for folder in Path("store").glob("tikv[12]/db"):
         newest = max(folder.glob("*.log"))
         os.truncate(newest, newest.stat().st_size // 2)
+    # With one time for all files, the recovery point is the same whichever store a fault hides.
+    stopped_at = max(each.stat().st_mtime for each in Path("store/tikv3/db").glob("*.log"))
+    for path in Path("store").rglob("*"):
+        os.utime(path, (stopped_at, stopped_at))
 
 
 def real_log():
