@@ -91,11 +91,23 @@ class SnapshotInspector:
         self._helper.close()
 
     def _ask(self, query: Callable[..., Iterator[Any]], *args: object) -> Iterator[Any]:
-        """Call a method of `_RequestHandler` in the subprocess, and yield its answers."""
-        try:
-            yield from self._helper.ask((self._db_dir, self._source, query, args))
-        except HelperDiedError as e:
-            raise reader_death_error(self._source, e) from None
+        """Call a method of `_RequestHandler` in the subprocess, and yield its answers.
+
+        RocksDB also aborts if an allocation fails, so a query that crashes before its first answer
+        is repeated once. Corruption crashes it again.
+        """
+        may_repeat = True
+        while True:
+            try:
+                for answer in self._helper.ask((self._db_dir, self._source, query, args)):
+                    may_repeat = False
+                    yield answer
+            except HelperDiedError as e:
+                if not (may_repeat and e.is_crash):
+                    raise reader_death_error(self._source, e) from None
+                may_repeat = False
+            else:
+                return
 
 
 class StoreCrashError(CorruptionError):
