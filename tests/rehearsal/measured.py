@@ -27,11 +27,9 @@ def measure(path):
                 figures["requests"] += 1
                 figures["in_sequence"] += waits and not now["open"]
                 now["open"] += 1
-                # The checksums beside a scan must not count as progress; the scan's steps do.
-                if not threading.current_thread().name.startswith("early_"):
-                    now["unnoticed"] = 1 + now["unnoticed"] * (now["steps"] == progress.steps())
-                    now["steps"] = progress.steps()
-                    figures["unnoticed"] = max(figures["unnoticed"], now["unnoticed"])
+                now["unnoticed"] = 1 + now["unnoticed"] * (now["steps"] == progress.steps())
+                now["steps"] = progress.steps()
+                figures["unnoticed"] = max(figures["unnoticed"], now["unnoticed"])
             try:
                 answer = plain(*arguments, **options)
             finally:
