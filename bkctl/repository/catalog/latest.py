@@ -148,14 +148,16 @@ def recovery_point_warnings(
         for other in oldest_first
         if other.facts.scope == facts.scope
         and other.as_of > chosen.as_of
-        and not other.report_damage  # `Catalog.passed_over` names it.
         and (other.facts.is_lacking or other.facts.reach < facts.reach)
     ]
     if skipped:
         newest = max(skipped, key=lambda other: other.as_of)
+        why = "its recovery point is earlier or unknown; specify it by name to use it"
+        if newest.report_damage:
+            why = "its report.json is corrupt"
         yield (
             f"using backup {chosen.name}. Backup {newest.name} ends later and may have newer "
-            "writes, but its recovery point is earlier or unknown; specify it by name to use it"
+            f"writes, but {why}"
         )
 
 

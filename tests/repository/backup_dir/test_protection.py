@@ -68,6 +68,9 @@ def test_every_command_names_a_corrupt_report(tmp_path, chain, name):
     done = run("restore", "latest", "--to", tmp_path / "latest")
     assert "is corrupt" in done.stderr
     assert "specify it by name" not in done.stderr
+    assert "is corrupt" in run("show", "latest").stderr
+    done = run("merge", "latest")
+    assert ("is corrupt" if name == "second" else "cannot merge the chain") in done.stderr
 
     assert run("prune", "--keep-last", 1).code == 0
     assert len(list(tmp_path.glob("repo/*/backupmeta"))) == 2
