@@ -74,7 +74,7 @@ def read_report(backup: Path) -> dict[str, Any]:
         raise ValueError(f"{backup} is unfinished or does not exist")
     data = (backup / "report.json").read_bytes()
     report = dict(json.loads(data))
-    if b'\n  "head_sha256":"' in data or b'\n  "sha256":"' in data:
+    if b'"head_sha256":"' in data or b'\n  "sha256":"' in data:
         lines = b"".join(data.splitlines(keepends=True)[:-2])
         if hashlib.sha256(lines).hexdigest() != report.get("sha256"):
             raise ValueError(f"the report of {backup} has a wrong SHA-256 hash")
