@@ -93,11 +93,6 @@ class Catalog(Struct, frozen=True):
         return cls(url, by_name, Chains(url, by_name))
 
     @property
-    def damaged(self) -> tuple[BackupSummary, ...]:
-        """The backups whose metadata cannot be read."""
-        return tuple(backup for backup in self.backups if backup.state is BackupState.DAMAGED)
-
-    @property
     def renamed(self) -> tuple[BackupSummary, ...]:
         """The backups that have findings under an earlier name."""
         return tuple(backup for backup in self.backups if backup.former_subjects)
