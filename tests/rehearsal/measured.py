@@ -23,11 +23,14 @@ def measure(path):
         plain = getattr(owner, name)
 
         def counted(*arguments, **options):
+            # The scan does not wait for the early checksums, which must not count as progress.
+            is_awaited = not threading.current_thread().name.startswith("early_")
             with lock:
                 figures["requests"] += 1
                 figures["in_sequence"] += waits and not now["open"]
                 now["open"] += 1
-                now["unnoticed"] = 1 + now["unnoticed"] * (now["steps"] == progress.steps())
+                now["unnoticed"] *= now["steps"] == progress.steps()
+                now["unnoticed"] += is_awaited
                 now["steps"] = progress.steps()
                 figures["unnoticed"] = max(figures["unnoticed"], now["unnoticed"])
             try:
