@@ -131,7 +131,9 @@ class PlacementService(PDServicer):
     def GetRegion(
         self, request: pdpb_pb2.GetRegionRequest, context: grpc.ServicerContext
     ) -> pdpb_pb2.GetRegionResponse:
-        region = self._regions("GetRegion", request.header, context).at(request.region_key)
+        known = self._regions("GetRegion", request.header, context)
+        with self._state.lock:
+            region = known.at(request.region_key)
         return pdpb_pb2.GetRegionResponse(
             header=self._header, region=region.message(), leader=region.leader.message()
         )
@@ -141,7 +143,8 @@ class PlacementService(PDServicer):
     ) -> pdpb_pb2.ScanRegionsResponse:
         known = self._regions("ScanRegions", request.header, context)
         limit = min(request.limit, _MAX_SCAN) if request.limit > 0 else _MAX_SCAN
-        found = known.scan(request.start_key, request.end_key, limit)
+        with self._state.lock:
+            found = known.scan(request.start_key, request.end_key, limit)
         regions = [
             pdpb_pb2.Region(region=region.message(), leader=region.leader.message())
             for region in found
@@ -233,13 +236,16 @@ class PlacementService(PDServicer):
     def _regions(
         self, method: str, header: pdpb_pb2.RequestHeader, context: grpc.ServicerContext
     ) -> Regions:
-        """Check a request, and return the Regions, which are outdated with PD_IS_LATE."""
+        """Check a request, and return the Regions, which are outdated with PD_IS_LATE.
+
+        They are not a copy, so the caller reads them under the lock.
+        """
         drawn = self._check(method, header, context)
         with self._state.lock:
             earlier = self._state.regions.earlier
             if Fault.PD_IS_LATE in drawn and earlier:
                 return self._state.faults.random.choice(earlier)
-            return Regions(self._state.regions)
+            return self._state.regions
 
     def _check(
         self, method: str, header: pdpb_pb2.RequestHeader, context: grpc.ServicerContext
