@@ -16,6 +16,7 @@ from tests.support.fake_cluster.read_back import pairs_in
 from tests.support.fake_cluster.records import Lock, encode_key, versioned
 from tests.support.fake_cluster.serving import TikvService
 from tests.support.fake_cluster.state import apply_record
+from tests.support.ssh_hosts import SshHosts
 from tests.support.subprocess_runs import beside
 
 pytestmark = pytest.mark.thorough
@@ -102,6 +103,47 @@ def test_the_raft_logs_are_read_if_only_a_stale_store_answers(cluster, tmp_path)
     assert "store 2 did not report" in notes
     assert "no Raft log was read" not in notes
     assert pairs_in(tmp_path / "r") == PAIRS | {b"q": b"2"}
+
+
+COUNTING_STATUSES = """
+import gc, sys
+from bkctl.remote.dask import open_stores, statuses
+
+gc.disable()  # A large cluster's objects are frozen, so their cycles are never collected.
+received = {}
+
+def unpack(*given, usual=statuses.StatusPool.unpack):
+    found = usual(*given)
+    received.update((id(each), each) for each in found)
+    return found
+
+def open(*given, usual=open_stores.RemoteOpener.open, **options):
+    print("kept:", sum(sys.getrefcount(received[n]) > 2 for n in received), file=sys.stderr)
+    return usual(*given, **options)
+
+statuses.StatusPool.unpack, open_stores.RemoteOpener.open = unpack, open
+"""
+
+
+def test_the_first_snapshots_of_hosts_are_freed_before_raft_logs_are_read(tmp_path, monkeypatch):
+    def answer(self, request, context, usual=DebugService.RegionInfo):
+        if request.region_id == cluster.regions[-1].id:
+            request.region_id = 1  # No store knows this Region.
+        return usual(self, request, context)
+
+    monkeypatch.setattr(DebugService, "RegionInfo", answer)
+    with (
+        Cluster(tmp_path, bounds=[b"g"], has_raft=True) as cluster,
+        SshHosts(tmp_path / "home") as hosts,
+    ):
+        put(cluster, b"q", b"1")
+        hosts.add([*map(cluster.store_path, cluster.state.stores)])
+        how = "--topology", hosts.cluster_dir / "meta.yaml", "--ssh-accept-new"
+        how += "--ssh-known-hosts", tmp_path / "known_hosts"
+        done = back_up(cluster, *how, stores=(), patch=COUNTING_STATUSES)
+    assert "all Raft logs were read" in notes_of(done)
+    assert [e for e in done.stderr.splitlines() if "kept:" in e] == ["kept: 0"] * 2
+    assert pairs_in(tmp_path / "r") == {b"q": b"1"}
 
 
 def test_only_the_regions_of_the_keys_and_the_schemas_are_asked_about(cluster, tmp_path):

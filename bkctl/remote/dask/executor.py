@@ -84,9 +84,12 @@ class DaskExecutor:
     @property
     def _readers(self) -> Sequence[Readers]:
         """For each store, the remote processes that read its newest open snapshot."""
-        while self._snapshots and self._snapshots[-1].readers[0].is_over:
-            self._snapshots.pop()
+        self._forget_closed_snapshots()
         return self._snapshots[-1].readers if self._snapshots else ()
+
+    def _forget_closed_snapshots(self) -> None:
+        """Free their replica statuses, which fill much of the memory for a large cluster."""
+        self._snapshots = [each for each in self._snapshots if not each.readers[0].is_over]
 
     def _decided_in(self, ranges: Iterable[BackupRange]) -> Decisions | None:
         """Return the outcomes of the transactions that hold locks in the key `ranges`.
@@ -229,6 +232,7 @@ class DaskExecutor:
         Raise UsageError if a store has no worker, or a worker runs another bkctl version. Outside
         salvage mode, raise the error of a damaged store unless the others are enough without it.
         """
+        self._forget_closed_snapshots()
         attempts_left, known = _ATTEMPTS, set(self._unopened)
         unread: dict[int, StoreFailedError] = {} if options[0].salvages else self._unopened
         opener = RemoteOpener(self._scheduler, self._grace, is_cancelled, self._quorum_hint)

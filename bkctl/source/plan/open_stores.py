@@ -119,6 +119,7 @@ def _open_or_repair(
             if prover is None or proof is None or not stores.needs_raft_logs:
                 stack.pop_all()
                 return stores
+        del stores  # Their replica statuses would otherwise be in memory beside the new ones.
         prover.notes.append("all Raft logs were read, because some keys had no proved replica")
         stores = executor.open_stores([replace(e, prover=None) for e in own], is_cancelled, **how)
         stores.keep_proof(proof)
@@ -132,6 +133,7 @@ def _open_or_repair(
             if not _is_blocked_by_raft_logs(stores):
                 stack.pop_all()
                 return stores
+        del stores
     except NotTheStoreError:
         raise
     except (CorruptionError, SourceError, StoreReadError, AccessError) as e:
