@@ -13,7 +13,8 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.errors import BkctlError, CorruptionError, ReadError, StorageError
+from bkctl.process.host_errors import read_failure
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.scan.decoded_blocks import UnreadableError
@@ -78,7 +79,7 @@ class ColumnScan:
         self._lookup: Lookup | None = None
         self._unresolved: Stored | None = None
         # The error that caused the fallback to RocksDB; reported if RocksDB cannot read on either.
-        self._why: BkctlError | None = None
+        self._why: BkctlError | OSError | None = None
         self._open(lower, SCAN_CHUNK)
 
     @property
@@ -202,7 +203,7 @@ class ColumnScan:
 
     def _open_plain(self, key: bytes, why: BkctlError | OSError) -> None:
         self._plain = self._readers.plain(key, why)
-        if self._may_have_blobs and isinstance(why, BkctlError):
+        if self._may_have_blobs:
             self._why = why
 
     def _take_plain(self) -> Stored | None:
@@ -210,12 +211,17 @@ class ColumnScan:
         try:
             records = self._plain.take_bounded(_PLAIN_RECORDS, _PLAIN_BYTES)
         except CorruptionError as e:
-            if self._why is not None and "blob index" in str(e):
-                raise CorruptionError(
-                    f"{self._why}; RocksDB cannot read this range either, because it has "
-                    "values in Titan blob files"
-                ) from None
-            raise
+            if self._why is None or "blob index" not in str(e):
+                raise
+            # RocksDB rejects every blob index of Titan, so its error is no evidence of corruption.
+            if isinstance(self._why, OSError):
+                raise read_failure("the store", self._why, StorageError) from None
+            if isinstance(self._why, ReadError):
+                raise self._why from None
+            raise CorruptionError(
+                f"{self._why}; RocksDB cannot read this range either, because it has "
+                "values in Titan blob files"
+            ) from None
         if not records:
             return None
         keys, values = zip(*records, strict=True)

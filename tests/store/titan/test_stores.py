@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from bkctl.errors import BkctlError, CorruptionError
+from bkctl.errors import BkctlError, CorruptionError, ShortageError, StoreReadError
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan import default_cf_values as long_values
@@ -28,6 +30,7 @@ from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan import batch_scan as column_scan
 from bkctl.store.scan.decoded_blocks import UnreadableError
+from bkctl.store.scan.table_cache import Tables
 from bkctl.store.snapshot import held_files as pins
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.titan import blobs
@@ -364,3 +367,20 @@ def test_corrupt_files_with_blob_indexes_are_named_in_the_error(tmp_path: Path) 
                 assert found == (expected.kvs, expected.bytes, expected.crc64xor)
         path.write_bytes(content)
     assert told > 8
+
+
+@pytest.mark.parametrize("step", ["files", "open"])
+@pytest.mark.parametrize(
+    ("failure", "expected"),
+    [
+        (OSError(errno.EIO, "Input/output error"), StoreReadError),
+        (OSError(errno.EMFILE, "Too many open files"), ShortageError),
+        (StoreReadError("000009.sst: cannot be read"), StoreReadError),
+    ],
+)
+def test_a_failed_read_is_not_corruption(tmp_path, monkeypatch, step, failure, expected):
+    store = made(tmp_path / "store", many_values(30))
+    with opened(store) as view, closing(Database(view.db_dir, view.path)) as database:
+        monkeypatch.setattr(Tables, step, Mock(side_effect=failure))
+        with pytest.raises(expected, match="cannot be read"):
+            database.scan_columns("default", b"z", b"{").take()
