@@ -52,8 +52,13 @@ def _backups(repository):
             pairs = [line for line in scan.said.splitlines() if not line.startswith("bkctl:")]
             _contents[key] = scan.code or (len(pairs), digest("".join(pairs).encode()))
         yield f"{folder}:content", _contents[key]
-    findings = repository.glob(".bkctl-checks/*.findings")
-    yield f"{repository}:findings", sorted(each.name.rpartition("-")[0] for each in findings)
+    findings = {
+        (path.name.rpartition("-")[0], each["kind"])
+        for path in repository.glob(".bkctl-checks/*.findings")
+        for each in json.loads(path.read_bytes())
+    }
+    yield f"{repository}:findings", sorted(each for each in findings if each[1] != "access")
+    yield f"{repository}:denials", sorted(each for each in findings if each[1] == "access")
 
 
 def _sha256(path):

@@ -96,6 +96,8 @@ class Trial:
         if run.code == 0:
             return self._judge_success(run, found)
         wrong = _differences(found, self._before, self._wanted)
+        if fault.get("errno") == errno.EACCES and re.fullmatch(r"repo/.*\.sst", fault["path"]):
+            wrong.pop("repo:denials", None)  # This finding is true, and the next run must clear it.
         # These outputs are unfinished after a failure, and the next run must complete them.
         if wrong := {k: v for k, v in wrong.items() if not k.startswith(("cluster", "export"))}:
             return "DAMAGE", wrong
