@@ -207,6 +207,10 @@ class Cluster:
         """Post to PD's HTTP API, and return whether PD accepted the request."""
         return self._get(self._ports["pd"], f"/pd/api/v1/{path}", json.dumps(request)) is not None
 
+    def remove_scheduler(self, name: str) -> None:
+        """Remove one of PD's schedulers, if PD has it."""
+        self._get(self._ports["pd"], f"/pd/api/v1/schedulers/{name}", method="DELETE")
+
     def upgrade(self, release: Release) -> None:
         """Stop the cluster, and start it again with the programs of another release."""
         for names in (["tidb"], self.store_names, self.pd_names):
@@ -365,7 +369,7 @@ class Cluster:
             status-port = {self._second_ports["tidb"]}
         """
 
-    def _get(self, port: int, path: str, posted: str | None = None) -> bytes | None:
+    def _get(self, port: int, path: str, posted: str | None = None, method="GET") -> bytes | None:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
         if self.tls:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -373,7 +377,7 @@ class Cluster:
             context.load_cert_chain(self.tls.cert, self.tls.key)
             connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=60, context=context)
         try:
-            connection.request("POST" if posted else "GET", path, posted)
+            connection.request("POST" if posted else method, path, posted)
             response = connection.getresponse()
             return response.read() if response.status == 200 else None
         except OSError:

@@ -14,6 +14,8 @@ needs_firewall = pytest.mark.skipif(not CAN_PARTITION, reason="needs root and nf
 
 def move_leaders(cluster, name, only=None):
     target = cluster.store_id(name)
+    # On a busy machine, PD can mark the store as slow, and then moves no leader to it.
+    cluster.remove_scheduler("evict-slow-store-scheduler")
 
     def are_moved():
         left = {e["id"] for e in regions_of(cluster) if e["leader"].get("store_id") != target}
