@@ -55,7 +55,8 @@ def _backups(repository):
     findings = {
         (path.name.rpartition("-")[0], each["kind"])
         for path in repository.glob(".bkctl-checks/*.findings")
-        for each in json.loads(path.read_bytes())
+        # On a full disk, an empty file records corrupt files.
+        for each in json.loads(path.read_bytes() or '[{"kind": "files"}]')
     }
     yield f"{repository}:findings", sorted(each for each in findings if each[1] != "access")
     yield f"{repository}:denials", sorted(each for each in findings if each[1] == "access")
