@@ -195,7 +195,7 @@ def _once(read: Callable[..., Any], file_name: str) -> Callable[..., Any]:
             status = path.stat()
         except OSError:
             return read(backup_dir, *args, **options)
-        state = status.st_ino, status.st_mtime_ns, status.st_size
+        state = status.st_ino, status.st_ctime_ns, status.st_size
         key = path, state, args, tuple(options.items())
         if key not in known:
             if len(known) > 1000:

@@ -15,6 +15,7 @@ next prune finishes the deletion.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -23,22 +24,23 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import StorageError, UsageError
+from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process import interrupts
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.schema_entries import schema_entries
 from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.latest import concurrent_clusters
-from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog, read_catalog_for
+from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog
 from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.locking.liveness import ACTIVE_PART_SECONDS, PART_LOCK
 from bkctl.repository.retention.dropped_tables import DropHistory
 from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import RetentionDecision, RetentionPolicy, judge
-from bkctl.storage.base import DeniedError, NoSpaceError, ObjectInfo, Storage
+from bkctl.storage.base import DeniedError, NoSpaceError, ObjectInfo, Storage, read_many
 
 
 class DirectoryKind(str, Enum):
@@ -119,16 +121,28 @@ def plan_prune(
         )
     check_is_repository(storage)
     plan_from = partial(_plan, storage, policy, leftovers_after, now, store_id, assume_dropped)
-    catalog = read_catalog(storage, trusts_cache=True, may_be_brief=True)
+    catalog = read_catalog(storage, trusts_cache=True)
     plan = plan_from(catalog)
     if plan.removals and any(each.fingerprint for each in catalog.backups):
-        return plan_from(read_catalog_for(storage, _newest_chains))
+        # Any backup that stays can displace an intact one, and the cache does not show corruption.
+        catalog = read_catalog(storage)
+        checked = read_many(partial(_with_schema_check, storage), catalog.backups)
+        return plan_from(catalog.updated(checked))
     return plan
 
 
-def _newest_chains(catalog: Catalog) -> Iterator[BackupSummary]:
-    for backups in catalog.chains.series():
-        yield from catalog.chains.ancestry(catalog.chains.latest_of(backups))
+def _with_schema_check(storage: Storage, backup: BackupSummary) -> BackupSummary:
+    """Check a large backup's schema files, which br needs and a summary does not read."""
+    if not backup.fingerprint:
+        return backup
+    backup_dir = BackupDir(storage, backup.name)
+    try:
+        deque(schema_entries(backup_dir), maxlen=0)
+    except CorruptionError as e:
+        return replace(backup, state=BackupState.DAMAGED, remark=str(e))
+    except DeniedError as e:
+        return replace(backup, state=BackupState.UNREADABLE, remark=str(e))
+    return backup
 
 
 def _plan(

@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
+from bkctl.backup.publish.br_schemas import describe_tables
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report_replica import ReplicaNote
@@ -16,6 +17,7 @@ from bkctl.storage.local import LocalStorage
 from examples.make_store import END_TS, MID_TS, make_store
 from tests.support.console import bkctl
 from tests.support.take_backup import backup
+from tests.system.compatibility.stored import RELEASES, Stored
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
@@ -75,3 +77,20 @@ def test_a_flipped_bit_is_reported_or_changes_nothing(storage):
         assert folder.read_report_head(len(data)) in (None, head)
         with suppress(CorruptionError):
             assert folder.read_report() == report
+
+
+@pytest.mark.parametrize("file", ["backupmeta", "report.json", "backupmeta.schema.*1"])
+def test_prune_checks_the_metadata_of_every_backup_that_it_keeps(tmp_path, monkeypatch, file):
+    monkeypatch.setitem(describe_tables.__kwdefaults__, "limit", 100)
+    stored, repository = Stored(RELEASES[0], tmp_path), tmp_path / "repo"
+    replicas = tuple(ReplicaNote(n, "complete") for n in range(600))
+    for name in ("first", "second", "third"):
+        assert stored.backup(repository, name, name).code == 0
+        with LocalStorage(repository) as storage:
+            report = replace(BackupDir(storage, name).read_report(), replicas=replicas)
+            storage.write(f"{name}/report.json", report.to_json())
+    path = min(repository.glob(f"second/{file}"))
+    path.write_bytes(path.read_bytes()[:-5])
+    done = bkctl("prune", "--storage", repository, "--keep-last", 2)
+    assert (repository / "first/backupmeta").exists(), done.stdout
+    assert done.code in (0, 5), done.stderr

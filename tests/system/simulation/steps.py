@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.system.simulation import days, keeping, killed, nights
+from tests.system.simulation import bit_rot, days, keeping, killed, nights
 from tests.system.simulation import logged_steps as logged
 from tests.system.simulation.answers import check_all
 from tests.system.simulation.life import Life
@@ -20,6 +20,7 @@ from tests.system.simulation.logged import LoggedLife
 from tests.system.simulation.site import WrongError
 
 _Act = Callable[[Any, random.Random], None]
+_AT_END = (bit_rot.prune_after_damage,) * 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +40,7 @@ class Kind:
 
     @property
     def acts(self) -> dict[str, _Act]:
-        every = (self.by_day, self.by_night, self.between, self.evening, self.morning)
+        every = (self.by_day, self.by_night, self.between, self.evening, self.morning, _AT_END)
         return {act.__name__: act for acts in every for act in acts}
 
 
@@ -148,6 +149,8 @@ def draw(seed: int, count: int, kind: Kind | None = None) -> Plan:
         if dice.random() < 0.2:
             choose(kind.between)
         maybe(kind.morning)
+    for act in _AT_END:
+        add(act)
     return Plan(kind, tuple(steps))
 
 
