@@ -38,7 +38,7 @@ DEADLINE_SECONDS = 20.0
 _CONNECT_SECONDS = 3.0
 # A former leader that hangs must not use up the time for the election.
 _RETRY_SECONDS = 6.0
-_MAX_ANSWER = 4 << 20
+_MAX_ANSWER = 64 << 20  # Each of the 8,192 partitions of a table can have placement rules.
 _MAX_ERROR_TEXT = 200
 _MAX_REDIRECTS = 5
 _CHUNK = 64 << 10
@@ -194,7 +194,7 @@ def _fetch_within(seconds: float, query: _HttpRequest) -> bytes:
 
 def _parse(answer: bytes) -> object:
     try:
-        return loads(answer)
+        return loads(answer, _MAX_ANSWER)
     except ValueError:
         raise ValueError(
             "the response is not valid JSON, so the server is probably not PD"

@@ -50,8 +50,8 @@ _LZ4_SIZE = 4
 _LEAD_SIZE = 8
 # The maximum expansion ratio of an LZ4 block.
 _LZ4_RATIO = 255
-# TiKV ends batches at 1 MiB, and an entry is 8 MiB at most by default.
-_MAX_PLAIN = 256 << 20
+# TiKV ends batches at 1 MiB, but one step of Raft can add several entries with rows of 120 MiB.
+_MAX_PLAIN = 1 << 30
 _COMPRESS_FROM = 256
 
 ENTRIES, CLEAN, COMPACT, PUT, DELETE = range(5)

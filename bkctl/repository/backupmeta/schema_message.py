@@ -15,7 +15,7 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.repository.backupmeta.proto_fields import iter_fields, parsed, take_entry
 from bkctl.storage.base import check_name
 
-_MAX_SCHEMA_BYTES = 64 << 20
+_MAX_SCHEMA_BYTES = 128 << 20  # A definition is one of TiDB's entries, which have up to 120 MiB.
 _SMALL_BYTES = 256 << 10
 _TABLE, _STATS, _STATS_INDEX = 2, 7, 8
 

@@ -32,11 +32,9 @@ FOOTER_SIZE = 53
 LEGACY_FOOTER_SIZE = 48
 MAX_FORMAT_VERSION = 6
 
-# The size limit for a block, compressed or not. It is far above what RocksDB writes (the block
-# size, or one longer record), but keeps a corrupt length from exhausting memory.
-MAX_BLOCK_SIZE = 64 << 20
-# Metadata blocks (index, properties, metaindex) stay in memory while the data is read.
-MAX_META_BLOCK_SIZE = 16 << 20
+# The size limit for any block, compressed or not, in readers and writers. A data block can have a
+# row of 120 MiB, and with TiKV's longest keys, an index has a quarter of its file's size.
+MAX_BLOCK_SIZE = 1 << 30
 
 _MAGIC = (0x88E241B785F4CFF7).to_bytes(8, "little")
 _LEGACY_MAGIC = (0xDB4775248B80FB57).to_bytes(8, "little")

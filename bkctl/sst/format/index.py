@@ -31,7 +31,7 @@ TWO_LEVEL = 2
 WITH_FIRST_KEY = 3
 
 # Index entries are decoded one at a time, so this bounds copying, not memory. It is far above the
-# shared bytes of a 16 MiB index with a restart point every 16 entries.
+# shared bytes of a real index: TiKV and bkctl make each entry a restart point.
 _MAX_SHARED_BYTES = 1 << 30
 
 

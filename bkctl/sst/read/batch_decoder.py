@@ -76,7 +76,7 @@ def decode_blocks(
     limit `most` is given, raise TooManyError if there are more records or their keys would take too
     much memory.
 
-    Raise CorruptionError for invalid lengths, and for unusual blocks: keys over 4 KiB, restart
+    Raise CorruptionError for invalid lengths, and for unusual blocks: keys over 32 KiB, restart
     intervals of over 1,024 entries, or no entries.
     """
     data = blocks.data

@@ -30,7 +30,6 @@ from bkctl.sst.format.footer import (
     BLOCK_TRAILER_SIZE,
     FOOTER_SIZE,
     MAX_BLOCK_SIZE,
-    MAX_META_BLOCK_SIZE,
     BlockHandle,
     Footer,
     decode_handle,
@@ -395,13 +394,8 @@ class SstReader:
         overwritten the global sequence number there without updating the checksum, and that
         mismatch is then accepted.
         """
-        if handle.size > MAX_META_BLOCK_SIZE:
-            raise CorruptionError(
-                f"the SST file is corrupt or unsupported: a metadata block of {handle.size} bytes "
-                f"is over the limit of {MAX_META_BLOCK_SIZE} bytes"
-            )
         content = self._stored(handle, changed=changed)
-        return self._meta_codec.decompress(content[-1], content[:-1], MAX_META_BLOCK_SIZE)
+        return self._meta_codec.decompress(content[-1], content[:-1], MAX_BLOCK_SIZE)
 
     def _stored(
         self, handle: BlockHandle, ahead_to: int = 0, *, changed: bool = False

@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from bkctl.codec.strings import U8
 
-PADDING = 4096
+PADDING = 32 << 10  # TiDB's longest index key and row ID, of 12 KiB each, fit in their encodings.
 
 
 class PlainBlocks(Struct, frozen=True):

@@ -22,11 +22,17 @@ from bkctl.codec.crc32c import masked_crc32c
 from bkctl.codec.stored_blocks import DECOMPRESSED, StoredBlock
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.codec.varint import encode_uvarint
-from bkctl.errors import CorruptionError
-from bkctl.sst.format.blocks import TRAILER_SIZE
+from bkctl.errors import BkctlError, CorruptionError
+from bkctl.sst.format.blocks import MAX_BLOCK_ENTRIES, MAX_SHARED_BYTES, TRAILER_SIZE
 from bkctl.sst.format.checksums import ChecksumType
 from bkctl.sst.format.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD, compressor
-from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE, BlockHandle, encode_footer, encode_handle
+from bkctl.sst.format.footer import (
+    BLOCK_TRAILER_SIZE,
+    MAX_BLOCK_SIZE,
+    BlockHandle,
+    encode_footer,
+    encode_handle,
+)
 from bkctl.sst.format.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
 from bkctl.sst.write.block_encoder import encode_blocks, encode_index
 from bkctl.sst.write.block_reuse import BlockRows, find_reusable_blocks, from_row
@@ -141,11 +147,15 @@ class TableBuilder:
             stop = sum(map(len, pieces))
         else:
             self._pending = from_row(pieces, stop)
+        # A store can have any block size, but a copied block must be within the readers' limits.
+        longest = max(int(each.keys.lengths.max(initial=0)) for each in pieces) + TRAILER_SIZE
+        most = min(MAX_BLOCK_ENTRIES, MAX_SHARED_BYTES // longest)
         is_loose = np.ones(stop, np.bool_)
         blocks: list[_Placed] = []
         for first, end, last_key, block in reusable:
-            is_loose[first:end] = False
-            blocks.append((end - 1, last_key, block))
+            if end - first <= most:
+                is_loose[first:end] = False
+                blocks.append((end - 1, last_key, block))
         blocks = self._compressed(blocks)
         loose = np.flatnonzero(is_loose)
         if len(loose):
@@ -220,6 +230,11 @@ class TableBuilder:
         stop, stored = 0, []
         for plain in blocks:
             start, size = stop, len(plain)
+            if size > MAX_BLOCK_SIZE:
+                raise BkctlError(
+                    f"cannot write the SST file: a value or the file's index has {size:,} bytes, "
+                    f"and the limit is {MAX_BLOCK_SIZE:,}. For an index, lower --sst-max-size"
+                )
             payload = plain if compression == NONE else self._compress(plain)
             kind = compression if len(payload) < size - size // 8 else NONE
             head = b"" if kind in (NONE, SNAPPY) else _uvarint(size)

@@ -180,12 +180,13 @@ class _RequestHandler:
         yield StoreFacts(database.families, database.last_sequence, ident, _has_regions(database))
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Iterator[object]:
-        """Yield batches of the metadata records (at most 1 MiB each) in a key range."""
+        """Yield batches of the records in a key range, which should be small."""
         self._database.require(family)
         scan = self._database.scan(family, lower, upper)
         while records := scan.take_bounded(_BATCH_RECORDS, _BATCH_BYTES):
             for key, value in records:
-                self._check_size(family, key, value)
+                if not key.startswith(b"z"):  # Data, such as a table's definition, can be large.
+                    self._check_size(family, key, value)
             yield records
 
     def missing(self, family: str, keys: Sequence[bytes]) -> Iterator[tuple[bytes, ...]]:

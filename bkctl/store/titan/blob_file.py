@@ -29,7 +29,6 @@ from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.format.footer import (
     BLOCK_TRAILER_SIZE,
     MAX_BLOCK_SIZE,
-    MAX_META_BLOCK_SIZE,
     BlockHandle,
     decode_handle,
     encode_handle,
@@ -230,7 +229,7 @@ class BlobFile:
             return self._block(handles[DICTIONARY])
 
     def _block(self, handle: BlockHandle) -> bytes:
-        if handle.end > self._end or handle.size > MAX_META_BLOCK_SIZE:
+        if handle.end > self._end or handle.size > MAX_BLOCK_SIZE:
             raise CorruptionError(
                 f"the file is corrupt: a metadata block of {handle.size} bytes does not fit in "
                 "the blob file"

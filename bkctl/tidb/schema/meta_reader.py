@@ -40,7 +40,7 @@ SYSTEM_DATABASES = frozenset({"mysql", "sys", "workload_schema"})
 _RENAMED = "__TiDB_BR_Temporary_"
 _DATABASES, _POLICIES = b"DBs", b"Policies"
 _TABLE = b"Table:"
-_MAX_VALUES = 1 << 21
+_MAX_VALUES = 1 << 27  # A definition is one of TiDB's entries, which have up to 120 MiB.
 # For more databases than this, one scan of all of them is faster than a scan of each.
 _MOST_SCANS = 32
 _FIRST_DATABASE = re.compile(rb'"old_schema_id":\s*(\d+)')

@@ -149,7 +149,7 @@ def test_a_hash_index_is_skipped() -> None:
     assert by_columns([plain, hashed]) == one_by_one([plain, hashed])
 
 
-@pytest.mark.parametrize("key", [b"k" * 4096, b"k" * 70_000])
+@pytest.mark.parametrize("key", [b"k" * 32_768, b"k" * 70_000])
 def test_keys_too_long_for_a_matrix_are_refused(key: bytes) -> None:
     with pytest.raises(CorruptionError, match="keys of"):
         decode_blocks(PlainBlocks.of([block_of([(key, 1, 1, b"")], 16)]))
