@@ -74,12 +74,10 @@ def read_report(backup: Path) -> dict[str, Any]:
         raise ValueError(f"{backup} is unfinished or does not exist")
     data = (backup / "report.json").read_bytes()
     report = dict(json.loads(data))
-    if b'"head_sha256":"' in data or b'\n  "sha256":"' in data:
+    if report.keys() & {"min_format", "head_sha256", "sha256"}:
         lines = b"".join(data.splitlines(keepends=True)[:-2])
         if hashlib.sha256(lines).hexdigest() != report.get("sha256"):
             raise ValueError(f"the report of {backup} has a wrong SHA-256 hash")
-    elif "min_format" in report:
-        print(f"warning: the report of {backup} was rewritten, and is unchecked", file=sys.stderr)
     if report.get("min_format", 0) > FORMAT:
         raise ValueError(f"{backup} has a newer format")
     if report["status"] != "ok":

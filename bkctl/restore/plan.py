@@ -175,9 +175,10 @@ def make_restore_plan(
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         if corrupt := next((each for each in chain if each.report_damage), None):
+            option = "--allow-gaps" if request.skips_damaged else "--skip-damaged"
             raise DamagedBackupError(
                 f"{storage.url}: backup {corrupt.name}: {corrupt.report_damage}. Use another "
-                "backup or copy, or add --allow-gaps to restore the keys that are certain"
+                f"backup or copy, or add {option} to restore the keys that are certain"
             )
         raise UsageError(
             f"{storage.url}: cannot restore backup {chain[-1].name} completely: "
@@ -194,8 +195,9 @@ def make_restore_plan(
             # A restore into a cluster reads the meta keys even if it does not restore them.
             salvage.examine(META_KEYS - requested)
             schemas = salvage.schema_reader()[0].chain
-        report = loaded.backups[-1].report if len(chain) > 1 else None
-        lost += losses_within(() if report is None else report.uncertain, requested)
+        for number, report in enumerate(each.report for each in loaded.backups):
+            if report is not None and (report.is_salvaged or 0 < number == len(chain) - 1):
+                lost += losses_within(report.uncertain, requested)
         loaded, copies = salvage.reader().chain, salvage.repairs.replacements
         coverage = loaded.coverage
     files, left_out, invalid = _plan_files(loaded, copies, requested)

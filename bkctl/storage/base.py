@@ -355,6 +355,8 @@ class Storage(ABC):
 
     meta_cipher: Cipher | None = None
     """The cipher that decrypts backup metadata which br wrote encrypted, or None."""
+    salvages_reports = False
+    """Whether the usable part of a corrupt report.json is read, as --skip-damaged asks."""
 
     @property
     @abstractmethod

@@ -35,8 +35,9 @@ class StorageSpec(Struct, frozen=True):
       meta_cipher  the key for backup metadata that br encrypted; even listing such backups needs it
       overlay      a local directory that readers see as one more directory of the storage
       overlay_holder  the parent directory of `overlay`, if it is on another machine
+      salvages_reports  as in `Storage`
 
-    `rate_limit`, `meta_cipher` and the overlay do not come from the URL; the caller sets them with
+    `rate_limit` and the fields from `meta_cipher` on are not in the URL; the caller sets them with
     msgspec.structs.replace. str() and repr() mask secret values.
     """
 
@@ -50,6 +51,7 @@ class StorageSpec(Struct, frozen=True):
     meta_cipher: Cipher | None = None
     overlay: str = ""
     overlay_holder: StorageSpec | None = None
+    salvages_reports: bool = False
 
     @property
     def display(self) -> str:

@@ -21,7 +21,6 @@ from bkctl.process.events import Listener, Routine
 from bkctl.remote.topology.backup_hosts import sample_objects
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backup_dir.report_file import rewritten_warning
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog.checks import (
@@ -277,8 +276,6 @@ class Verifier:
         damages = [*description.findings, *(f for result in results for f in result.findings)]
         missing, holes, uncovered = self._check_chain(name)
         damages += missing + self._check_plaintext(name, meta)
-        if description.report and description.report.is_rewritten:
-            self._notify(rewritten_warning(name))
         if not (missing or holes or uncovered):
             notices += tuple(filter(None, [missing_data(self.catalog.chains.look_up(name))]))
         if not self._allow_gaps:

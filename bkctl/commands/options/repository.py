@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from bkctl.codec.duration import parse_duration
 from bkctl.commands.framework.command_line import Printed
@@ -39,13 +40,14 @@ class Repository(OptionGroup, frozen=True):
         STORAGE_URL,
     ] = None
 
-    def spec(self, cipher: Cipher | None = None) -> StorageSpec:
+    def spec(self, cipher: Cipher | None = None, *, skips_damaged: bool = False) -> StorageSpec:
         """Parse the --storage URL into the settings for opening the backup repository.
 
         `cipher` decrypts backup metadata that br encrypted. Raise UsageError if the URL is missing
         or invalid.
         """
-        return parse_storage_option(required("--storage", self.storage), cipher)
+        spec = parse_storage_option(required("--storage", self.storage), cipher)
+        return replace(spec, salvages_reports=skips_damaged)
 
     def open(self, cipher: Cipher | None = None) -> AbstractContextManager[Storage]:
         """Return a context manager that opens the repository's storage."""

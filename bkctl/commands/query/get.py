@@ -206,7 +206,8 @@ def open_reader(
     from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
 
-    backup = BackupChoice(backups.spec(cipher), name, backups.at, backups.store_id, cipher)
+    spec = backups.spec(cipher, skips_damaged=bool(skips_damaged))
+    backup = BackupChoice(spec, name, backups.at, backups.store_id, cipher)
     with ExitStack() as stack:
         if log_backup.log_url is not None:
             from bkctl.pitr.replay.backup import ReplayRequest, select_keys

@@ -101,9 +101,8 @@ def scan(
     check_choice(backup, backups.at, log_backup)
     keys.check_in_backup()  # report invalid options before reading the repository
     cipher = encryption.cipher()
-    keys = keys.resolved_in(
-        BackupChoice(backups.spec(cipher), backup, backups.at, backups.store_id, cipher)
-    )
+    spec = backups.spec(cipher, skips_damaged=skip_damaged)
+    keys = keys.resolved_in(BackupChoice(spec, backup, backups.at, backups.store_id, cipher))
     keep_memory()
     opened = open_reader(
         backup,

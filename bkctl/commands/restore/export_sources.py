@@ -58,7 +58,7 @@ def open_chain_contents(
         )
     check_without_log(fill_from, log_backup.log_url)
     cipher = options.encryption.cipher()
-    spec = backups.spec(cipher)
+    spec = backups.spec(cipher, skips_damaged=request.skips_damaged)
     with contextlib.ExitStack() as stack:
         if log_backup.log_url is not None:
             from bkctl.export.output.check_destination import check_apart_from_log

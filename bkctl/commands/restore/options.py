@@ -197,8 +197,9 @@ class RestoreOptions(OptionGroup, frozen=True):
                 "--tidb also needs that cluster's PD, to load the rows; add --pd HOST:2379"
             )
         backup, cipher = self.backup or self.name, self.encryption.cipher()
+        spec = backups.spec(cipher, skips_damaged=skips_damaged)
         request = RestoreRequest(
-            BackupChoice(backups.spec(cipher), backup, backups.at, backups.store_id, cipher),
+            BackupChoice(spec, backup, backups.at, backups.store_id, cipher),
             target=Path() if pd is not None else required("--to", directory.to),
             update=directory.update,
             tables=partition_filter(self.tables, self.partition),

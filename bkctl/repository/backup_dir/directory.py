@@ -24,17 +24,19 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.json_struct import decode
+from bkctl.codec.json_struct import decode, read_struct
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.keys import ALL_KEYS
 from bkctl.mvcc.format.lock_summary import without_keys
 from bkctl.process import interrupts
 from bkctl.repository.backup_dir.encryption import ends_as_sst, without_unused_ivs
 from bkctl.repository.backup_dir.own_files import select_own_files
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backup_dir.report_file import ReportCheck, read_head
+from bkctl.repository.backup_dir.report_file import ReportCheck, Seal, read_head, salvage
 from bkctl.repository.backupmeta.br_compat import is_own
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.backupmeta.encrypted_meta import (
     IV_SIZE,
     decrypt_meta,
@@ -445,7 +447,12 @@ class BackupDir:
         name, where = self.object_name(REPORT_NAME), f"{self.where}: {REPORT_NAME}"
         try:
             with open_stored(self._storage, name, _MAX_REPORT_BYTES) as stored:
-                return _parse_report(stored, where, figures_only=figures_only)
+                try:
+                    return _parse_report(stored, where, figures_only=figures_only)
+                except CorruptionError:
+                    if self._storage.salvages_reports and (found := _salvage_report(stored, where)):
+                        return found
+                    raise
         except NotFoundError:
             return None
 
@@ -547,10 +554,28 @@ def _parse_report(stored: StoredObject, where: str, *, figures_only: bool = Fals
     stream.peek()
     if check.is_too_new:  # Its fields may have other types.
         stream.read_to_end()
-        check.require_valid(where)
+        raise check.refusal(where)
     report = Report.read(stream, where, figures_only=figures_only)
-    check.require_valid(where)
-    return replace(report, is_rewritten=check.is_rewritten)
+    if check.is_too_new or not (check.is_unchanged or _is_only_reformatted(stored, where)):
+        raise check.refusal(where)
+    return report
+
+
+def _is_only_reformatted(stored: StoredObject, where: str) -> bool:
+    seal = read_struct(stored.part(0, stored.size), Seal, where, 0)
+    report = Report.read(stored.part(0, stored.size), where)
+    data = report.to_json(seal)
+    # Some fields are derived from others when a report is written.
+    return seal.matches(data) and Report.read(StoredObject.of_bytes(data).stream(), where) == report
+
+
+def _salvage_report(stored: StoredObject, where: str) -> Report | None:
+    if (found := salvage(stored.part(0, stored.size).take(stored.size))) is None:
+        return None
+    fields, is_checked = found
+    report = replace(Report.read(StoredObject.of_bytes(fields).stream(), where), is_salvaged=True)
+    doubt = UncoveredKeys(ALL_KEYS.span, 0, f"the key ranges in {REPORT_NAME} may be corrupt")
+    return report if is_checked else replace(report, uncertain=(doubt,))
 
 
 class BackupEntry(Struct, frozen=True):

@@ -88,7 +88,7 @@ from bkctl.repository.backup_dir.report_fields import (
     format_time,
     written,
 )
-from bkctl.repository.backup_dir.report_file import encode_report
+from bkctl.repository.backup_dir.report_file import Seal, encode_report
 from bkctl.repository.backup_dir.report_replica import ReplicaNote as ReplicaNote
 from bkctl.repository.backup_dir.report_throughput import Pace
 from bkctl.repository.backup_dir.report_unknown import Unknown
@@ -245,8 +245,8 @@ class Report(Struct, frozen=True):
     cost_notes: tuple[str, ...] = ()
     confirmation: Confirmation | None = None
     unknown: Unknown | None = None
-    is_rewritten: bool = False
-    """Whether another program has written the file, which was read unchecked. It is not stored."""
+    is_salvaged: bool = False
+    """Whether the file is corrupt, and only what decides about data was read. It is not stored."""
 
     @property
     def difference(self) -> str:
@@ -362,14 +362,14 @@ class Report(Struct, frozen=True):
             notes=list(self.notes),
         )
 
-    def to_json(self) -> bytes:
+    def to_json(self, seal: Seal | None = None) -> bytes:
         """Return the contents of report.json. The longest lists are converted entry by entry."""
         document = structs.replace(self, replicas=(), contents=()).to_json_dict()
         if self.replicas and self.covered is not None:
             document["replicas"] = iter(self.replicas)
         if self.contents:
             document["contents"] = map(_written_digest, self.contents)
-        return encode_report(document)
+        return encode_report(document, seal)
 
     @classmethod
     def read(cls, stream: ByteStream, source: str, *, figures_only: bool = False) -> Report:

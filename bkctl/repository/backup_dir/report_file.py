@@ -10,7 +10,8 @@
     }
 
 Reports before format 10 have neither this order nor the checksums. Later formats must keep the
-first three lines and the last two, so that this release can tell them from corruption.
+first three lines and the last two, so that this release can tell them from corruption. A file that
+a JSON tool has reformatted is valid if its fields, laid out in this way again, have the same hash.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping
+from operator import eq
 
 import msgspec
 
@@ -28,13 +30,19 @@ from bkctl.errors import CorruptionError, ReadError
 FORMAT, _MIN_FORMAT = 10, 10
 _START = b'{\n  "format": '
 _MIN_FORMAT_FIELD = re.compile(rb'"min_format"\s*:\s*(\d{1,9})\s*[,}]')
-_HEAD_MARK = b'\n  "head_sha256":"'
+_HEAD_MARK = b'"head_sha256"'
 _HEAD_END = re.compile(rb'  "head_sha256":"([0-9a-f]{64})",\n')
 _END = re.compile(rb'  "sha256":"([0-9a-f]{64})"\n}\n')
 _END_BYTES = 80
 _NEVER_IN_HEAD = ("replicas", "contents", "lineages", "skipped", "decided_locks", "pace", "notes")
 _MOST_HEAD_ENTRIES = 1000
 _HEAD_STEP, _MAX_HEAD = 4 << 10, 1 << 20
+# The time to find a flipped bit grows with the square of the size, and is seconds at this one.
+_MAX_REPAIRED = 32 << 10
+_LONG_LIST = re.compile(
+    rb'^  "(?:covered|uncovered|gaps|lost|uncertain|keyspaces)": \[\n.*?\],\n(?=  )',
+    re.DOTALL | re.MULTILINE,
+)
 
 
 class TooNewError(ReadError):
@@ -43,9 +51,22 @@ class TooNewError(ReadError):
     kind = "other"
 
 
-def encode_report(document: Mapping[str, object]) -> bytes:
+class Seal(msgspec.Struct, frozen=True):
+    """The fields that describe the file itself."""
+
+    format: int
+    min_format: int
+    sha256: str
+
+    def matches(self, data: bytes) -> bool:
+        """Return whether `data`, a result of `encode_report`, is the file that was sealed."""
+        return self.sha256.encode() == _hex_digest(data[:-_END_BYTES])
+
+
+def encode_report(document: Mapping[str, object], seal: Seal | None = None) -> bytes:
     """Return the file for a report's fields. A long list may be an iterator."""
-    head: dict[str, object] = {"format": FORMAT, "min_format": _MIN_FORMAT}
+    seal = seal or Seal(FORMAT, _MIN_FORMAT, "")
+    head: dict[str, object] = {"format": seal.format, "min_format": seal.min_format}
     rest: dict[str, object] = {}
     for name, value in document.items():
         is_long = isinstance(value, list) and len(value) > _MOST_HEAD_ENTRIES
@@ -80,6 +101,49 @@ def read_head(read_at: ReadAt) -> bytes | None:
     return None
 
 
+def salvage(data: bytes) -> tuple[bytes, bool] | None:
+    """Return the fields of a corrupt report that decide about data, as a JSON object.
+
+    The second result says whether a hash covers all of them, which it does not for long lists.
+    Return None if the head has more damage than one flipped bit.
+    """
+    end = _HEAD_END.search(data, 0, _MAX_HEAD)
+    if end is None or _hex_digest(data[: end.start()]) != end[1]:
+        if (repaired := _with_repaired_head(data)) is None:
+            return None
+        data, end = repaired, _HEAD_END.search(repaired)
+    if end is None or _min_format(head := data[: end.start()]) > FORMAT:
+        return None
+    needed = b"".join(_LONG_LIST.findall(data, end.end()))
+    (check := ReportCheck()).update(data)
+    fields = json.loads(head[:-2] + b"}")
+    is_in_head = fields["status"] == "ok" and fields.keys() >= {"covered", "uncovered", "gaps"}
+    return (head + needed)[:-2] + b"}", is_in_head or check.is_unchanged
+
+
+def _with_repaired_head(data: bytes) -> bytes | None:
+    """Return the report with the one bit restored whose flip the head's hash shows, or None."""
+    if end := _HEAD_END.search(data, 0, _MAX_REPAIRED):
+        head, before = memoryview(data)[: end.start()], hashlib.sha256()
+        for at, byte in enumerate(head):
+            for other in (bytes([byte ^ 1 << bit]) for bit in range(8)):
+                tried = before.copy()
+                tried.update(other)
+                tried.update(head[at + 1 :])
+                if tried.hexdigest().encode() == end[1]:
+                    return data[:at] + other + data[at + 1 :]
+            before.update(head[at : at + 1])
+    # The line with the hash may be the damaged one.
+    before, at = hashlib.sha256(), 0
+    for line in data[:_MAX_HEAD].splitlines(keepends=True):
+        right = b'  "head_sha256":"%b",\n' % before.hexdigest().encode()
+        if sum(map(eq, right, data[at : at + len(right)])) == len(right) - 1:
+            return data[:at] + right + data[at + len(right) :]
+        before.update(line)
+        at += len(line)
+    return None
+
+
 class ReportCheck:
     """Checks the format and the checksum of a report, all of which is passed to `update`."""
 
@@ -101,29 +165,20 @@ class ReportCheck:
         return self._min_format > FORMAT
 
     @property
-    def is_rewritten(self) -> bool:
-        """Whether another program has written the file again, so that its hashes do not apply."""
-        return bool(self._min_format) and not self._has_head
+    def is_unchanged(self) -> bool:
+        """Whether the file matches its hash, or has no trace of the format that added hashes."""
+        if end := _END.fullmatch(self._end):
+            return end[1].decode() == self._hash.hexdigest()
+        return not (self._has_head or self._min_format)
 
-    def require_valid(self, where: str) -> None:
-        """Raise CorruptionError or TooNewError. Either hash's line shows that the file has them."""
-        end = _END.fullmatch(self._end)
-        if (end or self._has_head) and (end and end[1].decode()) != self._hash.hexdigest():
-            raise CorruptionError(f"{where}: the file does not match its SHA-256, so it is corrupt")
-        if self.is_too_new:
-            raise TooNewError(
+    def refusal(self, where: str) -> CorruptionError | TooNewError:
+        """Return the error for a file that is changed or too new."""
+        if self.is_too_new and (self.is_unchanged or not _END.fullmatch(self._end)):
+            return TooNewError(
                 f"{where}: the backup needs format {self._min_format}, but this bkctl "
                 f"knows only the formats up to {FORMAT}; use a newer bkctl"
             )
-
-
-def rewritten_warning(name: str) -> str:
-    """Return the assumption with which the backup `name` is used if its report `is_rewritten`."""
-    return (
-        f"backup {name}: another program has rewritten report.json, so its checksum no longer "
-        "applies. bkctl assumes that no value has changed; if one has, keys can be missing. Put "
-        "the original file back"
-    )
+        return CorruptionError(f"{where}: the file does not match its SHA-256, so it is corrupt")
 
 
 def _min_format(data: bytes) -> int:

@@ -20,13 +20,13 @@ from msgspec.structs import replace
 from bkctl.errors import OutageError, ReadError, StorageError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backup_dir.report_file import rewritten_warning
 from bkctl.repository.backupmeta.names import (
     CACHE_FOLDER,
     CHECKS_FOLDER,
     LATEST,
     LOCKS_FOLDER,
     META_NAME,
+    REPORT_NAME,
     REPOSITORY_LOCK_NAME,
     is_backup_name,
 )
@@ -218,12 +218,12 @@ class Catalog(Struct, frozen=True):
         )
 
     def report_warnings(self, chosen: BackupSummary) -> Iterator[str]:
-        """Yield a warning for each report in a backup's chain that is corrupt or unchecked."""
+        """Yield a warning for each report in a backup's chain that is corrupt."""
         for each in self.chains.ancestry(chosen):
             if each.report_damage:
                 yield f"backup {each.name}: {each.report_damage}"
-            elif each.facts.is_rewritten:
-                yield rewritten_warning(each.name)
+            elif each.facts.is_salvaged:
+                yield f"backup {each.name}: {REPORT_NAME} is corrupt, so only a part of it is used"
 
     def _damage_warnings(
         self, chosen: BackupSummary, candidates: Sequence[BackupSummary]

@@ -147,7 +147,7 @@ class BackupFacts(Struct, frozen=True):
     - `key_check`: a fingerprint of the encryption key.
     - `br_tables`: the databases and tables of a backup taken by br.
     - `sequences`: the stores' RocksDB sequence numbers at the time of the backup.
-    - `stopped`, `unknown`, `is_rewritten`: as in the report.
+    - `stopped`, `unknown`, `is_salvaged`: as in the report.
     - `confirmed` and the fields after it: the result of the comparison with TiKV.
     """
 
@@ -180,7 +180,7 @@ class BackupFacts(Struct, frozen=True):
     sequences: tuple[StoreSequence, ...] = ()
     stopped: bool = False
     unknown: Unknown | None = None
-    is_rewritten: bool = False
+    is_salvaged: bool = False
     confirmed: float = 0.0
     difference: str = ""
     ends_chain: bool = False
@@ -729,7 +729,7 @@ def _with_report(facts: BackupFacts, report: Report | None, claim: Claim) -> Bac
         sequences=report.store_sequences if report else (),
         stopped=bool(report and report.stopped),
         unknown=report.unknown if report else None,
-        is_rewritten=bool(report and report.is_rewritten),
+        is_salvaged=bool(report and report.is_salvaged),
         confirmed=confirmation.share,
         difference=confirmation.difference,
         ends_chain=confirmation.ends_chain,

@@ -416,7 +416,7 @@ def _load_standalone(storage: Storage, name: str | None) -> LoadedBackup | None:
         layer = None if backup_dir is None else load_backup(backup_dir)
     except UsageError:
         return None  # The catalog produces the better error message.
-    if layer is None or layer.meta.start_version or (layer.report and layer.report.is_rewritten):
+    if layer is None or layer.meta.start_version or (layer.report and layer.report.is_salvaged):
         return None
     # A partial backup is used only if it is named.
     is_named = name not in (None, LATEST) or isinstance(backup_dir, RootBackupDir)

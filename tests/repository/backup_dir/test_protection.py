@@ -81,12 +81,16 @@ def test_every_command_names_a_corrupt_report(tmp_path, chain, name):
 
 
 @pytest.mark.parametrize("style", [{"indent": 2}, {"sort_keys": True, "separators": (",", ":")}])
-def test_a_rewritten_report_causes_a_warning_and_can_still_be_too_new(tmp_path, chain, style):
+def test_a_rewritten_report_is_valid_only_with_the_same_values(tmp_path, chain, style):
     path, storage = tmp_path / "repo/first/report.json", ("--storage", tmp_path / "repo")
     path.write_text(json.dumps(document := json.loads(path.read_text()), **style))
     for words in (("restore", "--to", tmp_path / "db"), ("scan", "first"), ("verify",), ("merge",)):
         done = bkctl(*words, *storage)
-        assert (done.code, done.stderr.count("has rewritten report.json")) == (0, 1), done.stderr
+        assert (done.code, "report.json" in done.stderr) == (0, False), done.stderr
+    changed = document | {"covered": [document["covered"][0] | {"start_key": "75"}]}
+    for removed in ("", "sha256", "min_format"):
+        path.write_text(json.dumps({k: v for k, v in changed.items() if k != removed}, **style))
+        assert [bkctl(each, "first", *storage).code for each in ("scan", "verify")] == [5, 5]
     path.write_text(json.dumps(document | {"min_format": 11}, **style))
     done = bkctl("scan", "first", *storage)
     assert (done.code, "use a newer bkctl" in done.stderr) == (1, True)
@@ -100,8 +104,42 @@ def test_every_flipped_bit_fails_the_checksum():
         check = report_file.ReportCheck()
         for start in range(0, len(data), 7):
             check.update(bytes(flipped[start : start + 7]))
-        with pytest.raises(CorruptionError):
-            check.require_valid("")
+        assert not check.is_unchanged
+        assert isinstance(check.refusal(""), CorruptionError)
+
+
+def test_skip_damaged_gets_past_any_flipped_bit_of_a_report(tmp_path, chain):
+    def restore(number):
+        words = "--storage", tmp_path / "repo", "--to", tmp_path / f"db{number}", "--skip-damaged"
+        done = bkctl("restore", "latest", *words)
+        assert done.code == 0, done.stderr
+        return store_shows(tmp_path / f"db{number}")
+
+    expected, rng = restore(""), random.Random(1)
+    for number in range(rounds(20, 500)):
+        path = tmp_path / "repo" / rng.choice(("first", "second")) / "report.json"
+        data = path.read_bytes()
+        in_hash_line = data.index(b'  "head_sha256') + rng.randrange(-2, 86)
+        at, bit = rng.randrange(len(data)) if number % 4 else in_hash_line, 1 << rng.randrange(8)
+        path.write_bytes(data[:at] + bytes([data[at] ^ bit]) + data[at + 1 :])
+        assert restore(number) == expected, (at, bit)
+        path.write_bytes(data)
+
+
+def test_salvaged_key_ranges_without_a_hash_are_uncertain(tmp_path, monkeypatch):
+    monkeypatch.setattr(report_file, "_MOST_HEAD_ENTRIES", 0)
+    stored, repository = Stored(RELEASES[0], tmp_path), tmp_path / "repo"
+    for name in ("first", "second"):
+        assert stored.backup(repository, name, name, "--incremental").code == 0
+    for name in ("first", "second"):
+        data = (path := repository / name / "report.json").read_bytes()
+        path.write_bytes(data.replace(b'"digest"', b'"digesu"', 1))
+        for words in (("restore",), ("export", "--format", "csv")):
+            to = "--to", tmp_path / f"{words[0]}-{name}"
+            done = bkctl(*words, "second", "--storage", repository, *to, "--skip-damaged")
+            assert (done.code, "may be corrupt" in done.stdout + done.stderr) == (8, True)
+        assert bkctl("scan", "second", "--storage", repository, "--skip-damaged").code == 8
+        path.write_bytes(data)
 
 
 @pytest.mark.parametrize("is_cached", [False, True])
