@@ -354,7 +354,7 @@ class _Run:
     def _show_progress(self) -> None:
         if threading.get_ident() == self._thread and time.monotonic() >= self._shows_at:
             self._shows_at = time.monotonic() + _POLL_SECONDS
-            idle.pause(0)
+            idle.stop_idle_workers()
             done = self._sums.confirmed_weight / self._weight if self._weight else 0
             with phases.phase(f"{self._step}; {math.floor(100 * done)}% confirmed"):
                 phases.waiting(starved=list)

@@ -42,9 +42,14 @@ def checked_in_pauses(check: Callable[[], None]) -> Iterator[None]:
         registered.remove(check)
 
 
-def pause(seconds: float) -> None:
-    """Sleep as one step of a long wait, after stopping the workers that have been idle too long."""
+def stop_idle_workers() -> None:
+    """Stop the workers that have been idle too long. A loop that only polls calls this."""
     for check in _checks.registered:
         check()
+
+
+def pause(seconds: float) -> None:
+    """Sleep as one step of a wait that has its own limit, which counts as progress."""
+    stop_idle_workers()
     progress.made()
     time.sleep(seconds)

@@ -1,9 +1,10 @@
 """Fail each distinct file call and request of bkctl's commands in turn, and judge the results.
 
 A fault must not cause a wrong result with exit code 0, a change outside the target, a false
-finding, a traceback or a hang, and the next run must succeed. WORK_DIR/results.jsonl gets the
-details, and a later run skips the faults that are listed there. This needs Linux, a C compiler,
-and CPython 3.12 or older.
+finding, a traceback or a hang, and the next run must succeed. If a call never returns, a scheduled
+command must end, run its hook and stop holding GC. WORK_DIR/results.jsonl gets the details, and a
+later run skips the faults that are listed there. This needs Linux, a C compiler, and CPython 3.12
+or older.
 """
 
 import argparse
@@ -25,6 +26,7 @@ from tests.sweep.services import REQUEST, serving
 from tests.sweep.trial import NOT_REACHED, OUTSIDE, Trial, set_up
 
 _SCENARIO = "SWEEP_SCENARIO"
+_SCHEDULED = "backup", "seal", "prune", "verify", "status", "merge", "copy"
 _ENVIRONMENT = {
     "OPENBLAS_NUM_THREADS": "1",
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
@@ -77,7 +79,8 @@ def sweep(name, options):
     with serving(scenario.service) as service:
         trial = Trial(scenario, command, service)
         has_files = scenario.service is None or scenario.service.has_files
-        faults = plan([e for e in trial.clean.calls if has_files or e[0] == REQUEST], options.seed)
+        calls = [each for each in trial.clean.calls if has_files or each[0] == REQUEST]
+        faults = plan(calls, options.seed, may_hang=command.split()[0] in _SCHEDULED)
         faults = [each for each in faults if re.search(options.only, each[0])]
         for label, fault in [each for each in faults if each[0] not in done][: options.most]:
             run, verdict, why = trial.attempt(fault)

@@ -10,6 +10,7 @@
  * FAIL_NTH    the match that fails (1)    FAIL_ERRNO  a number (EIO)
  * FAIL_TIMES  how often that call then fails for that glob, from any stack (1); 0 is forever
  * FAIL_SHORT  a write takes half of its bytes instead
+ * FAIL_HANG   the call never returns, and its thread handles no signal, as on a hung mount
  * FAIL_SIGNAL send this signal to the calling process instead, and let the call succeed
  *
  * All processes share the counters, in FAIL_LOG.count. Stacks need CPython 3.10 to 3.12.
@@ -88,12 +89,14 @@ static int decide(const char *call, const char *path) {
     sprintf(id, "%08x", python_stack(stack));
     if (want_call) {
         if (!count->failed && ((want_stack && strcmp(want_stack, id)) || ++count->matched != nth)) return 0;
-        if (++count->failed > 100) return 1;
+        if (++count->failed > 100 && !getenv("FAIL_HANG")) return 1;
     }
     int fd = syscall(SYS_openat, AT_FDCWD, log_path, O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC, 0600);
     syscall(SYS_write, fd, line, sprintf(line, "%s\t%s\t%s\t%s\n", call, path, id, stack));
     syscall(SYS_close, fd);
     if (want_call && getenv("FAIL_SIGNAL")) return raise(number("FAIL_SIGNAL", 0)), 0;
+    sigset_t all;
+    while (want_call && getenv("FAIL_HANG")) sigfillset(&all), sigsuspend(&all);
     return want_call != 0;
 }
 

@@ -36,7 +36,7 @@ def kind_of(path):
     return re.sub(r"[0-9a-f]{16,}|\d+", "N", path)
 
 
-def plan(calls, seed):
+def plan(calls, seed, *, may_hang):
     """Return (name, settings) for each fault, in a random order."""
     groups, seen = defaultdict(list), Counter()
     for call, path, stack_id, stack in calls:
@@ -50,6 +50,8 @@ def plan(calls, seed):
         chance = random.Random(f"{seed} {group}")
         site = dict(zip(("call", "path", "stack", "nth"), chance.choice(sites), strict=True))
         found += ((f"{mode} {group}", site | own) for mode, own in _modes(site["call"], chance))
+        if may_hang and site["call"] != "alloc":
+            found.append((f"hang {group}", site | {"hang": 1, "how": "refused", "times": 0}))
     return sorted(found, key=lambda each: random.Random(f"{seed} {each[0]}").random())
 
 

@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-HANG = "hang"
+HANG, HOOK_RAN = "hang", "the hook has run"
 _HANG_SECONDS = 100
 _REMOTE = "clients", "gcs", "_grpc", "cluster", "restore.tidb", "overwrite", "to_tidb", "cloud"
 _UNUSED = "bench", "remote", "history", "doctor", "s3", "azure", "arrow", "relay"
@@ -61,6 +61,20 @@ def preload(*, with_clients):
     gc.freeze()
 
 
+def _hurry_after_hang(log):
+    """Lower the limits for stalls in this process, as soon as a call hangs."""
+    from bkctl.process import heartbeat, watchdog
+
+    def look(*arguments, usual=watchdog.Watchdog.look, **named):
+        if log.stat().st_size:
+            heartbeat.SILENT_SECONDS = 1.0
+            heartbeat.WAITING_SECONDS = watchdog.STALL_SECONDS = 2.0
+        return usual(*arguments, **named)
+
+    heartbeat.BEAT_SECONDS = watchdog.LOOK_SECONDS = 0.2
+    watchdog.Watchdog.look = look
+
+
 def run_bkctl(command, fault=None):
     """Run a command in the current directory. `fault` has the settings of `failcall.c`."""
     log, said = Path("../calls").absolute(), Path("../said")
@@ -86,6 +100,9 @@ def _become_bkctl(command, said, fault):
         output = os.open(said, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND)
         os.dup2(output, 1)
         os.dup2(output, 2)
+        if fault and fault.get("hang"):
+            _hurry_after_hang(fault["log"])
+            os.environ["BKCTL_ON_FAILURE"] = f"echo {HOOK_RAN} >&2"
         if fault:
             os.environ.update({f"FAIL_{key.upper()}": str(value) for key, value in fault.items()})
             ctypes.CDLL(None).failcall_start()

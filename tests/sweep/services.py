@@ -26,6 +26,7 @@ class Service:
     def __init__(self, stack):
         self.stack, self._lock = stack, threading.Lock()
         self._fault, self._calls, self._matches = {}, [], 0
+        self._has_ended = threading.Event()
 
     def reset(self):
         """Return to the state after the setup."""
@@ -33,10 +34,12 @@ class Service:
     def begin(self, command, fault):
         """Prepare for a run, and return its command with the service's address."""
         self._fault, self._calls, self._matches = fault, [], 0
+        self._has_ended = threading.Event()
         return command
 
     def end(self):
         """Return the requests that have failed, or all of them if no fault was chosen."""
+        self._has_ended.set()
         return self._calls
 
     def state(self):
@@ -51,6 +54,9 @@ class Service:
             fails = name == fault.get("path") and 0 <= past < (fault["times"] or past + 1)
             if fails or "call" not in fault:
                 self._calls.append([REQUEST, name, "", ""])
+        if fails and fault.get("hang"):
+            Path("../calls").write_text(f"{REQUEST}\t{name}\t\t\n")
+            self._has_ended.wait()
         return fault["how"] if fails else ""
 
 
@@ -142,7 +148,9 @@ class _FakeCluster(Service):
         return f"{super().begin(command, fault)} --pd {self.cluster.pd_address}"
 
     def state(self):
-        return {"harm": list(self.cluster.findings)}
+        # A safe point that is no longer renewed must expire within minutes.
+        points = self.cluster.placement.service_safe_points.values()
+        return {"harm": list(self.cluster.findings), "gc": [e for _, e in points if e > 300]}
 
 
 def _failing(handler, how):

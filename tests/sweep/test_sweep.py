@@ -28,3 +28,11 @@ def test_no_fault_does_harm(name, tmp_path):
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"(?m)^[1-9]\d* faults", done.stdout)
+
+
+def test_a_backup_ends_if_a_read_of_its_confirmation_hangs(tmp_path):
+    require_tool("cc")
+    only = "--only", r"^hang read repo/a/.*sst .*confirm/", "--most", "1"
+    command = [sys.executable, "-m", "tests.sweep", tmp_path, "running", *only]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert (done.returncode, "1 faults: {'refused': 1}" in done.stdout) == (0, True), done.stdout

@@ -9,8 +9,7 @@ from pathlib import Path
 
 from tests.sweep.faults import kind_of
 from tests.sweep.oracle import BYSTANDERS, state
-from tests.sweep.runner import HANG, in_fork, run_bkctl
-from tests.sweep.services import REQUEST
+from tests.sweep.runner import HANG, HOOK_RAN, in_fork, run_bkctl
 
 NOT_REACHED, OUTSIDE = "not reached", "OUTSIDE THE TARGET"
 _KEPT = "store", "live"
@@ -70,7 +69,7 @@ class Trial:
 
     def _run(self, fault, more=""):
         command = self._service("begin", self._command + more, fault)
-        run = run_bkctl(command, None if fault.get("call") == REQUEST else fault)
+        run = run_bkctl(command, fault)
         run.calls.extend(self._service("end"))
         if run.code == 0 and self._scenario.then:
             then = run_bkctl(self._scenario.then)
@@ -83,6 +82,8 @@ class Trial:
         is_signalled = run.code == -fault.get("signal", 0)
         if (run.code < 0 and not is_signalled) or re.search("Traceback|internal error", run.said):
             return "CRASH", ""
+        if fault.get("hang") and run.code and HOOK_RAN not in run.said:
+            return "NO HOOK", ""
         found = self._state()
         if changed := [key for key in ("bystanders", "store") if found[key] != self._before[key]]:
             return OUTSIDE, changed
