@@ -12,7 +12,12 @@ from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.plan.gc_passed import accept_gc_passed
-from bkctl.source.plan.restored_stores import MAX_RECORD_HEAD, RECORD_NAME, check_has_history
+from bkctl.source.plan.restored_stores import (
+    MAX_RECORD_HEAD,
+    RECORD_NAME,
+    check_has_history,
+    check_restore_finished,
+)
 from bkctl.source.plan.tidb_safe_point import (
     check_snapshot_safe_point,
     fallback_safe_point,
@@ -31,6 +36,7 @@ __all__ = [
     "accept_gc_passed",
     "check_gc",
     "check_has_history",
+    "check_restore_finished",
     "check_snapshot_safe_point",
     "latest_pairs",
     "parse_time",
@@ -62,6 +68,7 @@ def check_gc(
     The GC safe point that TiDB saved in `stores` is used if no other is known.
     """
     check_has_history(stores, scope, needs_start=bool(scope.start_ts and not base.name))
+    request = check_restore_finished(request, stores, scope)
     if stores.pd_safe_point is not None:
         point = max(stores.pd_safe_point, request.gc_safe_point or 0)
         request = replace(request, gc_safe_point=point)

@@ -43,7 +43,11 @@ from bkctl.regions.spans import span_of, subtract_spans
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
-from bkctl.source.gc_check import check_has_history, check_snapshot_safe_point
+from bkctl.source.gc_check import (
+    check_has_history,
+    check_restore_finished,
+    check_snapshot_safe_point,
+)
 from bkctl.source.locks import AskCluster, Timeout, end_locks
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
@@ -410,6 +414,7 @@ def _check_gc(setup: BackupSetup, part: Joined, notify: Callable[[str], None]) -
     """Raise UsageError if GC has passed the end timestamp, and warn if that cannot be ruled out."""
     scope = setup.scope
     check_has_history(setup.stores, scope, needs_start=bool(scope.start_ts and not setup.base.name))
+    check_restore_finished(setup.request, setup.stores, scope)
     with noting_gc(part.folder):
         is_known = check_snapshot_safe_point(setup, setup.stores)
     if setup.split_factor:

@@ -23,7 +23,12 @@ from bkctl.raft.stores import Stores
 from bkctl.regions.spans import Span
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.repository.read.table_key_ranges import key_selector
-from bkctl.source.gc_check import accept_gc_passed, check_has_history, stored_safe_point
+from bkctl.source.gc_check import (
+    accept_gc_passed,
+    check_has_history,
+    check_restore_finished,
+    stored_safe_point,
+)
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.request import SourceRequest
@@ -57,6 +62,7 @@ class StoreContents(Contents):
         scope = request.scope.checked_of(stores.ident.api_version, stores.path)
         self.notes = list(check_mode(stores, scope))
         check_has_history(stores, scope, needs_start=False)
+        request = source.request = check_restore_finished(request, stores, scope)
         try:
             check_has_versions(stores, scope)
             _hold_gc(request, stores)

@@ -32,9 +32,9 @@ from bkctl.clients.raw_writes import RawChange, write_raw
 from bkctl.clients.release import oldest_release
 from bkctl.clients.splitting import split_and_scatter, split_regions
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import write_rollback
+from bkctl.clients.transaction import Transaction, write_rollback
 from bkctl.errors import UsageError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.fetch.progress import RANGE_COST, Advance, FileCounter, as_step
 from bkctl.process import interrupts
@@ -80,7 +80,7 @@ from bkctl.restore.cluster.workers import LocalWork, Workers, local_pool
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
-from bkctl.tidb.schema.restore_marks import RestoreMark
+from bkctl.tidb.schema.restore_marks import UNFINISHED, RestoreMark
 from bkctl.verify.files.file import Finding
 
 _TEMPORARY = "bkctl-restore-"
@@ -343,10 +343,14 @@ class _ClusterRestore:
             self._checkpoint.begin(self._ingested)
         try:
             self._mark_as_restored()
+            if self._is_whole:
+                self._set_unfinished(b"1")
             settings = self.restore_settings(dry_run=False)
             with self._prepare_regions():
                 findings = self._load(workers, advance)
             self._checkpoint.flush()
+            if not findings and (self._is_whole or request.what.keys == UNFINISHED):
+                self._set_unfinished(None)
         except BaseException as e:
             warn_of_stopped_stores(request.pd, request.tls, self._warn, e)
             self._warn(
@@ -367,6 +371,20 @@ class _ClusterRestore:
             write_raw(self._stores, "", [RawChange(key, None)])
         else:
             write_rollback(self._stores, key)
+
+    @cached_property
+    def _is_whole(self) -> bool:
+        """Whether the cluster gets all of its data, and not some tables or keys beside others."""
+        what, scope = self._request.what, self._plan.chain[-1].facts.scope
+        is_selected = what.tables is not None or what.keys != ALL_KEYS.span
+        return not (self._layout.is_raw or is_selected) and (
+            scope.is_unlimited or not self._is_in_use
+        )
+
+    def _set_unfinished(self, value: bytes | None) -> None:
+        """Put or delete the mark that keeps a backup from taking the cluster for complete."""
+        stores = StoreClient(self._pd)  # With API V2, only a V1 request can write a meta key.
+        Transaction(stores, self._pd.tso(), [(UNFINISHED.start_key, value)], 1).run()
 
     def _loader(self, folder: Path) -> Loader:
         return self._request.loader(self._stores, self._layout, folder, self._checkpoint.guard)

@@ -1,21 +1,25 @@
-"""Refuse to read stores as of a time before the backup from which they were restored."""
+"""Refuse to read stores as of a time at which a restore has not given them their data."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.json_struct import decode
 from bkctl.codec.memcomparable import encode
+from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.keys import ALL_KEYS
 from bkctl.mvcc.format.keys import DATA_PREFIX, split_versioned
 from bkctl.process.files.reads import exists
 from bkctl.process.files.small import open_regular
-from bkctl.source.plan.tidb_safe_point import from_each_store
+from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
+from bkctl.source.plan.tidb_safe_point import from_each_store, latest_pairs
 from bkctl.tidb.schema.restore_marks import (
+    UNFINISHED,
     RestoreMark,
     check_after_restores,
     mark_range,
@@ -25,7 +29,10 @@ from bkctl.tidb.schema.restore_marks import (
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
     from bkctl.raft.stores import Stores
+    from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
+
+_Request = TypeVar("_Request", bound="SourceRequest")
 
 RECORD_NAME = "bkctl-restore.txt"
 """The file in a directory of `restore --to`, whose first line lists the restored backups."""
@@ -60,6 +67,33 @@ def check_has_history(stores: Stores, scope: Scope, *, needs_start: bool) -> Non
         if needs_start or ts not in ends:  # A directory has the state of each backup of its chain.
             marks += (RestoreMark(end, ALL_KEYS.span) for end in ends)
     check_after_restores(marks, scope.asked, ts)
+
+
+def check_restore_finished(request: _Request, stores: Stores, scope: Scope) -> _Request:
+    """Raise UsageError if a restore of the whole cluster is unfinished, or was at `scope`'s end.
+
+    With --skip-damaged, return `request` with all keys as uncertain instead.
+    """
+    start, end = UNFINISHED.start_key, UNFINISHED.end_key
+    if scope.is_raw:
+        return request
+    # Restored versions have old timestamps, so an earlier snapshot is incomplete too.
+    if any(latest_pairs(stores.sources, start, end)):
+        problem = "a restore into this cluster has not finished, so it lacks data"
+        remedy = (
+            "Wait for the restore, or continue it with --resume. To abandon it and keep the "
+            "cluster as it is, run bkctl restore with its --storage and --pd, and with "
+            f"--start-key {start.hex().upper()} --end-key {end.hex().upper()}"
+        )
+    elif any(latest_pairs(stores.sources, start, end, scope.end_ts)):
+        problem = f"a restore into this cluster had not finished at {format_ts(scope.end_ts)}"
+        remedy = "Specify a later time"
+    else:
+        return request
+    if not request.source.salvages:
+        raise UsageError(f"{problem}. {remedy}. --skip-damaged reads the keys as uncertain")
+    doubt = UncoveredKeys(ALL_KEYS.span, 0, problem)
+    return replace(request, uncertain=(*request.uncertain, doubt))
 
 
 def _restored_ends(path: Path) -> list[int]:

@@ -1,6 +1,7 @@
 """Defines the marks by which a restore tells later commands that earlier history is missing.
 
     hash bkctl:Restored   <timestamp>:<start key>:<end key>    no value
+    hash bkctl:Restored   unfinished                           1, while a cluster is being loaded
     hash bkctl:Loaded     <timestamp>                          LoadedTables, JSON
 
 A backup has only the last version of each key, so a restored UPDATE looks like an INSERT. The marks
@@ -9,6 +10,7 @@ are in the data, because stopped stores have no PD. TiDB and br ignore a hash th
 The first kind is only a rollback record, or a RawKV delete. No client sees it, and GC removes it
 when the safe point is past the restore. Raising PD's safe point instead would fail TiDB's GC rounds
 until its own safe point has caught up, and would let GC remove deletes while a chain is loaded.
+The second kind is an ordinary key, because a half-restored cluster stays incomplete after GC.
 """
 
 from __future__ import annotations
@@ -26,6 +28,9 @@ from bkctl.tidb.tablecodec import field_of, hash_range
 
 _RESTORED, _LOADED = b"bkctl:Restored", b"bkctl:Loaded"
 LOADED_TABLES = hash_range(_LOADED)
+_UNFINISHED = hash_range(_RESTORED, b"unfinished")[0]
+UNFINISHED = KeyRange(_UNFINISHED, _UNFINISHED + b"\0")
+"""The range of the one key that exists until a restore of a whole cluster has loaded all files."""
 _LAST_RAW_KEYSPACE = b"r\xff\xff\xff"
 _BOUND_BYTES = 256
 _FIELD = re.compile(rb"(\d{1,19}):((?:[0-9a-f]{2})*):((?:[0-9a-f]{2})*)")

@@ -1,0 +1,70 @@
+"""A half-restored cluster does not pass for a complete one."""
+
+import re
+
+import pytest
+
+from bkctl.errors import ClusterError
+from bkctl.restore.cluster import run
+from tests.support.console import bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.system.compatibility.stored import RELEASES, Stored
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
+
+
+class Site:
+    def __init__(self, folder, cluster):
+        self.folder, self.cluster = folder, cluster
+
+    def restore(self, *more):
+        words = "--storage", self.folder / "repo", "--pd", self.cluster.pd_address
+        return bkctl("restore", *words, *more)
+
+    def interrupt_restore(self, *more):
+        def load_one_group(groups, *rest, load=run.load_files):
+            load(groups[:1], *rest)
+            raise ClusterError("the connection is lost")
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(run, "load_files", load_one_group)
+            assert self.restore(*more).code == 1
+
+    def backup(self, *more, at=None):
+        store = "--db", self.cluster.store_path(1), "--region-map", "none", "--gc-safe-point", 1
+        end = "--end-ts", at or self.cluster.now()
+        return bkctl("backup", *store, *end, "--storage", self.folder / "nightly", *more)
+
+
+@pytest.fixture
+def site(tmp_path):
+    assert Stored(RELEASES[0], tmp_path).backup(tmp_path / "repo", "b", "first").code == 0
+    (tmp_path / "new").mkdir()
+    with Cluster(tmp_path / "new", stores=1) as cluster:
+        yield Site(tmp_path, cluster)
+
+
+def test_backups_are_refused_until_the_restore_has_finished(site):
+    before = site.cluster.now()
+    site.interrupt_restore()
+    during = site.cluster.now()
+    for done in (site.backup(at=before), site.backup()):
+        assert (done.code, "has not finished" in done.stderr) == (2, True)
+    assert site.backup("--skip-damaged").code == 8
+    assert site.restore("--resume", "--verify").code == 0
+    assert (site.backup(at=during).code, site.backup().code) == (2, 0)
+
+
+def test_the_advised_command_abandons_a_restore(site):
+    site.interrupt_restore()
+    contents = site.cluster.contents()
+    done = site.restore(
+        *re.search(r"--start-key \w+ --end-key \w+", site.backup().stderr)[0].split()
+    )
+    assert done.code == 0, done.stderr
+    assert (len(contents) - len(site.cluster.contents()), site.backup().code) == (1, 0)
+
+
+def test_an_unfinished_restore_of_a_table_blocks_nothing(site):
+    site.interrupt_restore("--filter", "test.a")
+    assert site.backup().code == 0
