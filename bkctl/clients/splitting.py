@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -20,6 +21,10 @@ _LOOK_SECONDS = 0.2
 _SCATTERED_PER_STORE = 64
 _SCATTER_ROUNDS = 4
 _THREADS = 16
+_ROW_PREFIX = re.compile(rb"(?:x...)?t\x80.{7}_r", re.DOTALL)
+_ID_SIZE = 8
+# The first byte of a clustered key: a string, an integer, a float, a decimal or a duration.
+_DATUM_FLAGS = frozenset({1, 3, 4, 5, 6, 7})
 
 
 def split_and_scatter(
@@ -35,7 +40,7 @@ def split_and_scatter(
     the start keys of tables. Their Regions are always scattered, because TiDB may already have
     split them off.
     """
-    if not keys:
+    if not (keys := _region_bounds(stores, keys)):
         return
     count = sum(not store.is_tiflash for store in stores.pd.stores())
     step = keys_per_scattered_region(len(keys), count)
@@ -62,7 +67,7 @@ def keys_per_scattered_region(keys: int, stores: int) -> int:
 
 def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> None:
     """Split Regions at the sorted user keys; raise ClusterError if a split takes too long."""
-    first = 0
+    keys, first = _region_bounds(stores, keys), 0
     deadline = stores.pd.deadline(DEADLINE_SECONDS)
     while first < len(keys):
         region = stores.region_of(keys[first])
@@ -81,6 +86,24 @@ def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> None:
             stores.learn(answer.regions, region)
         first += inside
         deadline = stores.pd.deadline(DEADLINE_SECONDS)
+
+
+def _region_bounds(stores: StoreClient, keys: Sequence[bytes]) -> Sequence[bytes]:
+    return sorted(set(map(_whole_row_key, keys))) if stores.is_encoded else keys
+
+
+def _whole_row_key(key: bytes) -> bytes:
+    """Move a key that is inside or just after an integer row ID to that row's key.
+
+    TiFlash exits at any other Region boundary among such rows (tiflash#10147). A backup has these
+    keys where it was cut at the index of a damaged SST file. A short clustered key can look the
+    same, but any boundary is valid there, and it moves past few rows.
+    """
+    if (row := _ROW_PREFIX.match(key)) is None or not (handle := key[row.end() :]):
+        return key
+    if handle[0] in _DATUM_FLAGS and any(handle[_ID_SIZE:-1]):
+        return key
+    return row[0] + handle[:_ID_SIZE].ljust(_ID_SIZE, b"\0")
 
 
 def _scatter_regions(

@@ -59,3 +59,27 @@ def test_tables_that_have_their_own_regions_are_all_scattered(tmp_path, monkeypa
         splitting.split_regions(StoreClient(pd), keys)
         splitting.split_and_scatter(StoreClient(pd), keys, pytest.fail, keys)
         assert len(set(cluster.placement.scattered)) == len(keys)
+
+
+@pytest.mark.parametrize("scatters", [False, True])
+def test_rows_with_integer_ids_are_split_only_at_row_keys(tmp_path, scatters):
+    rows = b"t\x80\0\0\0\0\0\0\x64_r"
+    clustered = b"\x03\x80" + bytes(7) + b"\x03\x80" + bytes(7)
+    bounds = {
+        b"": b"",
+        clustered: clustered,
+        b"\x04unsigne\0\x01": b"\x04unsigne",
+        b"\x81": b"\x81" + bytes(7),
+        b"\x81\0": b"\x81" + bytes(7),
+        b"\x82a whole": b"\x82a whole",
+        b"\x83a whole\0": b"\x83a whole",
+        b"\x84a whole and more": b"\x84a whole",
+    }
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        keys = [rows + each for each in bounds]
+        if scatters:
+            splitting.split_and_scatter(StoreClient(pd), keys, pytest.fail)
+        else:
+            splitting.split_regions(StoreClient(pd), keys)
+        starts = {each.start_key for each in pd.scan_regions(b"")}
+    assert starts == {b"", *(encode_key(rows + each) for each in bounds.values())}
