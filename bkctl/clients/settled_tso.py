@@ -59,6 +59,8 @@ def take_settled_tso(
     try:
         with PdClient(endpoints, tls, seconds=_PD_SECONDS) as pd:
             ts = pd.tso()
+            if 0 < not_before <= ts - IN_FLIGHT:  # Time alone has settled it.
+                return SettledTso(ts - IN_FLIGHT, pd.cluster_id)
             if ts < not_before and (lead := physical_ms(not_before - ts)) <= _MOST_CLOCK_LEAD_MS:
                 pd.wait((lead + _PD_TICK_MS) / 1000)
                 ts = pd.tso()

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 from msgspec.structs import asdict, replace
 
-from bkctl.codec.tso import IN_FLIGHT, parse_timestamp
 from bkctl.commands.backup.executors import DaskChoice, Executors
 from bkctl.commands.framework.command_line import Printed, mask_logins
 from bkctl.commands.framework.declare import (
@@ -389,11 +388,10 @@ class BackupOptions(OptionGroup, frozen=True):
     def _settle(self, request: _Request) -> _Request:
         """Return `request` with a TSO from PD at or before which no new transaction can commit.
 
-        That TSO is also the default end timestamp. It is not needed without --pd, for RawKV, or if
-        no commit can be in flight at --end-ts.
+        That TSO is also the default end timestamp. It is not needed without --pd, or for RawKV.
         """
         window, cluster = self.window, request.cluster
-        if cluster is None or self.raw.raw or window.end < parse_timestamp("now") - IN_FLIGHT:
+        if cluster is None or self.raw.raw:
             return request
         from bkctl.clients.settled_tso import take_settled_tso
 

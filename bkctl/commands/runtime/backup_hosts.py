@@ -14,6 +14,7 @@ from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, remote_workers
 from bkctl.commands.runtime.remedies import PARAMS
+from bkctl.process.events import Routine
 from bkctl.store.datadir.priority import Priority
 from bkctl.ui.terminal import log
 
@@ -71,13 +72,17 @@ def backup_hosts(
 ) -> contextlib.closing[BackupHosts]:
     """Return a context manager for the hosts that read backups.
 
-    If this machine has to read the backups instead, a message is logged: as a warning with `warns`,
-    and otherwise as a notice.
+    If this machine has to read the backups instead, a message is logged. With `warns`, it is a
+    warning, unless the hosts merely do not mount a directory.
     """
     from bkctl.remote.topology.backup_hosts import BackupHosts
 
     # No store is opened that could show whether TiKV is running.
     is_low = priority.is_low(is_live=True)
     start = partial(executor.without_stores, cluster.work_dir, is_low_priority=is_low)
-    notify = partial(log.warning if warns else log.info, "read_locally")
+
+    def notify(message: str) -> None:
+        is_warning = warns and not isinstance(message, Routine)
+        (log.warning if is_warning else log.info)("read_locally", message)
+
     return contextlib.closing(BackupHosts(start, notify))
