@@ -83,7 +83,7 @@ def status(
         if log_backup.log_url is not None:
             log_health = _assess_log(storage, log_backup, chains, backups, cipher)
         named = {log_backup.spec(): log_health} if log_health else {}
-        truncations = tuple(find_truncations(storage, backups.spec(), catalog, named))
+        truncations = tuple(find_truncations(storage, backups.spec(), catalog, chains, named))
     arguments = (
         *arguments_for(Backups, backups.values() | {"storage": None}),
         *arguments_for(Encryption, encryption.values()),

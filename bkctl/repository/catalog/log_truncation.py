@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
-from bkctl.repository.catalog.health import LogHealth
+from bkctl.repository.backupmeta.names import is_backup_name
+from bkctl.repository.catalog.health import ChainHealth, LogHealth
 from bkctl.repository.catalog.listing import Catalog, open_backup
 from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.catalog.summary import BackupState
@@ -29,11 +30,16 @@ class Truncation(Struct, frozen=True):
 
 
 def find_truncations(
-    storage: Storage, spec: StorageSpec, catalog: Catalog, named: Mapping[StorageSpec, LogHealth]
+    storage: Storage,
+    spec: StorageSpec,
+    catalog: Catalog,
+    chains: Sequence[ChainHealth],
+    named: Mapping[StorageSpec, LogHealth],
 ) -> Iterator[Truncation]:
     """Yield a truncation for each log with an unneeded part: the `named` ones, and those listed.
 
-    `storage`, `spec` and `catalog` are the repository's.
+    The other arguments are the repository's. A truncation cannot be undone, so it needs an intact
+    backup of all data in the log's time, and a repository of which nothing is unknown.
     """
     listed = [
         (
@@ -45,27 +51,46 @@ def find_truncations(
         if each.state is BackupState.LOG
     ]
     logs = *listed, *((log, health.cluster_id, health.range) for log, health in named.items())
+    if not logs or catalog.checks_error or not all(map(_is_examined, storage.list_folders())):
+        return
+    bases = [
+        each.facts
+        for chain in chains
+        for each in chain.restorable
+        if each.facts.mode == "txn"
+        and each.facts.scope.is_unlimited
+        and not (each.facts.is_lacking or catalog.chains.doubt(each))
+    ]
     for log, cluster_id, times in {each[0].display: each for each in logs}.values():
-        if (until_ts := _needed_from(catalog, cluster_id, times)) > times.start_ts:
+        has_base = any(
+            cluster_id in (0, each.cluster_id) and times.start_ts <= each.reach <= times.end_ts
+            for each in bases
+        )
+        if has_base and (until_ts := _needed_from(catalog, cluster_id, times)) > times.start_ts:
             yield Truncation(log, until_ts)
+
+
+def _is_examined(folder: str) -> bool:
+    return is_backup_name(folder) or folder.startswith(".bkctl")
 
 
 def _needed_from(catalog: Catalog, cluster_id: int, log: LogRange) -> int:
     """Return the earliest time from which a backup continues with the log, or 0 if unknown.
 
-    Unfinished and unreadable backups count too, because they can become usable.
+    Unfinished backups count too, because they can become usable. A directory without a timestamp
+    can be a running backup of br, or hold further backups.
     """
-    points, has_base = [], False
+    points = []
     for each in catalog.backups:
         facts = each.facts
         is_other = cluster_id and facts.cluster_id not in (None, cluster_id)
-        if is_other or facts.mode in ("raw", "log"):
+        if is_other or facts.mode in ("raw", "log") or each.name == "lost+found":
             continue
         if not facts.end_ts:
-            if each.state is not BackupState.UNFINISHED:
+            return 0
+        if facts.end_ts >= log.start_ts:
+            if each.has_corrupt_metadata or each.state is BackupState.UNREADABLE:
                 return 0
-        elif facts.end_ts >= log.start_ts:
             # The log supplies the writes between a backup's recovery point and its end.
             points.append(facts.reach if facts.reach > UNKNOWN_TIME else facts.end_ts)
-            has_base |= each.is_whole and facts.end_ts <= log.end_ts
-    return min(points) if has_base else 0
+    return min(points, default=0)

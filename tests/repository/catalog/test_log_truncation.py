@@ -61,3 +61,24 @@ def test_the_command_for_a_bucket_names_the_log_with_the_options(tmp_path, place
         (found,) = bkctl("status", "--storage", url, "--json").document["log_truncations"]
     expected = f"s3://bucket/{place}?{options.replace('hidden', '***')}"
     assert (found["storage"], shlex.split(found["command"])[-1]) == (expected, expected)
+
+
+@pytest.mark.parametrize("doubt", ["key range", "missing file", "nested", "hidden", "running br"])
+def test_nothing_is_advised_without_a_whole_base_or_beside_unknown_backups(tmp_path, doubt):
+    site = Nights(tmp_path, incremental=False)
+    site.put(b"a", 9000)
+    site.put(b"a", 1)
+    site.back_up("base", 300, end_key=b"b" * (doubt == "key range"))
+    site.store.close()
+    LogWriter(site.repository / "log", at(150)).finish(at(450))
+    unknown = {
+        "nested": "old/a/backupmeta",
+        "hidden": ".a/backupmeta",
+        "running br": "br/backup.lock",
+    }
+    if doubt in unknown:
+        (path := site.repository / unknown[doubt]).parent.mkdir(parents=True)
+        path.write_text("?")
+    elif doubt == "missing file":
+        min(site.repository.glob("base/*.sst")).unlink()
+    assert bkctl("status", "--storage", site.repository, "--json").document["log_truncations"] == []
