@@ -194,6 +194,8 @@ class RepositoryLockedError(BkctlError):
     exit_code = 6
     lock = ""
     """The name of the lock's object, if it is known."""
+    store: tuple[int, int] | None = None
+    """The cluster ID and the store ID whose lock a backup has asked for."""
 
 
 class WorkerDiedError(BkctlError):

@@ -39,7 +39,7 @@ from bkctl.backup.publish.unknown_features import with_unknown_features
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.second_scan import SecondScan
 from bkctl.backup.state import BackupSetup, Claimed
-from bkctl.errors import StorageError
+from bkctl.errors import RepositoryLockedError, StorageError
 from bkctl.keys import KeyRange
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
@@ -178,19 +178,43 @@ def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> 
 @contextlib.contextmanager
 def lock_repository(request: BackupRequest, source: StoreSource) -> Iterator[LockedRepository]:
     """Open the repository, and hold the lock for backups of these stores during the block."""
-    context, of = source.context, of_store(source.stores.ident.cluster_id, source.store_id)
-    with (
-        counted_storage(request.storage, context.listener.storage_used) as storage,
-        repository_lock(
+    context, store = source.context, (source.stores.ident.cluster_id, source.store_id)
+    with contextlib.ExitStack() as stack:
+        storage = stack.enter_context(
+            counted_storage(request.storage, context.listener.storage_used)
+        )
+        if request.turn is not None and request.turn[0] == store:
+            lock = request.turn[1]
+        else:
+            held = store_lock(
+                storage, store, request.wait_lock, context.notify, context.is_cancelled
+            )
+            lock = stack.enter_context(held)
+        yield LockedRepository(storage, lock)
+
+
+@contextlib.contextmanager
+def store_lock(
+    storage: Storage,
+    store: tuple[int, int],
+    wait: float,
+    notify: Callable[[str], None],
+    is_cancelled: Callable[[], bool] = lambda: False,
+) -> Iterator[RepositoryLock]:
+    """Hold the lock for backups of a cluster ID and store ID, which a refusal also has."""
+    try:
+        with repository_lock(
             storage,
             "backup",
-            notify=context.notify,
-            of=of,
-            wait=request.wait_lock,
-            is_cancelled=context.is_cancelled,
-        ) as lock,
-    ):
-        yield LockedRepository(storage, lock)
+            notify=notify,
+            of=of_store(*store),
+            wait=wait,
+            is_cancelled=is_cancelled,
+        ) as lock:
+            yield lock
+    except RepositoryLockedError as e:
+        e.store = store
+        raise
 
 
 def check_regions(request: BackupRequest, source: StoreSource) -> CheckedRegions:

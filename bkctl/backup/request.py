@@ -9,6 +9,7 @@ from msgspec import field
 
 from bkctl.errors import UsageError
 from bkctl.repository.backupmeta.names import check_new_name
+from bkctl.repository.locking.lock import RepositoryLock
 from bkctl.source.model.request import SourceRequest, WindowReader
 from bkctl.sst.write.writer import SstFormat
 from bkctl.storage.url import StorageSpec
@@ -35,6 +36,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
       True requires them.
     - `rate_limit`: limits writes to the storage, in bytes per second across all workers.
     - `wait_lock`: the seconds to wait for another process to release the repository lock.
+    - `turn`: a cluster ID and store ID, with their repository lock, if the caller holds it already.
     - `confirm_share`: the part of the chain that is compared with TiKV's checksums however long
       it takes, or None for the default. With 0, no backup is compared.
 
@@ -66,6 +68,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
     schemas: bool | None = None
     rate_limit: int | None = None
     wait_lock: float = 0.0
+    turn: tuple[tuple[int, int], RepositoryLock] | None = None
     confirm_share: float | None = None
     resume: bool = False
     resume_newest: bool = False

@@ -261,13 +261,24 @@ def map_concurrently(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[
     results: list[_B] = []
     # Limit the queue, because there may be a hundred thousand calls.
     pending: deque[Future[_B]] = deque()
+    failures: list[Exception] = []
+
+    def unless_failed(argument: _A) -> _B:  # An earlier call can still be waiting for its retry.
+        if failures:
+            raise failures[0]
+        try:
+            return call(argument)
+        except Exception as e:
+            failures.append(e)
+            raise
+
     with Threads(_CALLS_AT_A_TIME, thread_name_prefix="storage") as threads:
         try:
             for argument in arguments:
                 if len(pending) == _CALLS_WAITING:
                     results.append(pending.popleft().result())
                 try:
-                    pending.append(threads.submit(call, argument))
+                    pending.append(threads.submit(unless_failed, argument))
                 except NoThreadError:
                     results.append(call(argument))  # nothing is pending without a thread
             while pending:

@@ -21,7 +21,8 @@ spec:
     spec:
       # The other stores take over the work of a job that fails.
       backoffLimit: 0
-      activeDeadlineSeconds: 21600
+      # bkctl ends by itself if it stalls. This week is only for a pod that never starts.
+      activeDeadlineSeconds: 604800
       # The pod of a finished Job keeps the volume claim in use, which can block TiKV's scale-out.
       ttlSecondsAfterFinished: 600
       template:
@@ -81,7 +82,8 @@ spec:
     spec:
       # The other stores take over the work of a job that fails.
       backoffLimit: 0
-      activeDeadlineSeconds: 21600
+      # bkctl ends by itself if it stalls. This week is only for a pod that never starts.
+      activeDeadlineSeconds: 604800
       # The pod of a finished Job keeps the volume claim in use, which can block TiKV's scale-out.
       ttlSecondsAfterFinished: 600
       template:
@@ -141,7 +143,8 @@ spec:
     spec:
       # The other stores take over the work of a job that fails.
       backoffLimit: 0
-      activeDeadlineSeconds: 21600
+      # bkctl ends by itself if it stalls. This week is only for a pod that never starts.
+      activeDeadlineSeconds: 604800
       # The pod of a finished Job keeps the volume claim in use, which can block TiKV's scale-out.
       ttlSecondsAfterFinished: 600
       template:

@@ -43,7 +43,8 @@ spec:
     spec:
       # A failed job is retried once. After that, the next night's job cleans up and takes the backup.
       backoffLimit: 1
-      activeDeadlineSeconds: 21600
+      # bkctl ends by itself if it stalls. This week is only for a pod that never starts.
+      activeDeadlineSeconds: 604800
       # The pod of a finished Job keeps the volume claim in use, which can block TiKV's scale-out.
       ttlSecondsAfterFinished: 600
       template:

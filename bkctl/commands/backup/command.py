@@ -12,7 +12,7 @@ from msgspec import structs
 
 from bkctl.commands.backup.executors import dask_workers, local_workers
 from bkctl.commands.backup.options import BackupOptions
-from bkctl.commands.framework.declare import waits_for_turn
+from bkctl.commands.framework.declare import notify, waits_for_turn
 from bkctl.commands.options.region_map import naming_region_map
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.time_range import Window
@@ -103,15 +103,16 @@ def backup(ctx: typer.Context, *, options: BackupOptions) -> None:
                 )
             run_part(ctx, options, request, watch)
             return
+        store = None
         while True:
             try:
-                _run(options, request, remote, watch)
+                _run(options, request, remote, watch, store)
                 return
             except RepositoryLockedError as e:
                 is_fixed = options.window.end_ts is not None or options.output.json
                 if is_fixed or not waits_for_turn(options.wait_lock):
                     raise
-                watch.report = None
+                watch.report, store = None, e.store
                 with open_storage(request.storage) as storage:
                     await_turn(storage, e)
             # It has held neither GC nor files meanwhile, and now ends at a new time.
@@ -124,13 +125,24 @@ def _run(
     request: BackupRequest,
     remote: RemoteStoreSet | None,
     watch: OutcomeReporter,
+    store: tuple[int, int] | None,
 ) -> None:
+    """Take the backup. If an earlier attempt has found its `store`, first take that lock.
+
+    Of several waiting backups, only the one whose turn it is then opens the stores again.
+    """
     from bkctl.backup.incremental.early_hold import holding_gc
+    from bkctl.backup.pipeline import store_lock
     from bkctl.commands.backup.run import run_backup
+    from bkctl.storage.url import open_storage
 
     with ExitStack() as stack:
         if remote is None:
             workers = stack.enter_context(local_workers(request, request.jobs))
+        if store is not None:
+            storage = stack.enter_context(open_storage(request.storage))
+            lock = stack.enter_context(store_lock(storage, store, 0, notify))
+            request = structs.replace(request, turn=(store, lock))
         request = options.with_final_end(request, remote)
         stack.enter_context(holding_gc(request, watch.listener()))
         if remote is not None:

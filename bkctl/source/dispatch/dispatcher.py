@@ -45,6 +45,7 @@ from bkctl.source.worker.messages import (
     ScanTask,
     StorageUsed,
 )
+from bkctl.storage.base import UnavailableError
 
 if TYPE_CHECKING:
     from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
@@ -316,7 +317,7 @@ class BackupRun:
     ) -> None:
         failed = self._open.pop(number).backup_range
         members = members_of(failed)
-        if issubclass(error, OutageError):
+        if issubclass(error, OutageError | UnavailableError):  # such as expired credentials
             self._outages.setdefault(failed.store_index, message)
         # Ranges that share a digest are retried together, or they would be read from the chain.
         stays_joined = kind == LOCKED and self._resolves_locks and failed.content

@@ -28,7 +28,7 @@ from bkctl.process.threads import Threads
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.cache import write_object
 from bkctl.sst.write.writer import FinishedSst
-from bkctl.storage.base import Storage
+from bkctl.storage.base import Storage, UnavailableError
 from bkctl.storage.limit import TokenBucket
 
 if TYPE_CHECKING:
@@ -180,7 +180,7 @@ class Saver:
             raise OutageError(self._outage)
         try:
             self.storage.save_files(self._folder, files)
-        except OutageError as e:
+        except (OutageError, UnavailableError) as e:  # Expired credentials fail every upload too.
             self._outage = str(e)
             raise
 

@@ -22,7 +22,7 @@ from botocore.exceptions import (
 from botocore.parsers import ResponseParserError
 
 from bkctl.errors import StorageError
-from bkctl.storage.base import TransientError, failure
+from bkctl.storage.base import TransientError, UnavailableError, failure
 from bkctl.storage.cloud.failures import (
     CHECK_KEY,
     damaged,
@@ -86,7 +86,7 @@ _CODE_CHECKS = {
 }
 
 
-class ExpiredTokenError(StorageError):
+class ExpiredTokenError(UnavailableError):
     """An error raised when S3 rejects a request because the AWS session token has expired.
 
     Loading the credentials again may provide a newer token.
