@@ -15,7 +15,7 @@ from bkctl.codec.tso import IN_FLIGHT, compose, format_ts
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
-from bkctl.repository.backup_dir.report import RangeError
+from bkctl.repository.backup_dir.report import LATER_COMMITS, RangeError
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.source.plan.absent_stores import absent_store_notes
 from bkctl.source.results import RunResult
@@ -78,7 +78,7 @@ def later_commit_notes(reading: Reading, result: RunResult) -> list[str]:
     if not (end_ts := end_after_later_commits(reading, result)):
         return []
     return [
-        f"the stores have commits up to {format_ts(result.newest_ts)}, which is ahead of this "
+        f"{LATER_COMMITS}{format_ts(result.newest_ts)}, which is ahead of this "
         f"machine's clock, and the backup lacks those after {format_ts(reading.scope.end_ts)}. To "
         f"save them, take another backup with --end-ts {end_ts}"
     ]

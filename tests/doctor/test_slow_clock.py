@@ -23,6 +23,13 @@ def test_a_backup_warns_and_doctor_saves_the_later_commits(tmp_path, monkeypatch
             store.must_commit(key, ts, ts + 1)
     backup = "backup", "--db", "store", "--gc-safe-point", 1, "--storage", "repo"
     (advice,) = re.findall(r"--end-ts \d+", bkctl(*backup, "--warnings-only").stderr)
+    for words in (
+        ("status",),
+        ("restore", "--to", "db"),
+        ("export", "--to", "x", "--format", "jsonl"),
+    ):
+        assert advice in bkctl(*words, "--storage", "repo", "--warnings-only").stderr, words
     assert advice in bkctl("doctor", "--db", "store").stdout
     assert bkctl(*backup, *advice.split(), "--name", "all").code == 0
+    assert advice not in bkctl("status", "--storage", "repo").stderr
     assert bkctl("get", "--storage", "repo", "--key-format", "raw", "late").code == 0

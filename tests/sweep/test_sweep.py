@@ -32,7 +32,7 @@ def test_no_fault_does_harm(name, tmp_path):
 
 def test_a_backup_ends_if_a_read_of_its_confirmation_hangs(tmp_path):
     require_tool("cc")
-    only = "--only", r"^hang read repo/a/.*sst .*confirm/", "--most", "1"
+    only = "--only", r"^hang read repo/a/.*sst .*hashing_reader", "--most", "1"
     command = [sys.executable, "-m", "tests.sweep", tmp_path, "running", *only]
     done = subprocess.run(command, capture_output=True, text=True)
     assert (done.returncode, "1 faults: {'refused': 1}" in done.stdout) == (0, True), done.stdout

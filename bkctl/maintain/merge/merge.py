@@ -337,7 +337,7 @@ def _report(
             UncoveredKeys(keys, 0, "the backup chain did not cover these keys")
             for keys in (chain.window - chain.complete_keys).ranges
         ),
-        notes=chain.holes,
+        notes=(*chain.holes, *filter(None, [facts.later_commits])),
         lineages=chain.lineages,
         stopped=chain.stopped,
         unknown=facts.unknown,

@@ -97,6 +97,9 @@ from bkctl.store.format.version_state import Lineage
 
 MODES = frozenset({"txn", "raw"})
 
+LATER_COMMITS = "the stores have commits up to "
+"""The stored beginning of the note that a slow clock has left commits out."""
+
 _CRC_DIGITS = 16
 _SHORT_LIST = 64 << 10
 # Earlier releases listed each store's SST files in `lineages`, beyond the limits of a JSON value.
@@ -252,6 +255,11 @@ class Report(Struct, frozen=True):
     def difference(self) -> str:
         """A description of the wrong data that the backup is known to have, or ""."""
         return "" if self.confirmation is None else self.confirmation.difference
+
+    @property
+    def later_commits(self) -> str:
+        """The note that a slow clock has left the stores' last commits out, or ""."""
+        return next((each for each in self.notes if each.startswith(LATER_COMMITS)), "")
 
     @property
     def is_damaged(self) -> bool:

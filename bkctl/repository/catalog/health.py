@@ -205,6 +205,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         warnings = (
             key_refusal and f"a restore with these settings would fail: {key_refusal}",
             incompleteness,
+            *newest.clock_warnings,
             staleness,
             forgery or plaintext,
             _unsampled(backups),

@@ -195,8 +195,9 @@ class Catalog(Struct, frozen=True):
                 f"backup {chosen.name} may have wrong data: the later backup {later.name} has "
                 "found that their chain differed from TiKV, and no import explains that",
             )
+        own = *wrong, *chosen.clock_warnings, *self.report_warnings(chosen)
         if name not in (None, LATEST):
-            return *wrong, *self.report_warnings(chosen), *self.access_warnings
+            return *own, *self.access_warnings
         candidates = [
             backup
             for backup in self.chains.oldest_first
@@ -207,8 +208,7 @@ class Catalog(Struct, frozen=True):
         ]
         is_enough = tables is not None and chosen.facts.tables and has_tables(chosen, tables)
         return (
-            *wrong,
-            *self.report_warnings(chosen),
+            *own,
             *self._damage_warnings(chosen, candidates),
             *(() if is_enough else scope_warnings(chosen, candidates)),
             *recovery_point_warnings(chosen, candidates),

@@ -147,7 +147,7 @@ class BackupFacts(Struct, frozen=True):
     - `key_check`: a fingerprint of the encryption key.
     - `br_tables`: the databases and tables of a backup taken by br.
     - `sequences`: the stores' RocksDB sequence numbers at the time of the backup.
-    - `stopped`, `unknown`, `is_salvaged`: as in the report.
+    - `stopped`, `unknown`, `is_salvaged`, `later_commits`: as in the report.
     - `confirmed` and the fields after it: the result of the comparison with TiKV.
     """
 
@@ -181,6 +181,7 @@ class BackupFacts(Struct, frozen=True):
     stopped: bool = False
     unknown: Unknown | None = None
     is_salvaged: bool = False
+    later_commits: str = ""
     confirmed: float = 0.0
     difference: str = ""
     ends_chain: bool = False
@@ -292,6 +293,12 @@ class BackupSummary(Struct, frozen=True):
         return self.facts.difference or next(recorded, "")
 
     @property
+    def clock_warnings(self) -> tuple[str, ...]:
+        """A warning, if a slow clock has left the stores' last commits out of this backup."""
+        note = self.facts.later_commits
+        return (f"backup {self.name} was taken with this warning: {note}",) if note else ()
+
+    @property
     def is_complete(self) -> bool:
         """Whether the backup is finished and its metadata is valid."""
         return self.state is BackupState.COMPLETE
@@ -345,6 +352,7 @@ class BackupSummary(Struct, frozen=True):
             *facts.filter_rules,
             facts.key_check,
             facts.difference,
+            facts.later_commits,
             facts.sample_failure,
             *facts.same_as,
         )
@@ -730,6 +738,7 @@ def _with_report(facts: BackupFacts, report: Report | None, claim: Claim) -> Bac
         stopped=bool(report and report.stopped),
         unknown=report.unknown if report else None,
         is_salvaged=bool(report and report.is_salvaged),
+        later_commits=report.later_commits if report else "",
         confirmed=confirmation.share,
         difference=confirmation.difference,
         ends_chain=confirmation.ends_chain,

@@ -289,8 +289,7 @@ class ChainReader:
 
         These ranges were backed up from a corrupt store, or replayed from a damaged log backup.
         """
-        reports = [self._layers[0].report if self.is_partial else None]
-        reports += (layer.report for layer in self._layers[1:])
+        reports = (layer.report for layer in self._layers)
         return losses_within((each for own in reports if own for each in own.uncertain), keys)
 
     def damaged(self, keys: KeySet) -> list[Loss]:
@@ -416,7 +415,11 @@ def _load_standalone(storage: Storage, name: str | None) -> LoadedBackup | None:
         layer = None if backup_dir is None else load_backup(backup_dir)
     except UsageError:
         return None  # The catalog produces the better error message.
-    if layer is None or layer.meta.start_version or (layer.report and layer.report.is_salvaged):
+    if layer is None or layer.meta.start_version:
+        return None
+    if (report := layer.report) and (
+        report.is_salvaged or report.later_commits or report.difference
+    ):
         return None
     # A partial backup is used only if it is named.
     is_named = name not in (None, LATEST) or isinstance(backup_dir, RootBackupDir)

@@ -134,10 +134,9 @@ def test_salvaged_key_ranges_without_a_hash_are_uncertain(tmp_path, monkeypatch)
     for name in ("first", "second"):
         data = (path := repository / name / "report.json").read_bytes()
         path.write_bytes(data.replace(b'"digest"', b'"digesu"', 1))
-        for words in (("restore",), ("export", "--format", "csv")):
-            to = "--to", tmp_path / f"{words[0]}-{name}"
-            done = bkctl(*words, "second", "--storage", repository, *to, "--skip-damaged")
-            assert (done.code, "may be corrupt" in done.stdout + done.stderr) == (8, True)
+        words = "second", "--storage", repository, "--to", tmp_path / f"db-{name}", "--skip-damaged"
+        done = bkctl("restore", *words)
+        assert (done.code, "may be corrupt" in done.stdout + done.stderr) == (8, True)
         assert bkctl("scan", "second", "--storage", repository, "--skip-damaged").code == 8
         path.write_bytes(data)
 

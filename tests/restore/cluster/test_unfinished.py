@@ -8,7 +8,8 @@ from bkctl.errors import ClusterError
 from bkctl.restore.cluster import run
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
-from tests.system.compatibility.stored import RELEASES, Stored
+from tests.tidb.made import number, row_key, row_v2
+from tests.tidb.stores import opened
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
@@ -28,7 +29,8 @@ class Site:
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(run, "load_files", load_one_group)
-            assert self.restore(*more).code == 1
+            done = self.restore(*more)
+        assert done.code == 1, done.stderr
 
     def backup(self, *more, at=None):
         store = "--db", self.cluster.store_path(1), "--region-map", "none", "--gc-safe-point", 1
@@ -38,7 +40,13 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path):
-    assert Stored(RELEASES[0], tmp_path).backup(tmp_path / "repo", "b", "first").code == 0
+    store, tidb = opened(tmp_path / "old")
+    with store:
+        tidb.create_database("shop")
+        for name in "ab":
+            tidb.put(row_key(tidb.create_table("shop", name)["id"], number(1)), row_v2({2: b"v"}))
+        words = "--db", tmp_path / "old", "--region-map", "none", "--end-ts", tidb.mark()
+    assert bkctl("backup", *words, "--storage", tmp_path / "repo").code == 0
     (tmp_path / "new").mkdir()
     with Cluster(tmp_path / "new", stores=1) as cluster:
         yield Site(tmp_path, cluster)
@@ -65,6 +73,6 @@ def test_the_advised_command_abandons_a_restore(site):
     assert (len(contents) - len(site.cluster.contents()), site.backup().code) == (1, 0)
 
 
-def test_an_unfinished_restore_of_a_table_blocks_nothing(site):
-    site.interrupt_restore("--filter", "test.a")
+def test_an_unfinished_restore_of_some_keys_blocks_nothing(site):
+    site.interrupt_restore("--start-key", "6D", "--end-key", "75")
     assert site.backup().code == 0
