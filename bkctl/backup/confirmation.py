@@ -135,6 +135,8 @@ class Confirmer:
             found = not_compared(None, "the incremental backup has no base")
         elif not is_live and request.cluster.is_stopped():
             found = not_compared(base.chain, "TiKV is stopped")
+        elif (outage := request.cluster.outage()) and not outage.serves_most:
+            found = not_compared(base.chain, str(outage))
         else:
             ids = report.cluster_id, report.end_ts
             wanted = ConfirmRequest(

@@ -34,6 +34,7 @@ class _Store(Struct):
     address: str = ""
     status_address: str = ""
     labels: tuple[_Label, ...] = ()
+    start_timestamp: int = 0
 
 
 class _Status(Struct):
@@ -58,11 +59,17 @@ class StoreStates(Struct, frozen=True):
     - `leaderless`: the IDs of the stores that send no heartbeats and lead no Region.
     - `are_all_stopped`: whether no TiKV store sends heartbeats.
     - `draining`: the addresses of the stores that are being scaled in and still have replicas.
+    - `doubtful`: the addresses of the stores that PD does not report as up, by ID.
+    - `started_at`: when each store was last started, by ID.
+
+    `draining` and `started_at` are None if PD does not answer.
     """
 
     leaderless: frozenset[int] = frozenset()
     are_all_stopped: bool = False
-    draining: frozenset[str] = frozenset()
+    draining: frozenset[str] | None = None
+    doubtful: dict[int, str] = msgspec.field(default_factory=dict)
+    started_at: dict[int, int] | None = None
 
 
 def fetch_store_states(urls: str, tls: Tls | None) -> StoreStates:
@@ -158,6 +165,8 @@ def read_store_states(document: object) -> StoreStates:
             for each in tikv
             if each.store.state_name == "Offline" and each.status.region_count
         ),
+        doubtful={e.store.id: e.store.address for e in tikv if e.store.state_name != "Up"},
+        started_at={each.store.id: each.store.start_timestamp for each in tikv},
     )
 
 

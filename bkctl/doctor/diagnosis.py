@@ -174,7 +174,7 @@ def _try(
     if trial.needed_end_ts:
         rescue = replace(rescue, end_ts=trial.needed_end_ts)
         trial = try_out(rescue)
-    if trial.is_only_locked and any(store.is_running for store in rescue.stores):
+    if trial.is_only_locked and (trial.running or any(e.is_running for e in rescue.stores)):
         return replace(rescue, waits_for_locks=True), replace(trial, error="")
     return rescue, trial
 
@@ -251,11 +251,6 @@ def _notes(checked: Sequence[StoreCheck], rescue: Rescue, plain_error: str) -> I
             yield f"the command leaves out {store.options.path}, because {why}"
     if rescue.end_ts:
         yield "the command has --end-ts, because the last commits are ahead of this machine's clock"
-    if rescue.waits_for_locks:
-        yield (
-            "transactions hold locks on the running TiKV. If they remain, the backup exits with "
-            "code 4; then add --pd with PD's address, so that the cluster resolves them"
-        )
     if rescue.ignores_regions and not rescue.is_raw:
         yield "the store has no Region metadata, so all of its keys are read"
     if not rescue.is_raw and any(store.has_raw_pairs for store in rescue.stores):

@@ -11,6 +11,7 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.clients.outage import Outage
 from bkctl.errors import (
     AccessError,
     BkctlError,
@@ -38,7 +39,7 @@ from bkctl.source.outcome import (
     refusal_outcome,
 )
 from bkctl.source.planned import allow_omission, has_unreadable_keys, scan_plan
-from bkctl.source.planning import may_have_schemas_in
+from bkctl.source.planning import may_have_schemas_in, outage_of_stores
 from bkctl.source.replica_comparison import after_comparison, compare_replicas
 from bkctl.source.results import LOCKED, RunResult
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
@@ -68,6 +69,8 @@ class Trial(Struct):
     - `replicas`: the result of comparing the replicas, or None if they were not compared.
     - `comparison_error`: why that comparison failed, or "".
     - `rows`: the check of rows against indexes, or None if it does not apply.
+    - `running`, `stopped`: the IDs of the stores whose TiKV was in that state at the snapshots.
+    - `outage`: the Regions that cannot serve without the stopped stores, if others run.
     """
 
     outcome: ScanOutcome | None = None
@@ -83,6 +86,9 @@ class Trial(Struct):
     replicas: ReplicaCheck | None = None
     comparison_error: str = ""
     rows: RowReport | None = None
+    running: frozenset[int] = frozenset()
+    stopped: frozenset[int] = frozenset()
+    outage: Outage | None = None
 
     @property
     def lost(self) -> tuple[UncoveredKeys, ...]:
@@ -245,6 +251,9 @@ def _scan(
 
 
 def _note_regions(trial: Trial, stores: Stores) -> None:
+    trial.running = frozenset(each.ident.store_id for each in stores.sources if each.is_live)
+    trial.stopped = frozenset(each.ident.store_id for each in stores.sources) - trial.running
+    trial.outage = outage_of_stores(stores)
     if (regions := stores.regions) is not None and (choices := stores.choices):
         ids = sorted(region.id for region in regions.region_map.regions)
         trial.regions = len(ids)

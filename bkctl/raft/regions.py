@@ -39,12 +39,10 @@ class Refusal(Struct, frozen=True):
     """The error to report for a Region that must not be backed up.
 
     `kind` is the error category, one of `bkctl.errors.KINDS`, and `cause` says what is wrong.
-    `hint` is a sentence that follows the advice for a missing quorum.
     """
 
     kind: str
     cause: str
-    hint: str = ""
 
     @property
     def message(self) -> str:
@@ -55,7 +53,7 @@ class Refusal(Struct, frozen=True):
         """Return the error message, with `quorum_advice` appended if a Raft quorum is missing."""
         if self.kind != NOT_LEADER:
             return self.cause
-        return f"{self.cause}; {quorum_advice}{self.hint and f'. {self.hint}'}"
+        return f"{self.cause}; {quorum_advice}"
 
 
 class ClusterRegions(Struct, frozen=True):

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from bkctl.clients.outage import Outage, fetch_outage
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.mvcc.format.lock import EARLIER_END_TS, LOCK_REMEDY
 from bkctl.process import idle
@@ -37,6 +38,7 @@ _APPLY_SECONDS = 60.0
 _LONGEST_PAUSE = 5.0
 _POLL_SECONDS = 0.2
 _PD_SECONDS = ELECTION_SECONDS
+_STOP_REMEDY = "; if the cluster is down, stop TiKV on all stores, and run the command again"
 _NOT_APPLIED = "; the cluster has resolved the lock, but this store has not applied that yet"
 
 Ask = Callable[[Sequence[RangeFailure]], list[RangeFailure | None]]
@@ -161,10 +163,16 @@ class OnlineCluster(Struct, frozen=True):
         return self.bypassed.setdefault(end_ts, set())
 
     def is_stopped(self) -> bool:
-        """Return whether PD confirms that no TiKV store is running."""
+        """Return whether PD confirms that too few stores are running for any Region to serve."""
         from bkctl.clients.store_states import fetch_store_states
 
-        return fetch_store_states(self.pd, self.tls).are_all_stopped
+        if fetch_store_states(self.pd, self.tls).are_all_stopped:
+            return True
+        return (outage := self.outage()) is not None and outage.regions == outage.total
+
+    def outage(self) -> Outage | None:
+        """Return the Regions that cannot serve now, if PD shows any."""
+        return fetch_outage(self.pd, self.tls)
 
 
 def resolve_locks(
@@ -273,5 +281,5 @@ class AskCluster(Struct, frozen=True):
 
 def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailure:
     message = failure.message.removesuffix(LOCK_REMEDY)
-    message += f"; the cluster did not resolve the lock: {error}"
+    message += f"; the cluster did not resolve the lock: {error}{_STOP_REMEDY}"
     return replace(failure, message=message, is_held=False)

@@ -12,6 +12,7 @@ from bkctl.source.plan.absent_stores import (
     absent_store_warnings,
     describe_absent_stores,
     describe_stopped_stores,
+    outage_of_stores,
 )
 from bkctl.source.plan.assigned_plan import describe_repairs
 from bkctl.source.plan.assignment import Assignment, assign
@@ -44,6 +45,7 @@ __all__ = [
     "limited_to",
     "may_have_schemas",
     "may_have_schemas_in",
+    "outage_of_stores",
     "plan_changes",
     "plan_regions",
     "since_base",

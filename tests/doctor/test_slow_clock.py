@@ -26,7 +26,7 @@ def test_a_backup_warns_and_doctor_saves_the_later_commits(tmp_path, monkeypatch
     for words in (
         ("status",),
         ("restore", "--to", "db"),
-        ("export", "--to", "x", "--format", "jsonl"),
+        ("export", "--to", "x", "--format", "csv"),
     ):
         assert advice in bkctl(*words, "--storage", "repo", "--warnings-only").stderr, words
     assert advice in bkctl("doctor", "--db", "store").stdout

@@ -185,10 +185,10 @@ class Transfers:
         self._cluster.wait_for("transfers", lambda: len(self.acknowledged) >= goal or self._error)
         assert self._error is None, self._error
 
-    def kill_cluster(self) -> None:
-        """Kill all servers in the middle of the transfers."""
+    def kill_cluster(self, names=None) -> None:
+        """Kill servers (all by default) in the middle of the transfers."""
         self._may_fail = True
-        self._cluster.kill()
+        self._cluster.kill(names)
 
     def _run(self) -> None:
         rng = random.Random(next(_ids))

@@ -394,7 +394,11 @@ class BackupOptions(OptionGroup, frozen=True):
         if cluster is None or self.raw.raw:
             return request
         from bkctl.clients.settled_tso import take_settled_tso
+        from bkctl.clients.store_states import fetch_store_states
 
+        outage = None if self.skip_damaged else cluster.outage()
+        if outage and not fetch_store_states(cluster.pd, cluster.tls).are_all_stopped:
+            notify(outage.advice)
         settled = take_settled_tso(cluster.pd, cluster.tls, notify, not_before=window.end_ts or 0)
         if settled is None:
             return request

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,7 +27,7 @@ from bkctl.commands.options.doctor import DoctorOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions, remote_workers
+from bkctl.commands.options.topology import TopologyOptions, remote_workers, with_tiup_certificates
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.command_reporting import record_result
 from bkctl.commands.runtime.job_count import bounded_jobs
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from bkctl.doctor.restart import Restart
     from bkctl.doctor.store_check import StoreCheck
     from bkctl.remote.topology.executor import RemoteCluster, TopologyExecutor
+    from bkctl.security import Tls
     from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.store.open_store import SourceOptions
 
@@ -73,6 +75,7 @@ damaged or cannot be opened, replicas differ, rows and indexes disagree, or the
 stores lack data or a Raft quorum; 129/130/143 interrupted.
 """
 _FOUND_DAMAGE = 5
+_UNREACHABLE = "its host cannot be reached"
 
 
 class Hosts(Struct, frozen=True):
@@ -99,7 +102,7 @@ class Hosts(Struct, frozen=True):
         return [
             replace(found[store.path], options=store)
             if store.path in found
-            else StoreCheck(store, 0, False, error=f"{store.path}: its host cannot be reached")
+            else StoreCheck(store, 0, False, error=f"{store.path}: {_UNREACHABLE}")
             for store in stores
         ]
 
@@ -121,6 +124,25 @@ class Hosts(Struct, frozen=True):
         topology = select_instances(listed, self._left_out(rescue), lambda: kept, lambda _: None)
         return replace(self.cluster, topology=topology)
 
+    def pd(self) -> tuple[str | None, Tls | None]:
+        """Return PD's addresses and the TLS settings, or no address if PD cannot be asked."""
+        topology = self.cluster.topology
+        with contextlib.suppress(UsageError):  # The diagnosis needs only the stores.
+            tls = with_tiup_certificates(topology, self.tls).make()
+            if tls is not None or not topology.uses_tls:
+                return topology.pd, tls
+        return None, None
+
+    def stop_command(self, checks: Sequence[StoreCheck]) -> str:
+        """Return the TiUP command that stops TiKV. It would fail on a host that is down."""
+        topology = self.cluster.topology
+        instances = (each.address for host in topology.hosts for each in host.instances)
+        pairs = zip(instances, checks, strict=True)
+        up = [address for address, check in pairs if not check.error.endswith(_UNREACHABLE)]
+        return topology.stop_command(
+            up if self.options.exclude_host or len(up) < len(checks) else ()
+        )
+
     def _left_out(self, rescue: Rescue) -> list[str]:
         used = {store.options.path for store in rescue.stores}
         instances = (each for host in self.cluster.topology.hosts for each in host.instances)
@@ -140,6 +162,7 @@ def doctor(
     output: Output,
 ) -> None:
     """Run `bkctl doctor`: examine the stores, and print the findings and the command to run."""
+    from bkctl.doctor.stopping import ClusterWatch
     from bkctl.ui.reports.diagnoses import (
         Commands,
         diagnosis_document,
@@ -167,11 +190,20 @@ def doctor(
         local = backup_options(rescue, access, store_id)
         return local if remote is None else remote.backup_options(rescue, local)
 
+    watch = ClusterWatch(*((None, None) if remote is None else remote.pd()), notify)
     diagnosis, restart = _examine(stores, options_of, bounded_jobs(jobs), progress, remote)
+    diagnosis, stopping = watch.conclude(diagnosis)
     commands = Commands()
     if diagnosis.rescue is not None:
         backup = options_of(diagnosis.rescue)
-        commands = Commands(with_settings(ctx, backup_arguments(backup, destination)))
+        commands = Commands(
+            with_settings(ctx, backup_arguments(backup, destination)), stopping=stopping
+        )
+        if stopping is not None and remote is not None:
+            commands = replace(commands, stop=remote.stop_command(diagnosis.stores))
+        if stopping is not None and stopping.serves_most:
+            online = backup_arguments(replace(backup, skip_damaged=True), destination)
+            commands = replace(commands, online=with_settings(ctx, online))
         if diagnosis.trial.names is not None:
             export = export_arguments(backup, new_directory("rescued-tables", paths))
             commands = replace(commands, export=with_settings(ctx, export))
@@ -217,8 +249,21 @@ def _destination(ctx: typer.Context, storage: str | None, stores: list[Path]) ->
     if storage is None:
         return new_directory("rescued", stores)
     spec = parse_storage_option(storage)
+    if spec.scheme == "local" and (obstacle := _unwritable_part(Path(spec.path))):
+        other = new_directory("rescued", stores)
+        notify(
+            f"--storage {storage} cannot be written, because {obstacle} is not a directory that is "
+            f"writable for this user. The printed command saves to {other} instead"
+        )
+        return other
     has_secret = any(f"{name}={value}" not in spec.display for name, value in spec.options)
     return None if has_secret and value_origin(ctx, "storage") else storage
+
+
+def _unwritable_part(path: Path) -> Path | None:
+    """Return the last existing part of `path`, unless this user can create files in it."""
+    found = next(filter(os.path.lexists, (path, *path.parents)))
+    return None if os.path.isdir(found) and os.access(found, os.W_OK | os.X_OK) else found
 
 
 def _examine(

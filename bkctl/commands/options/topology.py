@@ -166,7 +166,7 @@ class TopologyOptions(OptionGroup, frozen=True):
             return None
         from bkctl.remote.topology.executor import RemoteCluster
         from bkctl.remote.topology.login import Login
-        from bkctl.remote.topology.selection import quorum_hint, select_instances
+        from bkctl.remote.topology.selection import select_instances
         from bkctl.remote.topology.topology_file import read_topology
 
         listed = read_topology(self.topology)
@@ -185,7 +185,7 @@ class TopologyOptions(OptionGroup, frozen=True):
             may_install=not self.no_remote_install and self.remote_bkctl is None,
             on_install=lambda message: log.info("remote_install", message),
         )
-        return RemoteCluster(topology, login, jobs, work_dir, quorum_hint(listed, topology))
+        return RemoteCluster(topology, login, jobs, work_dir)
 
 
 def pd_of_topology(
@@ -213,7 +213,8 @@ def pd_of_topology(
     except UsageError as e:
         log.warning(
             "pd_down",
-            f"continuing without PD, so this machine's clock is used and GC is not held back: {e}",
+            f"continuing without PD, so this machine's clock is used and GC is not held back: {e}. "
+            f"If the cluster is down, TiKV must be stopped too: {topology.stop_command()}",
         )
         return None, tls
     return topology.pd, tls
@@ -229,13 +230,13 @@ def with_tiup_certificates(topology: Topology, tls: TlsOptions) -> TlsOptions:
     return structs.replace(tls, ca=ca, cert=cert, key=key)
 
 
-def _draining_stores(topology: Topology, pd: str | None, tls: TlsOptions) -> frozenset[str]:
+def _draining_stores(topology: Topology, pd: str | None, tls: TlsOptions) -> frozenset[str] | None:
     """Return the addresses of the scaled-in stores that still have replicas, if PD tells them."""
     from bkctl.clients.store_states import fetch_store_states
 
     urls = pd or topology.pd
     if urls is None:
-        return frozenset()
+        return None
     return fetch_store_states(urls, with_tiup_certificates(topology, tls).make()).draining
 
 

@@ -25,9 +25,9 @@ EARLIER_END_TS = (
 )
 """The last resort against a blocking transaction lock, with its cost."""
 LOCK_REMEDY = (
-    "; if the cluster is running, pass --pd to have it resolve the lock; if it is stopped, read "
-    "all of its stores with --resolve-locks, and add --skip-damaged to give up only the locked "
-    f"keys; {EARLIER_END_TS}"
+    "; if the cluster serves requests, pass --pd to have it resolve the lock; otherwise stop TiKV "
+    "on all stores, read all of them with --resolve-locks, and add --skip-damaged to give up only "
+    f"the locked keys; {EARLIER_END_TS}"
 )
 """The remedy at the end of the message about a blocking transaction lock."""
 

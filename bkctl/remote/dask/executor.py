@@ -61,7 +61,6 @@ class DaskExecutor:
 
     reaches_local_files = False
     _can_leave_out = False
-    _quorum_hint = ""
 
     def __init__(
         self, scheduler: Scheduler, stores: Sequence[ClusterStore], *, grace: float = GRACE_SECONDS
@@ -235,7 +234,7 @@ class DaskExecutor:
         self._forget_closed_snapshots()
         attempts_left, known = _ATTEMPTS, set(self._unopened)
         unread: dict[int, StoreFailedError] = {} if options[0].salvages else self._unopened
-        opener = RemoteOpener(self._scheduler, self._grace, is_cancelled, self._quorum_hint)
+        opener = RemoteOpener(self._scheduler, self._grace, is_cancelled)
         with contextlib.closing(opener):
             while True:
                 attempts_left -= 1

@@ -7,12 +7,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 from msgspec import Struct, field
-from msgspec.structs import replace
 
 from bkctl.errors import (
     AccessError,
@@ -27,7 +26,6 @@ from bkctl.errors import (
 )
 from bkctl.process.threads import Threads
 from bkctl.raft.lending import share_entries
-from bkctl.raft.regions import ClusterRegions
 from bkctl.raft.replica_choice import Choice
 from bkctl.raft.replica_selection import Each, Election, Renew
 from bkctl.raft.spread import spread_over_stores
@@ -113,7 +111,6 @@ class RemoteStores(Stores):
     """
 
     decisions: RemoteLockDecisions | None = None
-    quorum_hint = ""
 
     def __init__(
         self,
@@ -125,17 +122,6 @@ class RemoteStores(Stores):
     ) -> None:
         super().__init__([own.first for own in readers], choices, allow_minority=allow_minority)
         self._scheduler, self.readers = scheduler, readers
-
-    @cached_property
-    def regions(self) -> ClusterRegions | None:
-        regions = super().regions
-        if regions is None or not self.quorum_hint:
-            return regions
-        refused = {
-            region_id: replace(why, hint=self.quorum_hint)
-            for region_id, why in regions.refused.items()
-        }
-        return replace(regions, refused=refused)
 
     def close(self) -> None:
         """Stop all remote processes that read the stores, even those that are still starting."""
@@ -154,8 +140,7 @@ class RemoteStores(Stores):
 class RemoteOpener:
     """Opens stores on their machines, and keeps the healthy ones open if one of them fails.
 
-    Call `close` to release the snapshots that no call of `open` has returned. `quorum_hint` is a
-    sentence to add to the error about a Region without a Raft quorum.
+    Call `close` to release the snapshots that no call of `open` has returned.
     """
 
     def __init__(
@@ -163,9 +148,7 @@ class RemoteOpener:
         scheduler: Scheduler,
         grace: float,
         is_cancelled: Callable[[], bool],
-        quorum_hint: str = "",
     ) -> None:
-        self._quorum_hint = quorum_hint
         self._scheduler, self._grace, self._is_cancelled = scheduler, grace, is_cancelled
         self._started: dict[int, RemoteSource] = {}
         self._pool = StatusPool()
@@ -234,9 +217,7 @@ class RemoteOpener:
                 if choice.best is not None and not choice.unfit and choice.best.number == number
             ]
             readers.append(Readers(store, options, source, slots, chosen, [source.agent]))
-        opened = RemoteStores(self._scheduler, readers, choices, allow_minority=allow_minority)
-        opened.quorum_hint = self._quorum_hint
-        return opened
+        return RemoteStores(self._scheduler, readers, choices, allow_minority=allow_minority)
 
     def open_alone(self, store: ClusterStore, options: SourceOptions, why: str) -> Readers:
         """Open only the KV RocksDB of a damaged store; raise StoreFailedError if that fails."""

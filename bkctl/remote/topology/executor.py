@@ -46,15 +46,13 @@ class RemoteCluster(Struct, frozen=True):
     """A TiUP cluster whose stores are read on their own hosts.
 
     `jobs` is the number of worker processes per store. If it is None, a host's stores share a
-    quarter of its CPU cores, which leaves the rest to TiKV. `quorum_hint` names the skipped stores
-    that may have the votes that a Region lacks.
+    quarter of its CPU cores, which leaves the rest to TiKV.
     """
 
     topology: Topology
     login: Login
     jobs: int | None = None
     work_dir: Path | None = None
-    quorum_hint: str = ""
 
     @property
     def paths(self) -> list[Path]:
@@ -83,11 +81,9 @@ class TopologyExecutor(DaskExecutor):
         stores: Sequence[ClusterStore],
         relay: RelayServer,
         warn: Callable[[str], None],
-        quorum_hint: str = "",
         skipped: int = 0,
     ) -> None:
         super().__init__(scheduler, stores, grace=_GRACE_SECONDS)
-        self._quorum_hint = quorum_hint
         self._relay, self._warn, self._store_count = relay, warn, len(stores) + skipped
         self._lost_host_messages: set[str] = set()
         self._specs: dict[tuple[str, StorageSpec, Path | None], StorageSpec] = {}
@@ -112,7 +108,7 @@ class TopologyExecutor(DaskExecutor):
         stores = [store for store in self._stores if store.location in cluster.paths]
         if not stores:
             raise SourceError("none of the stores' hosts can be reached; check the hosts")
-        return TopologyExecutor(self._scheduler, stores, self._relay, self._warn, self._quorum_hint)
+        return TopologyExecutor(self._scheduler, stores, self._relay, self._warn)
 
     def without_stores(
         self, work_dir: Path | None, *, is_low_priority: bool = True
@@ -247,9 +243,7 @@ def topology_executor(
             warn(f"{message}; continuing without its stores")
         up = [store for (host, _), store in stores.items() if host not in deployment.down]
         scheduler = stack.enter_context(Scheduler(deployment.address, deployment.security))
-        yield TopologyExecutor(
-            scheduler, up, relay, warn, cluster.quorum_hint, len(stores) - len(up)
-        )
+        yield TopologyExecutor(scheduler, up, relay, warn, len(stores) - len(up))
 
 
 def _storage_environment(storages: Sequence[StorageSpec]) -> dict[str, str]:

@@ -2,7 +2,8 @@
 
 `tiup cluster scale-in` marks an instance `offline: true` at once, and the entry stays until `tiup
 cluster prune`. In between, PD first moves the store's replicas away, which can take hours. Until
-then they count for their Regions' quorums. Afterwards, the host may be gone or reinstalled.
+then they count for their Regions' quorums. Afterwards, the host may be gone or reinstalled. Only
+PD can tell which is the case, so without PD the store is read if it can be.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ _MAX_NAMES_SHOWN = 20
 def select_instances(
     topology: Topology,
     excluded: Sequence[str],
-    draining: Callable[[], Collection[str]],
+    draining: Callable[[], Collection[str] | None],
     report: Callable[[str], None],
 ) -> Topology:
     """Return `topology` without the excluded and the offline instances, and report each of them.
 
     `excluded` has the values of --exclude-host. `draining` returns the addresses of the scaled-in
-    stores that still have replicas, which are kept. Raise UsageError for an unknown name, or if no
-    instance is left.
+    stores that still have replicas, which are kept, or None if they are unknown. Raise UsageError
+    for an unknown name, or if no instance is left.
     """
     pairs = [(host, instance) for host in topology.hosts for instance in host.instances]
     unwanted = _excluded_names(topology, excluded)
@@ -39,7 +40,10 @@ def select_instances(
     offline = [pair for pair in pairs if pair[1].is_offline and pair not in reasons]
     needed = draining() if offline else ()
     for host, instance in offline:
-        if instance.advertised_address not in needed:
+        is_reused = any(
+            e.data_dir == instance.data_dir and not e.is_offline for e in host.instances
+        )
+        if is_reused or (needed is not None and instance.advertised_address not in needed):
             reasons[host, instance] = "it was scaled in (offline: true)"
     if len(reasons) == len(pairs):
         raise UsageError(
@@ -55,23 +59,6 @@ def select_instances(
         for host in topology.hosts
     )
     return structs.replace(topology, hosts=tuple(host for host in hosts if host.instances))
-
-
-def quorum_hint(listed: Topology, selected: Topology) -> str:
-    """Return a sentence that names the scaled-in stores that were skipped, or "" if none were.
-
-    It is added to the error about a Region without a Raft quorum.
-    """
-    kept = {each.address for host in selected.hosts for each in host.instances}
-    instances = (each for host in listed.hosts for each in host.instances)
-    skipped = [each.address for each in instances if each.is_offline and each.address not in kept]
-    if not skipped:
-        return ""
-    return (
-        f"TiKV {', '.join(skipped[:_MAX_NAMES_SHOWN])} was skipped as offline: true, but may still "
-        "have replicas if PD was down before it had moved them; to read it, remove that mark in a "
-        f"copy of {listed.path} and its directory, and pass the copy to --topology"
-    )
 
 
 def _excluded_names(topology: Topology, values: Sequence[str]) -> set[str]:

@@ -17,6 +17,8 @@ import ipaddress
 import os
 import posixpath
 import re
+import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -76,6 +78,12 @@ class Topology(Struct, frozen=True):
     pd: str | None
     uses_tls: bool
     cluster_dir: Path | None
+
+    def stop_command(self, nodes: Sequence[str] = ()) -> str:
+        """Return the TiUP command that stops TiKV, on all instances or only on `nodes`."""
+        name = "NAME" if self.cluster_dir is None else self.cluster_dir.absolute().name
+        selection = ("-N", ",".join(nodes)) if nodes else ("-R", "tikv")
+        return shlex.join(("tiup", "cluster", "stop", name, *selection))
 
     def tiup_file(self, name: str) -> Path | None:
         """Return a file that TiUP keeps for the cluster, such as `ssh/id_rsa`, if it exists."""
@@ -197,6 +205,7 @@ def _data_dir(server: _Section, defaults: _Section, user: str, port: int) -> Pat
         if global_data_dir.startswith("/")
         else global_data_dir
     )
+    data_dir = data_dir.partition(",")[0].strip()  # TiUP gives TiKV the first of a list.
     # An absolute path replaces everything before it.
     return Path(posixpath.normpath(posixpath.join("/home", user, deploy_dir, data_dir)))
 

@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
+from bkctl.clients.outage import Outage, outage_among
+from bkctl.keys import KeyRange
+
 if TYPE_CHECKING:
     from bkctl.raft.replica_choice import Choice
     from bkctl.raft.stores import Stores
+    from bkctl.source.model.context import Reading
 
 
 def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> tuple[str, ...]:
@@ -52,3 +56,20 @@ def absent_store_warnings(stores: Stores) -> tuple[str, ...]:
     """Return `absent_store_notes`, unless other warnings have accounted for that many stores."""
     absent = _absent_stores(stores.choices or {}, {each.ident.store_id for each in stores.sources})
     return absent_store_notes(stores) if len(absent) > stores.reported_absent else ()
+
+
+def outage_of_stores(stores: Stores) -> Outage | None:
+    """Return the Regions that the stopped ones of `stores` keep from serving, if others run."""
+    down = {each.ident.store_id for each in stores.sources if not each.is_live}
+    if not 0 < len(down) < len(stores.sources) or not (stores.choices and stores.regions):
+        return None
+    configs = ((each, stores.choices[each.id].config) for each in stores.regions.region_map.regions)
+    return outage_among(
+        ((KeyRange(e.start_key, e.end_key), (own.voters, own.outgoing)) for e, own in configs), down
+    )
+
+
+def find_outage(reading: Reading) -> Outage | None:
+    """Return the Regions whose locks nobody resolves, by PD or else by the stores."""
+    cluster = reading.request.cluster
+    return outage_of_stores(reading.stores) if cluster is None else cluster.outage()

@@ -12,6 +12,7 @@ from bkctl.errors import LowSpaceError, ShortageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.spans import keys_span
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
+from bkctl.source.plan.absent_stores import find_outage
 from bkctl.source.plan.damaged_store import hide
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.scan.retry import ranges_of, retry_failures
@@ -66,7 +67,10 @@ def _omits_locked_keys(reading: Reading) -> bool:
     That applies only if no running cluster will resolve the locks.
     """
     is_running = any(source.is_live for source in reading.stores.sources)
-    return reading.request.resolve_locks and not (is_running and reading.request.cluster)
+    request = reading.request
+    if is_running and find_outage(reading) is not None:
+        return True
+    return request.resolve_locks and not (is_running and request.cluster)
 
 
 class _OmitUndecided:

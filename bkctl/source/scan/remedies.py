@@ -9,13 +9,18 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.clients.outage import Outage
+from bkctl.codec.memcomparable import encode
 from bkctl.errors import MissingValueError
+from bkctl.keys import KeyRange
+from bkctl.mvcc.format.lock import LOCK_REMEDY
 from bkctl.mvcc.scan.lock_watch import LockQuery, StoreLockWatch
 from bkctl.process.events import Routine
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import Span, span_of
 from bkctl.source.dispatch.retry_gate import RetryGate
 from bkctl.source.locks import Again, AskCluster, Timeout, pause_for, resolve_locks, wait_for_locks
+from bkctl.source.plan.absent_stores import find_outage
 from bkctl.source.plan.open_stores import can_repair
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.scan.renewal import NewSnapshots, Renewals
@@ -29,6 +34,7 @@ if TYPE_CHECKING:
     from bkctl.store.datadir.store_ident import StoreIdent
 
 _CLEANUP_PAUSES = (1, 4, 15, 60, 220)
+_RESTART_SECONDS = 60.0
 
 
 def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Remedy]:
@@ -143,6 +149,13 @@ class _LockWait:
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         reading, context = self._rescan.reading, self._rescan.context
         request, stores, end_ts = reading.request, reading.stores, reading.scope.end_ts
+        if (outage := self._lasting_outage(failed)) is not None:
+            self._given_up.update(span_of(each.backup_range) for each in failed)
+            failures = [
+                replace(each, message=f"{each.message.removesuffix(LOCK_REMEDY)}; {outage.advice}")
+                for each in failed
+            ]
+            return RunResult(failures=failures, cancelled=context.is_cancelled())
         watches = [context.executor.watch_locks(source) for source in stores.sources]
         ask = cluster_asker(request, stores.ident, end_ts, context.notify, context.is_cancelled)
         gate = open_gate(watches, request, end_ts, ask, partial(stores_of, stores))
@@ -156,6 +169,28 @@ class _LockWait:
             )
         self._given_up.update(span_of(e.backup_range) for e in result.failures if e.kind == LOCKED)
         return result
+
+    def _lasting_outage(self, failed: Sequence[RangeFailure]) -> Outage | None:
+        """Return the outage that makes it useless to wait for some of the locks, if there is one.
+
+        Stores get the time for a restart, unless the locked keys can be omitted.
+        """
+        reading, context = self._rescan.reading, self._rescan.context
+        request, timeout = reading.request, self._timeout or Timeout(0)
+        if not any(source.is_live for source in reading.stores.sources):
+            return None
+        if request.cluster is None and timeout.seconds:
+            return None  # The user has asked to wait, and the snapshots show no restart.
+        keys = [encode(key) for e in failed if e.lock for key in (e.lock.key, e.lock.primary)]
+        seconds = 0 if request.skips_damaged else min(timeout.seconds, _RESTART_SECONDS)
+        deadline = timeout.clock() + seconds
+        while (outage := find_outage(reading)) and any(
+            outage.keys.meets(KeyRange(key, key + b"\0")) for key in keys
+        ):
+            if timeout.clock() >= deadline or context.is_cancelled():
+                return outage
+            pause_for(seconds / 6, timeout, context.is_cancelled)
+        return None
 
 
 def retry_locked(

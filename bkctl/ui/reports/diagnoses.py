@@ -11,6 +11,7 @@ from msgspec import Struct
 from bkctl.codec.size import format_size
 from bkctl.codec.tso import compose, format_ts
 from bkctl.doctor.affected_tables import find_affected
+from bkctl.doctor.stopping import Stopping
 from bkctl.keys import KeySet
 from bkctl.store.datadir.store_ident import API_NAMES
 from bkctl.ui.metrics.outcome import Failure
@@ -58,11 +59,16 @@ _UNKNOWN_PD = ("http://PD_ADDRESS:2379",)
 class Commands(Struct, frozen=True):
     """The `bkctl backup` and `bkctl export` commands that doctor recommends for saving the data.
 
-    Each field has the arguments after `bkctl`, or is None if that command is not recommended.
+    Each has the arguments after `bkctl`, or is None if that command is not recommended. With
+    `stopping`, TiKV must be stopped first, for which `stop` is TiUP's command. `online` is the
+    backup for a user who stops nothing.
     """
 
     backup: Sequence[str] | None = None
     export: Sequence[str] | None = None
+    stopping: Stopping | None = None
+    stop: str | None = None
+    online: Sequence[str] | None = None
 
 
 def _ranges(trial: Trial) -> dict[str, tuple[UncoveredKeys, ...]]:
@@ -105,6 +111,9 @@ def diagnosis_document(
         "command": backup and shell_command(backup),
         "arguments": backup,
         "expected_exit_code": backup and trial.exit_code,
+        "stop_first": commands.stopping and str(commands.stopping),
+        "stop_command": commands.stop,
+        "online_command": commands.online and shell_command(commands.online),
         "export_command": export and shell_command(export),
         "export_arguments": export,
         **restart_document(restart),
@@ -190,6 +199,21 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
     if verdict := _verdict(diagnosis):
         page.line(verdict)
     print_restart(page, restart)
+    _print_commands(page, trial, commands, commands.backup)
+
+
+def _print_commands(page: Page, trial: Trial, commands: Commands, backup: Sequence[str]) -> None:
+    if commands.stopping is not None:
+        page.line("")
+        page.line(f"{commands.stopping}{':' if commands.stop else '.'}")
+        if commands.stop:
+            page.line(f"  {page.bold(commands.stop)}")
+    if commands.online is not None:
+        page.line(
+            "Most Regions still serve. To stop nothing, run this instead. It omits and lists the "
+            "keys that unfinished transactions have locked, and then exits with code 8:"
+        )
+        page.line(f"  {shell_command(commands.online)}")
     if commands.export is not None:
         page.line("")
         page.line("To get the tables as SQL files instead of a backup, run:")
@@ -206,7 +230,7 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
     page.line(
         f"This command saves {at_least}{amount}. Expect exit code {trial.exit_code}: {outcome}."
     )
-    page.line(f"  {page.bold(shell_command(commands.backup))}")
+    page.line(f"  {page.bold(shell_command(backup))}")
 
 
 def _verdict(diagnosis: Diagnosis) -> str:

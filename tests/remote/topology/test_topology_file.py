@@ -65,6 +65,7 @@ def test_instances_are_grouped_by_host(tmp_path, newline, encoding):
         ("deploy_dir: /d, data_dir: rel", "", "/d/tikv-20160/rel"),
         ("data_dir: /all", ", data_dir: own", "/home/tidb/deploy/tikv-20160/own"),
         ("deploy_dir: /d", ", deploy_dir: own", "/home/tidb/own/data"),
+        ("deploy_dir: /d", ", data_dir: 'one , /two'", "/d/tikv-20160/one"),
         ("data_dir: /all/", ", port: 1", "/all/tikv-1"),
     ],
 )

@@ -1,0 +1,86 @@
+"""Decide whether TiKV must be stopped before the backup that the doctor recommends.
+
+The locks of unfinished transactions are resolved by a cluster that serves, or from the files of one
+that is stopped. A partial outage allows neither. A store that systemd keeps restarting is seen in
+either state, so it counts as running only if it has run throughout the diagnosis, or for minutes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.clients.outage import Outage, fetch_outage
+from bkctl.clients.store_states import fetch_store_states
+from bkctl.doctor.diagnosis import Diagnosis
+from bkctl.security import Tls
+
+_STABLE_SECONDS = 300
+_NO_PD = "PD does not answer. Unless the cluster still serves your applications"
+_LOCKS_WITHOUT_PD = (
+    "transactions hold locks on the running TiKV. If they remain, the backup exits with code 4; "
+    "then add --pd with PD's address, or stop TiKV on all stores if the cluster is down"
+)
+_MAY_LOSE_LESS = (
+    "the lost keys include those that transactions have locked; run the doctor again after you "
+    "have stopped TiKV, because fewer may then be lost"
+)
+
+
+class Stopping(Struct, frozen=True):
+    """The `reason` to stop TiKV, as the start of a sentence, and whether most Regions serve."""
+
+    reason: str
+    serves_most: bool = False
+
+    @classmethod
+    def of(cls, outage: Outage | None) -> Stopping | None:
+        """Return the advice for an outage, if there is one."""
+        if outage is None:
+            return None
+        return cls(f"{outage}. To save every acknowledged transaction", outage.serves_most)
+
+    def __str__(self) -> str:
+        return f"{self.reason}, first stop TiKV on all stores, so that none runs or restarts"
+
+
+class ClusterWatch:
+    """Looks at the cluster of `pd` before and after the diagnosis; only at the stores if None."""
+
+    def __init__(self, pd: str | None, tls: Tls | None, notify: Callable[[str], None]) -> None:
+        """Take the first look, and tell `notify` of an outage, since a diagnosis takes long."""
+        self._pd, self._tls = pd, tls
+        self._started_at = None if pd is None else fetch_store_states(pd, tls).started_at
+        if pd is not None:
+            is_down = self._started_at is None
+            if found := Stopping(_NO_PD) if is_down else Stopping.of(fetch_outage(pd, tls)):
+                notify(str(found))
+
+    def conclude(self, diagnosis: Diagnosis) -> tuple[Diagnosis, Stopping | None]:
+        """Return the diagnosis as it applies after the advised stop, and that advice, if any."""
+        if (rescue := diagnosis.rescue) is None or rescue.is_raw:
+            return diagnosis, None
+        notes = diagnosis.notes
+        if (stopping := self._find(diagnosis)) is None:
+            notes += (_LOCKS_WITHOUT_PD,) if rescue.waits_for_locks and self._pd is None else ()
+        else:
+            rescue = replace(rescue, waits_for_locks=False)
+            notes += (_MAY_LOSE_LESS,) if diagnosis.trial.lost and diagnosis.trial.running else ()
+        return replace(diagnosis, rescue=rescue, notes=notes), stopping
+
+    def _find(self, diagnosis: Diagnosis) -> Stopping | None:
+        if self._pd is None:
+            return Stopping.of(diagnosis.trial.outage)
+        if (started_at := fetch_store_states(self._pd, self._tls).started_at) is None:
+            return Stopping(_NO_PD)
+        restarted = {n for n, at in started_at.items() if (self._started_at or {}).get(n, at) != at}
+        recovered = {n for n in restarted if started_at[n] < time.time() - _STABLE_SECONDS}
+        down = {
+            *diagnosis.trial.stopped,
+            *(e.ident.store_id for e in diagnosis.stores if e.ident and not e.is_running),
+            *restarted,
+        }
+        return Stopping.of(fetch_outage(self._pd, self._tls, down - recovered))

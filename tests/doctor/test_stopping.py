@@ -1,0 +1,83 @@
+"""In a partial outage, the doctor and the backup say what to stop, and never stop too much."""
+
+import fcntl
+import shlex
+import time
+
+import pytest
+
+from bkctl.clients.outage import fetch_outage, outage_among
+from bkctl.clients.store_states import StoreStates
+from bkctl.doctor import stopping
+from bkctl.doctor.diagnosis import Diagnosis, Rescue
+from bkctl.doctor.trial import Trial
+from bkctl.keys import ALL_KEYS
+from examples.make_store import make_store
+from examples.real_cluster import REAL, extract
+from tests.support.console import bkctl, process
+from tests.support.fake_cluster.cluster import Cluster
+
+
+@pytest.mark.parametrize(
+    ("voters", "serves"),
+    [
+        ([(1, 3, 4), ()], True),
+        ([(1, 2, 3)], False),
+        ([(1, 3)], False),
+        ([(1, 3, 4), (1, 2, 3)], False),
+    ],
+)
+def test_a_region_needs_a_quorum_of_each_configuration(voters, serves):
+    assert (outage_among([(ALL_KEYS.span, voters)], {1, 2}) is None) == serves
+
+
+def test_a_store_is_down_only_if_pd_and_this_machine_agree(tmp_path):
+    with Cluster(tmp_path, stores=3) as cluster:
+        stores = cluster.state.stores
+        stores[1].state_name = stores[3].state_name = "Disconnected"
+        cluster.stop_store(1)
+        cluster.stop_store(2)
+        assert fetch_outage(cluster.pd_address, None) is None
+        stores[2].state_name = "Offline"
+        outage = fetch_outage(cluster.pd_address, None)
+    assert (outage.keys, outage.serves_most) == (ALL_KEYS, False)
+
+
+@pytest.mark.parametrize(("uptime", "is_advised"), [(10, True), (1000, False)])
+def test_a_restart_loop_is_an_outage_but_a_past_restart_is_not(
+    tmp_path, monkeypatch, uptime, is_advised
+):
+    looks = iter(({1: 5, 2: 5, 3: 5}, {1: 5, 2: 5, 3: int(time.time()) - uptime}))
+    monkeypatch.setattr(
+        stopping, "fetch_store_states", lambda *_: StoreStates(started_at=next(looks))
+    )
+    with Cluster(tmp_path, stores=3) as cluster:
+        watch = stopping.ClusterWatch(cluster.pd_address, None, pytest.fail)
+        _, advice = watch.conclude(Diagnosis((), Rescue(()), Trial(stopped=frozenset({1}))))
+    assert (advice is not None) == is_advised
+
+
+@pytest.mark.thorough
+def test_a_survivor_must_be_stopped(tmp_path):
+    extract(REAL / "txn-three/stores.tar.zst", tmp_path)
+    options = "--db", tmp_path / "tikv*", "--storage", tmp_path / "repo", "--priority", "normal"
+    with open(tmp_path / "tikv1/db/LOCK", "a") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        report = process("doctor", *options).stdout
+        refused = process("backup", *options)
+        partial = process("backup", *options, "--skip-damaged")
+    assert "first stop TiKV on all stores" in report
+    assert (refused.returncode, partial.returncode) == (4, 8), refused.stderr + partial.stderr
+    assert refused.stderr.index("tiup cluster stop") < refused.stderr.index("key is locked")
+    assert "Expect exit code 0" in report
+    assert process(*shlex.split(report.splitlines()[-1])[1:]).returncode == 0
+
+
+@pytest.mark.usefixtures("one_process")
+def test_a_directory_that_cannot_be_created_is_replaced(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    make_store(tmp_path / "store", 20, 1)
+    (tmp_path / "file").touch()
+    done = bkctl("doctor", "--db", "store", "--storage", "file/last", "--json")
+    assert "file/last cannot be written" in done.stderr
+    assert bkctl(*done.document["arguments"]).code == done.document["expected_exit_code"] == 0
