@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__version__ = "0.20.1"
+__version__ = "0.21.0"
 
 
 def build_commit() -> str:
