@@ -101,7 +101,8 @@ def test_the_advice_saves_every_acknowledged_transaction(cluster, tmp_path, stat
                 loops.enter_context(restarting(cluster, name))
             for name in stores("u", "h"):
                 hosts.stop(cluster.store_names.index(name))
-            done = run_bkctl("doctor", *options, "--storage", tmp_path, "--json", exit_code=None)
+            options += "--storage", tmp_path, "--priority", "normal"
+            done = run_bkctl("doctor", *options, "--json", exit_code=None)
             advice = json.loads(done.stdout)
             assert advice["command"], done.stdout
             assert (advice["stop_command"] is None) == serves, done.stdout
@@ -141,7 +142,7 @@ def test_the_backup_that_stops_nothing_omits_only_the_locked_keys(release, tmp_p
         leave_locks(cluster, b"u")
         cluster.kill([ids[other]])
         with hosts_of(cluster, names_pd=True) as (_, options):
-            options += "--storage", tmp_path / "repo"
+            options += "--storage", tmp_path / "repo", "--priority", "normal"
             advice = json.loads(run_bkctl("doctor", *options, "--json").stdout)
             done = run_bkctl(*shlex.split(advice["online_command"])[1:], "--json", exit_code=8)
             assert json.loads(done.stdout)["total_kvs"] == len(keys)
