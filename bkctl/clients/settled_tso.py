@@ -46,7 +46,12 @@ class SettledTso(Struct, frozen=True):
 
 
 def take_settled_tso(
-    endpoints: str, tls: Tls | None, notify: Callable[[str], None], *, not_before: int = 0
+    endpoints: str,
+    tls: Tls | None,
+    notify: Callable[[str], None],
+    *,
+    not_before: int = 0,
+    may_be_past: bool = False,
 ) -> SettledTso | None:
     """Return a new TSO at or before which no new transaction can commit.
 
@@ -54,12 +59,13 @@ def take_settled_tso(
 
     If a store that may lead Regions does not answer, wait until its writes can no longer be in
     flight. If PD's gRPC API is unavailable, return None. `notify` receives a warning in both cases.
-    If `not_before` is slightly ahead of PD's clock, first wait until PD has reached it.
+    If `not_before` is slightly ahead of PD's clock, first wait until PD has reached it. With
+    `may_be_past`, the result is not new if time alone has settled `not_before`.
     """
     try:
         with PdClient(endpoints, tls, seconds=_PD_SECONDS) as pd:
             ts = pd.tso()
-            if 0 < not_before <= ts - IN_FLIGHT:  # Time alone has settled it.
+            if may_be_past and 0 < not_before <= ts - IN_FLIGHT:
                 return SettledTso(ts - IN_FLIGHT, pd.cluster_id)
             if ts < not_before and (lead := physical_ms(not_before - ts)) <= _MOST_CLOCK_LEAD_MS:
                 pd.wait((lead + _PD_TICK_MS) / 1000)

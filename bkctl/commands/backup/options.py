@@ -399,7 +399,9 @@ class BackupOptions(OptionGroup, frozen=True):
         outage = None if self.skip_damaged else cluster.outage()
         if outage and not fetch_store_states(cluster.pd, cluster.tls).are_all_stopped:
             notify(outage.advice)
-        settled = take_settled_tso(cluster.pd, cluster.tls, notify, not_before=window.end_ts or 0)
+        settled = take_settled_tso(
+            cluster.pd, cluster.tls, notify, not_before=window.end_ts or 0, may_be_past=True
+        )
         if settled is None:
             return request
         end_ts = settled.ts if window.end_ts is None else window.end
