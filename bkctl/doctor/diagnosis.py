@@ -120,7 +120,11 @@ def _diagnose(checked: tuple[StoreCheck, ...], try_out: Callable[[Rescue], Trial
         trial = next(trial for rescue, trial in tried if rescue.skips_damaged)
         return Diagnosis(checked, None, trial, trial.error)
     rescue, trial = published[-1]
-    if _missing(published[0][1]) == _missing(trial):
+    # From intact stores, --skip-damaged only gives up the locked keys, which can be resolved.
+    is_only_locked = published[0][0].waits_for_locks and not any(
+        store.is_corrupt or (not store.error and store.state != "ok") for store in checked
+    )
+    if is_only_locked or _missing(published[0][1]) == _missing(trial):
         rescue, trial = published[0]
     notes: tuple[str, ...] = ()
     if trial.lost and not rescue.rebuilds and any(each.has_lost_records for each in rescue.stores):

@@ -168,7 +168,8 @@ class Cluster:
         try:
             self.assert_healthy()
         finally:
-            self._end([self._processes.pop(name) for name in list(names or self._processes)], how)
+            ended = list(self._processes if names is None else names)
+            self._end([self._processes.pop(name) for name in ended], how)
 
     def _end(self, ended: list[subprocess.Popen[bytes]], how: int) -> None:
         for process in ended:

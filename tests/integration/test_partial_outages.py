@@ -131,7 +131,12 @@ def test_the_backup_that_stops_nothing_omits_only_the_locked_keys(release, tmp_p
             region = client.region_of(b"u")
         ids = {cluster.store_id(each): each for each in cluster.store_names}
         (other,) = ids.keys() - {region.peers[0].store_id}
-        move = {"name": "transfer-region", "region_id": region.id, "to_store_ids": [other]}
+        move = {
+            "name": "transfer-peer",
+            "region_id": region.id,
+            "from_store_id": region.peers[0].store_id,
+            "to_store_id": other,
+        }
 
         def is_moved():
             cluster.tell_pd("operators", move)
