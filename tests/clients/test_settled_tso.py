@@ -41,7 +41,9 @@ def test_store_states_ignore_tiflash() -> None:
         {"store": {"id": 2, "state_name": "Disconnected"}, "status": {}},
         {"store": tiflash, "status": {}},
     ]
-    assert read_store_states({"stores": stores}) == StoreStates(frozenset({2}), True)
-    assert read_store_states({"stores": []}) == StoreStates()
+    assert read_store_states({"stores": stores}) == StoreStates(
+        frozenset({2}), True, frozenset(), {1: "", 2: ""}, {1: 0, 2: 0}
+    )
+    assert read_store_states({"stores": []}) == StoreStates(draining=frozenset(), started_at={})
     with pytest.raises(ValueError, match="not a list of stores"):
         read_store_states([])

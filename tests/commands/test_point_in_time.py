@@ -16,6 +16,7 @@ from tests.support import real_stores
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.real_stores import real_backups, sql_moments
+from tests.support.stored_report import sealed
 
 pytestmark = pytest.mark.thorough
 
@@ -88,7 +89,7 @@ def test_the_log_is_applied_from_the_recovery_point(own_chain: Path, log: Path) 
     report = json.loads(path.read_text())
     for through, code in ((END_TS - 10, 0), (MID_TS, 2)):
         report["covered"] = [each | {"through": through} for each in report["covered"]]
-        path.write_text(json.dumps(report))
+        path.write_text(sealed(report))
         assert bkctl(*command).code == code
 
 

@@ -15,6 +15,7 @@ from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from tests.support.backup_schedule import Nights, at, chain_shows, store_shows
 from tests.support.console import bkctl
+from tests.support.stored_report import sealed
 
 pytestmark = pytest.mark.usefixtures("one_process")
 KEY = "5ec2e7" * 10 + "abcd"
@@ -101,14 +102,14 @@ def test_plaintext_increment_is_refused_unless_a_release_can_have_written_it(sit
     night(1, storage="other")
     night(2, "--incremental", storage="other")
     report = Path(shutil.move("other/n2", "repo"), "report.json")
-    report.write_text(json.dumps(json.loads(report.read_text()) | {"base_sha256": ""}))
+    report.write_text(sealed(json.loads(report.read_text()) | {"base_sha256": ""}))
     words = *command.split(), "--storage", "repo", *CRYPTER
     done = bkctl(*words)
     assert "n2 is not encrypted, although a key" in done.stderr
     assert done.code == 0
     shutil.rmtree("out", ignore_errors=True)
     named = {"base_sha256": full["backupmeta_sha256"]}
-    report.write_text(json.dumps(json.loads(report.read_text()) | named))
+    report.write_text(sealed(json.loads(report.read_text()) | named))
     done = bkctl(*words)
     assert done.code == 5
     assert "although its base n1 is" in done.stdout + done.stderr

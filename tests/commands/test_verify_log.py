@@ -18,6 +18,7 @@ from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key, table_info
 from tests.support.console import bkctl
 from tests.support.handmade_backups import put
+from tests.support.stored_report import sealed
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
@@ -166,7 +167,7 @@ def test_commits_after_the_recovery_point_are_undecided(own_chain: Path, tmp_pat
     report = json.loads(path.read_text())
     for through, expected in ((END_TS - 5, (5, 0)), (END_TS - 6, (0, 1))):
         report["covered"] = [each | {"through": through} for each in report["covered"]]
-        path.write_text(json.dumps(report))
+        path.write_text(sealed(report))
         code, found = verify(own_chain, "--log", folder)
         assert (code, found["log_comparisons"][0]["undecided_keys"]) == expected
 
@@ -194,7 +195,7 @@ def test_the_reason_for_refusing_a_base_is_shown(own_chain: Path, tmp_path: Path
     path = own_chain / "full/report.json"
     report = json.loads(path.read_text())
     report["covered"] = [each | {"through": MID_TS - 1} for each in report["covered"]]
-    path.write_text(json.dumps(report))
+    path.write_text(sealed(report))
     code, found = verify(own_chain, "--log", log)
     assert (code, "but the log covers only" in found["notices"][-1]) == (0, True)
 

@@ -14,6 +14,7 @@ from bkctl.backup.publish import br_schemas
 from bkctl.repository.backupmeta.table_meta import MetaWriter
 from tests.support.backup_schedule import LONG, Nights, at, store_shows
 from tests.support.console import bkctl
+from tests.support.stored_report import sealed
 from tests.system.compatibility.stored import RELEASES, Stored
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -86,9 +87,7 @@ def test_chain_of_an_earlier_release(tmp_path, release):
 def test_the_reader_fails_for_a_flawed_backup(tmp_path, change, message):
     assert Stored(RELEASES[0], tmp_path).backup(tmp_path / "repo", "b", "third").code == 0
     text = (path := tmp_path / "repo/b/report.json").read_text()
-    path.write_text(
-        json.dumps(json.loads(text) | change) if change else text.replace("zstd", "zste")
-    )
+    path.write_text(sealed(json.loads(text) | change) if change else text.replace("zstd", "zste"))
     command = sys.executable, READER, tmp_path / "repo", "b"
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, message in done.stderr) == (1, True)

@@ -19,6 +19,7 @@ from tests.conftest import SampleStore
 from tests.support.console import bkctl
 from tests.support.handmade_backups import MadeBackup, put
 from tests.support.plain_readers import decode_meta
+from tests.support.stored_report import report_fields
 from tests.support.take_backup import backup, regions_from
 
 HOSTILE = "\x1b]0;owned\x07\x1b[2J\u202e\u2028\x9b31m\n\x7f"
@@ -55,7 +56,12 @@ def made(sample_store: SampleStore, tmp_path: Path) -> Path:
 
 
 def rewrite(path: Path, **changes: Any) -> None:
-    path.write_text(json.dumps(json.loads(path.read_text()) | changes))
+    read = (
+        report_fields
+        if path.name == "report.json" and "min_format" in path.read_text()
+        else json.loads
+    )
+    path.write_text(json.dumps(read(path.read_text()) | changes))
 
 
 def test_text_in_a_report_is_escaped(made: Path) -> None:

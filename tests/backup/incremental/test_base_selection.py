@@ -15,6 +15,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import CLUSTER_ID, TikvStore
+from tests.support.stored_report import sealed
 from tests.support.take_backup import Quiet, backup, files_of, request
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -85,7 +86,7 @@ def test_warning_names_an_intact_backup_that_cannot_be_a_base(store, tmp_path):
     path = tmp_path / "r" / "first" / "report.json"
     report = json.loads(path.read_text())
     lost = [each | {"region_id": 1, "reason": "no replica"} for each in report["covered"]]
-    path.write_text(json.dumps(report | {"covered": [], "uncovered": lost}))
+    path.write_text(sealed(report | {"covered": [], "uncovered": lost}))
     asked, warnings = request(store, tmp_path / "r", incremental=True, end_ts=day(3)), []
     assert take_backup(asked, Quiet(), notify=warnings.append).start_ts == 0
     assert "first covers none of these keys. This backup therefore starts a new chain" in warnings

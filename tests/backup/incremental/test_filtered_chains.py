@@ -13,6 +13,7 @@ from tests.examples.stores import history_of
 from tests.support.backup_schedule import Nights, chain_shows
 from tests.support.console import bkctl
 from tests.support.soak import rounds
+from tests.support.stored_report import sealed
 from tests.tidb.made import MadeTidb, index, index_key, name_of, number, partitioned, row_key
 from tests.tidb.stores import START_TS
 
@@ -305,7 +306,7 @@ def record_as_in_0_10(shop, name, rules, end_key):
     claim["settings"] |= {"start_key": "6D", "end_key": end_key, "filter": rules}
     del report["filter"]
     (folder / "backup.lock").write_text(json.dumps(claim | {"bkctl": "0.10.0"}))
-    (folder / "report.json").write_text(json.dumps(report))
+    (folder / "report.json").write_text(sealed(report))
 
 
 def test_full_backup_of_an_earlier_release_is_a_base(shop):

@@ -16,6 +16,7 @@ from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.ui.progress.transfer import TransferLine
 from examples.make_store import END_TS, MID_TS
 from tests.support.console import bkctl
+from tests.support.stored_report import sealed
 
 
 @pytest.fixture
@@ -65,7 +66,7 @@ def test_possibly_missing_writes_cause_a_warning(repository: Path, tmp_path: Pat
         (0, "may be missing keys or writes"),
         (MID_TS - 1, "up to the recovery point"),
     ):
-        path.write_text(json.dumps(document | {"complete_through": through}))
+        path.write_text(sealed(document | {"complete_through": through}))
         assert told in bkctl("show", "full", "--storage", repository).stdout
         listed = bkctl("list", "--storage", repository, "--json").document["backups"]
         assert [each["complete_through"] for each in listed if each["name"] == "full"] == [through]

@@ -18,6 +18,7 @@ from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
 from tests.support.inline_execution import inline
 from tests.support.partial_backups import make_partial, pairs_in
+from tests.support.stored_report import sealed
 from tests.support.take_backup import backup, files_of
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import Json, column, index, index_key, number, row_key, row_v2
@@ -271,7 +272,7 @@ def test_a_table_that_was_never_covered_is_warned_of(made: Made, tmp_path: Path)
     report = tmp_path / "rescued" / "p" / "report.json"
     document = json.loads(report.read_text())
     document["uncovered"] = document.pop("lost")
-    report.write_text(json.dumps(document))
+    report.write_text(sealed(document))
     outcome, _ = into_cluster(tmp_path, *source, "--partial", "--dry-run")
     assert "the backup never covered keys" in outcome.stderr
 

@@ -183,7 +183,7 @@ def test_a_copy_on_the_hosts_is_not_taken_for_the_backup(made, on_hosts, tmp_pat
     done = on_hosts("verify", "full", "--storage", damaged, "--no-against")
     assert (done.code, done.document["hosts"]) == (5, [])
     assert "is a different file on this host" in done.document["through_reason"]
-    assert "warning: the backup is read on this machine" in done.stderr
+    assert "bkctl: the backup is read on this machine" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -141,6 +141,9 @@ def test_a_reinstalled_host_is_left_out_but_a_quorum_is_required(hosts, tmp_path
     backup = "backup", "--storage", tmp_path / "to", "--end-ts", END_TS, "--json"
     file = hosts.cluster_dir / "meta.yaml"
     file.write_text(file.read_text().replace("port: 20162", "port: 20162\n    offline: true"))
+    done = run(hosts, *backup, "--name", "without-pd")
+    assert (done.code, "it is being scaled in" in done.stderr) == (0, True), done.stderr
+    monkeypatch.setattr(topology, "_draining_stores", lambda *_: ())
     done = run(hosts, *backup)
     assert (done.code, done.document["total_kvs"]) == (0, len(KEYS)), done.stderr
     assert "skipping TiKV 127.0.0.1:20162" in done.stderr

@@ -12,6 +12,7 @@ from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.storage.local import LocalStorage
 from bkctl.verify.files.chain import load_checked_chain
 from tests.repository.repositories import publish
+from tests.support.stored_report import sealed
 
 
 def test_a_wrong_hash_is_an_error_or_a_finding(tmp_path):
@@ -21,7 +22,7 @@ def test_a_wrong_hash_is_an_error_or_a_finding(tmp_path):
     summaries = read_catalog(storage).resolve()
     assert [each.name for each in load_chain(storage, summaries).links] == ["full", "incr"]
     report = json.loads(storage.read("full/report.json")) | {"backupmeta_sha256": "00" * 32}
-    storage.write("full/report.json", json.dumps(report).encode())
+    storage.write("full/report.json", sealed(report).encode())
     with pytest.raises(CorruptionError, match="SHA-256"):
         load_chain(storage, summaries)
     with pytest.raises(CorruptionError, match="SHA-256"):

@@ -246,7 +246,7 @@ def add_a_wide_column(store: Store) -> None:
 
 
 def add_a_long_key(store: Store) -> None:
-    store.put([(b"k0150" + b"x" * 5000, b"v")])
+    store.put([(b"k0150" + b"x" * 40_000, b"v")])
 
 
 @pytest.mark.parametrize("change", [delete_a_range, add_a_wide_column, add_a_long_key])

@@ -80,7 +80,7 @@ def test_the_documented_commands_back_up_a_real_offline_cluster(
     with Host(tmp_path) as host:
         for block in typed:
             assert host.run(block.text) == "", f"in the block of line {block.line}"
-    (backup,) = (tmp_path / "srv" / published).glob("*/backupmeta")
+    (backup,) = tmp_path.rglob(f"{published}/*/backupmeta")
     assert backup.stat().st_size
 
 

@@ -21,6 +21,7 @@ from bkctl.verify.against.difference_counts import Differences, KeyDifference, S
 from bkctl.verify.against.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
 from tests.support.backup_schedule import by_timestamps
 from tests.support.soak import rounds
+from tests.support.stored_report import sealed
 from tests.tidb import made
 from tests.tidb.stores import opened
 from tests.verify.against.chains import Chain
@@ -34,7 +35,7 @@ NONE = Differences(0, (), {})
 
 def edit_report(folder: Path, changes: dict[str, Any]) -> None:
     report = json.loads((folder / "report.json").read_bytes())
-    (folder / "report.json").write_text(json.dumps(report | changes))
+    (folder / "report.json").write_text(sealed(report | changes))
 
 
 @pytest.fixture

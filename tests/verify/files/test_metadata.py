@@ -21,6 +21,7 @@ from tests.support.handmade_backups import MadeBackup, check_all, existing, put
 from tests.support.plain_readers import decode_meta
 from tests.support.real_stores import raw_backup
 from tests.support.soak import rounds
+from tests.support.stored_report import sealed
 from tests.support.take_backup import backup
 
 END = 1 << 62
@@ -61,7 +62,7 @@ def forget_hash(folder: Path) -> None:
     """Remove the hash of backupmeta from the report, as in backups that did not record it."""
     report = json.loads((folder / "report.json").read_text())
     del report["backupmeta_sha256"]
-    (folder / "report.json").write_text(json.dumps(report))
+    (folder / "report.json").write_text(sealed(report))
 
 
 def test_a_new_backup_passes_verification(taken: Path) -> None:
@@ -177,7 +178,7 @@ def test_all_statistics_that_contradict_the_report_are_reported(taken: Path) -> 
 
 def test_a_report_of_a_run_that_failed_contradicts_a_backup(taken: Path) -> None:
     report = json.loads((taken / "report.json").read_text())
-    (taken / "report.json").write_text(json.dumps(report | {"status": "partial"}))
+    (taken / "report.json").write_text(sealed(report | {"status": "partial"}))
     assert told(of(taken)) == ["backupmeta: status is ok in backupmeta, but partial in report.json"]
 
 
