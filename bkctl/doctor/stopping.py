@@ -19,6 +19,8 @@ from bkctl.doctor.diagnosis import Diagnosis
 from bkctl.security import Tls
 
 _STABLE_SECONDS = 300
+# PD reports a store as up for 20 seconds after its last heartbeat.
+_DISCONNECTED_SECONDS = 22
 _NO_PD = "PD does not answer. Unless the cluster still serves your applications"
 _LOCKS_WITHOUT_PD = (
     "transactions hold locks on the running TiKV. If they remain, the backup exits with code 4; "
@@ -52,7 +54,7 @@ class ClusterWatch:
 
     def __init__(self, pd: str | None, tls: Tls | None, notify: Callable[[str], None]) -> None:
         """Take the first look, and tell `notify` of an outage, since a diagnosis takes long."""
-        self._pd, self._tls = pd, tls
+        self._pd, self._tls, self._began_at = pd, tls, time.monotonic()
         self._started_at = None if pd is None else fetch_store_states(pd, tls).started_at
         if pd is not None:
             is_down = self._started_at is None
@@ -83,4 +85,11 @@ class ClusterWatch:
             *(e.ident.store_id for e in diagnosis.stores if e.ident and not e.is_running),
             *restarted,
         }
-        return Stopping.of(fetch_outage(self._pd, self._tls, down - recovered))
+        down -= recovered
+        outage = fetch_outage(self._pd, self._tls, down)
+        unseen = started_at.keys() - {e.ident.store_id for e in diagnosis.stores if e.ident}
+        left = self._began_at + _DISCONNECTED_SECONDS - time.monotonic()
+        if not outage and unseen and left > 0 and fetch_outage(self._pd, self._tls, down | unseen):
+            time.sleep(left)  # Only PD can tell whether those hosts are down, or cut off from here.
+            outage = fetch_outage(self._pd, self._tls, down)
+        return Stopping.of(outage)

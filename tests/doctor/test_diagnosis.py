@@ -90,6 +90,14 @@ def test_the_locks_of_a_running_store_are_waited_for_instead_of_skipped() -> Non
     assert (diagnosis.rescue.waits_for_locks, diagnosis.rescue.skips_damaged) == (True, False)
 
 
+def test_a_host_that_is_down_is_no_reason_to_skip_locked_keys() -> None:
+    locked = published(errors=(RangeError(1, b"", b"", "key_is_locked", "locked"),))
+    locked.error, locked.minority = "locked", (1,)
+    omitting = published(lost=(UncoveredKeys(KeyRange(b"a", b"b"), 1, "locked"),))
+    diagnosis, _ = run([store(1, is_running=True), store(2, error="down")], locked, omitting)
+    assert (diagnosis.rescue.skips_damaged, diagnosis.trial.lost) == (False, ())
+
+
 def test_stores_that_cannot_be_read_together_are_tried_alone() -> None:
     failed = Trial(error="no")
     diagnosis, _ = run([store(1), store(2)], failed, failed, published())

@@ -3,6 +3,7 @@
 import fcntl
 import shlex
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -47,6 +48,7 @@ def test_a_store_is_down_only_if_pd_and_this_machine_agree(tmp_path):
 def test_a_restart_loop_is_an_outage_but_a_past_restart_is_not(
     tmp_path, monkeypatch, uptime, is_advised
 ):
+    monkeypatch.setattr(stopping, "_DISCONNECTED_SECONDS", 0)
     looks = iter(({1: 5, 2: 5, 3: 5}, {1: 5, 2: 5, 3: int(time.time()) - uptime}))
     monkeypatch.setattr(
         stopping, "fetch_store_states", lambda *_: StoreStates(started_at=next(looks))
@@ -55,6 +57,18 @@ def test_a_restart_loop_is_an_outage_but_a_past_restart_is_not(
         watch = stopping.ClusterWatch(cluster.pd_address, None, pytest.fail)
         _, advice = watch.conclude(Diagnosis((), Rescue(()), Trial(stopped=frozenset({1}))))
     assert (advice is not None) == is_advised
+
+
+def test_pd_gets_the_time_to_notice_hosts_that_have_just_died(tmp_path, monkeypatch):
+    def notice(seconds):
+        for each in (1, 2):
+            cluster.state.stores[each].state_name = "Disconnected"
+            cluster.stop_store(each)
+
+    monkeypatch.setattr(stopping, "time", SimpleNamespace(monotonic=lambda: 0, sleep=notice))
+    with Cluster(tmp_path, stores=3) as cluster:
+        watch = stopping.ClusterWatch(cluster.pd_address, None, pytest.fail)
+        assert "first stop TiKV" in str(watch.conclude(Diagnosis((), Rescue(()), Trial()))[1])
 
 
 @pytest.mark.thorough
