@@ -10,9 +10,10 @@ from msgspec import Meta, to_builtins
 from bkctl.codec.json_struct import Written
 
 _MAX_FLOAT = 1.7976931348623157e308
-Number = Annotated[float, Meta(ge=-_MAX_FLOAT, le=_MAX_FLOAT)]
+# An integer stays one, so that a report can be laid out again with the same hash.
+Number = int | Annotated[float, Meta(ge=-_MAX_FLOAT, le=_MAX_FLOAT)]
 """A finite number."""
-Duration = Annotated[float, Meta(ge=0, le=1e9)]
+Duration = Annotated[int, Meta(ge=0, le=10**9)] | Annotated[float, Meta(ge=0, le=1e9)]
 """A plausible duration in seconds."""
 
 

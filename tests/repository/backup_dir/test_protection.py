@@ -9,7 +9,7 @@ import pytest
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir import report_file
 from bkctl.repository.catalog import cache
-from tests.support.backup_schedule import store_shows
+from tests.support.backup_schedule import Nights, store_shows
 from tests.support.console import bkctl
 from tests.support.soak import rounds
 from tests.system.compatibility.stored import RELEASES, Stored
@@ -94,6 +94,18 @@ def test_a_rewritten_report_is_valid_only_with_the_same_values(tmp_path, chain, 
     path.write_text(json.dumps(document | {"min_format": 11}, **style))
     done = bkctl("scan", "first", *storage)
     assert (done.code, "use a newer bkctl" in done.stderr) == (1, True)
+
+
+def test_the_report_of_a_night_without_changes_can_be_reformatted(tmp_path):
+    site = Nights(tmp_path, read_all=True)
+    site.put(b"a", 1)
+    for minute in (100, 200):
+        site.back_up(f"at{minute}", minute)
+    site.store.close()
+    data = (path := site.repository / "at200/report.json").read_bytes()
+    assert b'"save":0}' in data
+    path.write_bytes(data.replace(b"\n", b"\r\n"))
+    assert bkctl("verify", "at200", "--storage", site.repository).code == 0
 
 
 def test_every_flipped_bit_fails_the_checksum():
