@@ -191,7 +191,9 @@ class EmptyCluster(_FakeCluster):
         self.start()
 
     def state(self):
-        return super().state() | {"cluster": digest(repr(self.cluster.contents()).encode())}
+        # A failed commit of the restore's mark leaves a lock, which the next run must resolve.
+        found = sorted(self.cluster.locks()) or self.cluster.contents()
+        return super().state() | {"cluster": digest(repr(found).encode())}
 
 
 @contextmanager
