@@ -22,6 +22,7 @@ _STABLE_SECONDS = 300
 # PD reports a store as up for 20 seconds after its last heartbeat.
 _DISCONNECTED_SECONDS = 22
 _NO_PD = "PD does not answer. Unless the cluster still serves your applications"
+_NO_HURRY = ". Most Regions still serve, so the report will also offer a backup that stops nothing"
 _LOCKS_WITHOUT_PD = (
     "transactions hold locks on the running TiKV. If they remain, the backup exits with code 4; "
     "then add --pd with PD's address, or stop TiKV on all stores if the cluster is down"
@@ -59,7 +60,7 @@ class ClusterWatch:
         if pd is not None:
             is_down = self._started_at is None
             if found := Stopping(_NO_PD) if is_down else Stopping.of(fetch_outage(pd, tls)):
-                notify(str(found))
+                notify(str(found) + _NO_HURRY * found.serves_most)
 
     def conclude(self, diagnosis: Diagnosis) -> tuple[Diagnosis, Stopping | None]:
         """Return the diagnosis as it applies after the advised stop, and that advice, if any."""
