@@ -62,6 +62,8 @@ class Timeout(Struct, frozen=True):
     seconds: float
     clock: Callable[[], float] = time.monotonic
     pause: Callable[[float], None] = idle.pause
+    is_chosen: bool = False
+    """Whether the user has set the time, so that it also applies during an outage."""
 
 
 def wait_for_locks(

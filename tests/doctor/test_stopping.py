@@ -4,15 +4,18 @@ import fcntl
 import shlex
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
-from bkctl.clients.outage import fetch_outage, outage_among
+from bkctl.clients.outage import Outage, fetch_outage, outage_among
 from bkctl.clients.store_states import StoreStates
 from bkctl.doctor import stopping
 from bkctl.doctor.diagnosis import Diagnosis, Rescue
 from bkctl.doctor.trial import Trial
 from bkctl.keys import ALL_KEYS
+from bkctl.source.locks import Timeout
+from bkctl.source.scan.remedies import _LockWait
 from examples.make_store import make_store
 from examples.real_cluster import REAL, extract
 from tests.support.console import bkctl, process
@@ -95,3 +98,13 @@ def test_a_directory_that_cannot_be_created_is_replaced(tmp_path, monkeypatch):
     done = bkctl("doctor", "--db", "store", "--storage", "file/last", "--json")
     assert "file/last cannot be written" in done.stderr
     assert bkctl(*done.document["arguments"]).code == done.document["expected_exit_code"] == 0
+
+
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_an_outage_shortens_only_the_default_wait_for_locks(is_chosen):
+    rescan, outage = mock.Mock(), Outage(ALL_KEYS, 1, 1)
+    rescan.reading.stores.sources = [SimpleNamespace(is_live=True)]
+    rescan.reading.request.cluster.outage.return_value = outage
+    rescan.reading.request.wait_locks = Timeout(600, is_chosen=is_chosen)
+    locked = SimpleNamespace(lock=SimpleNamespace(key=b"k", primary=b"p"))
+    assert _LockWait(rescan)._lasting_outage([locked]) == (None if is_chosen else outage)

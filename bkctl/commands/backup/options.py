@@ -365,7 +365,9 @@ class BackupOptions(OptionGroup, frozen=True):
             batch_size=self.batch_size,
             gc_safe_point=self.collection.safe_point(cluster, pd_has_other_use=pd_has_other_use),
             gc_hold=self.collection.hold(cluster),
-            wait_locks=None if waits is None else Timeout(waits),
+            wait_locks=None
+            if waits is None
+            else Timeout(waits, is_chosen=bool(self.locks.wait_locks)),
             resolve_locks=resolves_locks,
             resolves_if_stopped=bool(dask) and self.locks.resolve_locks is None and not raw.raw,
             cluster=cluster,

@@ -179,8 +179,8 @@ class _LockWait:
         request, timeout = reading.request, self._timeout or Timeout(0)
         if not any(source.is_live for source in reading.stores.sources):
             return None
-        if request.cluster is None and timeout.seconds:
-            return None  # The user has asked to wait, and the snapshots show no restart.
+        if timeout.seconds and (timeout.is_chosen or request.cluster is None):
+            return None  # The user has asked to wait.
         keys = [encode(key) for e in failed if e.lock for key in (e.lock.key, e.lock.primary)]
         seconds = 0 if request.skips_damaged else min(timeout.seconds, _RESTART_SECONDS)
         deadline = timeout.clock() + seconds
