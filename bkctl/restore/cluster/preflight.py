@@ -33,7 +33,7 @@ from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.plan import RestorePlan
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tidb.schema.meta_reader import Records
-from bkctl.tidb.schema.restore_marks import UNFINISHED, mark_range
+from bkctl.tidb.schema.restore_marks import mark_range, unfinished_mark
 from bkctl.tidb.tablecodec import string_key
 from bkctl.verify.files.file import DEFAULT, WRITE
 
@@ -211,7 +211,8 @@ def check_empty(
     """
     reader = Reader(layout, pd, pd.tso())
     raw = StoreClient(pd, is_raw=True)
-    windows = [e for keys in windows for e in (KeySet.of([keys]) - KeySet.of([UNFINISHED])).ranges]
+    mark = KeySet.of([unfinished_mark(is_raw_v2=layout.is_raw and not layout.has_plain_keys)])
+    windows = [each for keys in windows for each in (KeySet.of([keys]) - mark).ranges]
     if layout.is_raw or layout.api_version == API_V2:
         # The ranges of other keyspaces may be in use, and locked.
         spans = [KeySet.of(own) for _, own in groupby(windows, lambda keys: keys.start_key[:4])]

@@ -80,10 +80,11 @@ from bkctl.restore.cluster.workers import LocalWork, Workers, local_pool
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
-from bkctl.tidb.schema.restore_marks import UNFINISHED, RestoreMark
+from bkctl.tidb.schema.restore_marks import RestoreMark, unfinished_mark
 from bkctl.verify.files.file import Finding
 
 _TEMPORARY = "bkctl-restore-"
+_RAW_KEYSPACES = KeyRange(b"r", b"s")
 
 Warn = Callable[[str], None]
 
@@ -349,7 +350,7 @@ class _ClusterRestore:
             with self._prepare_regions():
                 findings = self._load(workers, advance)
             self._checkpoint.flush()
-            if not findings and (self._is_whole or request.what.keys == UNFINISHED):
+            if not findings and (self._is_whole or request.what.keys == self._mark):
                 self._set_unfinished(None)
         except BaseException as e:
             warn_of_stopped_stores(request.pd, request.tls, self._warn, e)
@@ -377,14 +378,22 @@ class _ClusterRestore:
         """Whether the cluster gets all of its data, and not some tables or keys beside others."""
         what, scope = self._request.what, self._plan.chain[-1].facts.scope
         is_selected = what.tables is not None or what.keys != ALL_KEYS.span
-        return not (self._layout.is_raw or is_selected) and (
-            scope.is_unlimited or not self._is_in_use
-        )
+        if self._layout.has_plain_keys and self._is_in_use:
+            return False  # A running application would see the mark among its own keys.
+        has_all = scope.is_unlimited or (self._layout.is_raw and scope.key_range == _RAW_KEYSPACES)
+        return not is_selected and (has_all or not self._is_in_use)
+
+    @property
+    def _mark(self) -> KeyRange:
+        return unfinished_mark(is_raw_v2=self._layout.is_raw and not self._layout.has_plain_keys)
 
     def _set_unfinished(self, value: bytes | None) -> None:
         """Put or delete the mark that keeps a backup from taking the cluster for complete."""
+        if self._layout.is_raw:
+            write_raw(self._stores, "", [RawChange(self._mark.start_key, value)])
+            return
         stores = StoreClient(self._pd)  # With API V2, only a V1 request can write a meta key.
-        Transaction(stores, self._pd.tso(), [(UNFINISHED.start_key, value)], 1).run()
+        Transaction(stores, self._pd.tso(), [(self._mark.start_key, value)], 1).run()
 
     def _loader(self, folder: Path) -> Loader:
         return self._request.loader(self._stores, self._layout, folder, self._checkpoint.guard)

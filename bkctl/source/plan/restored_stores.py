@@ -13,17 +13,17 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.keys import ALL_KEYS
-from bkctl.mvcc.format.keys import DATA_PREFIX, split_versioned
+from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, split_versioned
 from bkctl.process.files.reads import exists
 from bkctl.process.files.small import open_regular
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.plan.tidb_safe_point import from_each_store, latest_pairs
 from bkctl.tidb.schema.restore_marks import (
-    UNFINISHED,
     RestoreMark,
     check_after_restores,
     mark_range,
     parse_marks,
+    unfinished_mark,
 )
 
 if TYPE_CHECKING:
@@ -74,18 +74,17 @@ def check_restore_finished(request: _Request, stores: Stores, scope: Scope) -> _
 
     With --skip-damaged, return `request` with all keys as uncertain instead.
     """
-    start, end = UNFINISHED.start_key, UNFINISHED.end_key
-    if scope.is_raw:
-        return request
+    mark = unfinished_mark(is_raw_v2=scope.is_raw and not scope.has_plain_keys)
+    start, end = mark.start_key, mark.end_key
     # Restored versions have old timestamps, so an earlier snapshot is incomplete too.
-    if any(latest_pairs(stores.sources, start, end)):
+    if _has_mark(stores, scope, start, MAX_TS):
         problem = "a restore into this cluster has not finished, so it lacks data"
         remedy = (
             "Wait for the restore, or continue it with --resume. To abandon it and keep the "
             "cluster as it is, run bkctl restore with its --storage and --pd, and with "
             f"--start-key {start.hex().upper()} --end-key {end.hex().upper()}"
         )
-    elif any(latest_pairs(stores.sources, start, end, scope.end_ts)):
+    elif _has_mark(stores, scope, start, scope.end_ts):
         problem = f"a restore into this cluster had not finished at {format_ts(scope.end_ts)}"
         remedy = "Specify a later time"
     else:
@@ -94,6 +93,16 @@ def check_restore_finished(request: _Request, stores: Stores, scope: Scope) -> _
         raise UsageError(f"{problem}. {remedy}. --skip-damaged reads the keys as uncertain")
     doubt = UncoveredKeys(ALL_KEYS.span, 0, problem)
     return replace(request, uncertain=(*request.uncertain, doubt))
+
+
+def _has_mark(stores: Stores, scope: Scope, key: bytes, ts: int) -> bool:
+    if not scope.is_raw:
+        return any(latest_pairs(stores.sources, key, key + b"\0", ts))
+    bounds = [DATA_PREFIX + (e if scope.has_plain_keys else encode(e)) for e in (key, key + b"\0")]
+    read = from_each_store(lambda source: list(source.records("default", *bounds)), stores.sources)
+    records = sorted(each for own in read for each in own)
+    values = (v for k, v in records if scope.has_plain_keys or split_versioned(k)[1] <= ts)
+    return next(values, b"").startswith(b"1")  # A delete of API V2 has only a flag.
 
 
 def _restored_ends(path: Path) -> list[int]:

@@ -28,9 +28,6 @@ from bkctl.tidb.tablecodec import field_of, hash_range
 
 _RESTORED, _LOADED = b"bkctl:Restored", b"bkctl:Loaded"
 LOADED_TABLES = hash_range(_LOADED)
-_UNFINISHED = hash_range(_RESTORED, b"unfinished")[0]
-UNFINISHED = KeyRange(_UNFINISHED, _UNFINISHED + b"\0")
-"""The range of the one key that exists until a restore of a whole cluster has loaded all files."""
 _LAST_RAW_KEYSPACE = b"r\xff\xff\xff"
 _BOUND_BYTES = 256
 _FIELD = re.compile(rb"(\d{1,19}):((?:[0-9a-f]{2})*):((?:[0-9a-f]{2})*)")
@@ -39,6 +36,12 @@ _FIELD = re.compile(rb"(\d{1,19}):((?:[0-9a-f]{2})*):((?:[0-9a-f]{2})*)")
 def mark_range(*, is_raw: bool = False) -> KeyRange:
     """Return the range of raw user keys that has every `RestoreMark`."""
     return KeyRange(*(_LAST_RAW_KEYSPACE * is_raw + key for key in hash_range(_RESTORED)))
+
+
+def unfinished_mark(*, is_raw_v2: bool) -> KeyRange:
+    """Return the range of the key that exists until a whole cluster's restore has loaded all."""
+    key = _LAST_RAW_KEYSPACE * is_raw_v2 + hash_range(_RESTORED, b"unfinished")[0]
+    return KeyRange(key, key + b"\0")
 
 
 class RestoreMark(Struct, frozen=True):

@@ -4,8 +4,12 @@ import re
 
 import pytest
 
+from bkctl.clients.pd import PdClient
+from bkctl.clients.raw_writes import RawChange, write_raw
+from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster import run
+from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL, API_V2
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.tidb.made import number, row_key, row_v2
@@ -76,3 +80,33 @@ def test_the_advised_command_abandons_a_restore(site):
 def test_an_unfinished_restore_of_some_keys_blocks_nothing(site):
     site.interrupt_restore("--start-key", "6D", "--end-key", "75")
     assert site.backup().code == 0
+
+
+@pytest.mark.parametrize("abandons", [False, True])
+@pytest.mark.parametrize("api_version", [API_V1, API_V1TTL, API_V2])
+def test_a_rawkv_restore_is_marked_too(tmp_path, api_version, abandons):
+    raw = "--raw", "--api-version", API_NAMES[api_version].lower()
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    with Cluster(
+        tmp_path / "old", stores=1, api_version=api_version, is_raw=api_version != API_V2
+    ) as old:
+        with PdClient(old.pd_address) as pd:
+            write_raw(
+                StoreClient(pd, API_V2 if api_version == API_V2 else API_V1, is_raw=True),
+                "",
+                [RawChange(b"r\0\0\0k", b"v")],
+            )
+        done = Site(tmp_path, old).backup(*raw)
+        assert done.code == 0, done.stderr
+    (tmp_path / "nightly").rename(tmp_path / "repo")
+    with Cluster(
+        tmp_path / "new", stores=1, api_version=api_version, is_raw=api_version != API_V2
+    ) as new:
+        (site := Site(tmp_path, new)).interrupt_restore()
+        done = site.backup(*raw)
+        assert (done.code, "has not finished" in done.stderr) == (2, True), done.stderr
+        advice = re.search(r"--start-key \w+ --end-key \w+", done.stderr)[0].split()
+        done = site.restore(*(advice if abandons else ("--resume", "--verify")))
+        assert done.code == 0, done.stderr
+        assert site.backup(*raw, "--json").document["total_kvs"] == 1
