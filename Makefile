@@ -9,7 +9,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
 AZURITE := $(CACHE)/azurite
 GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 
-.PHONY: lock gcs-emulator azurite dist sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
+.PHONY: lock gcs-emulator azurite dist corpus sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -86,6 +86,12 @@ mutants: $(STAMP)  ## check that the tests catch SAMPLE random changes to the co
 # BKCTL_CLUSTER_BIN names the programs to test; see CONTRIBUTING.md.
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest tests/integration -n 0 -vv -rsf
+
+# TIDB is a checkout of TiDB's source. BKCTL_CLUSTER_BIN names the programs; options go in CORPUS.
+corpus: $(STAMP)  ## export, load, undo and restore the tables of TiDB's own SQL tests (an hour)
+	@test -n "$(TIDB)" || { echo "usage: make corpus TIDB=CHECKOUT" >&2; exit 2; }
+	rm -rf dist/corpus
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.corpus "$(TIDB)" dist/corpus $(CORPUS)
 
 # SETS selects data sets; see examples/real/README.md.
 real-data: $(STAMP)  ## record examples/real again, with the programs in BKCTL_CLUSTER_BIN

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 4000
 _CLIENT_ERRORS = range(2000, 3000)
+# TiDB is shutting down, the statement or its DDL job was cancelled, the schema is out of date, or
+# PD, TiKV or a Region is busy or cannot be reached.
+_CLUSTER_STATES = frozenset({1053, 1317, 8027, 8028, 8214, *range(9001, 9006), 9010, 9011})
 _SETTINGS = (
     "SET SESSION sql_mode = '', time_zone = '+00:00', foreign_key_checks = 0, "
     "max_execution_time = 0"
@@ -69,6 +72,11 @@ class SqlError(ClusterError):
 
 class StatementRejectedError(SqlError):
     """The server answered a statement with an error; the connection still works."""
+
+    @property
+    def is_about_cluster(self) -> bool:
+        """Whether the error shows only the state of the cluster, and nothing about the data."""
+        return self.code in _CLUSTER_STATES
 
 
 class SqlClient:

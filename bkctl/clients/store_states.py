@@ -106,6 +106,8 @@ class StoreSpace(Struct, frozen=True):
     status_address: str
     capacity: int
     available: int
+    is_leaving: bool = False
+    """Whether the store is being scaled in or is down, so that PD gives it no new replicas."""
 
 
 def fetch_store_space(urls: str, tls: Tls | None) -> dict[int, StoreSpace]:
@@ -114,7 +116,9 @@ def fetch_store_space(urls: str, tls: Tls | None) -> dict[int, StoreSpace]:
         each.store.id: StoreSpace(
             each.store.address,
             each.store.status_address,
-            *map(read_size, (each.status.capacity, each.status.available)),
+            read_size(each.status.capacity),
+            read_size(each.status.available),
+            each.store.state_name in ("Offline", "Down"),
         )
         for each in ask_pd(urls, "/pd/api/v1/stores", _entries, tls)
         if each.store.state_name != "Tombstone" and not any(map(_is_tiflash, each.store.labels))

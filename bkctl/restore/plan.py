@@ -285,7 +285,7 @@ def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChai
             f"{storage.url}: cannot use --filter, because the backup has no TiDB table schemas. "
             "Select keys with --start-key and --end-key instead"
         )
-    return keys_of_tables(tables, request.tables)
+    return keys_of_tables(tables, request.tables, (each.name for each in schemas.databases))
 
 
 def _has_plain_keys(backup: LoadedBackup) -> bool:

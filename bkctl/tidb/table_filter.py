@@ -151,6 +151,10 @@ class TableFilter(Struct, frozen=True):
             texts = ", ".join(dict.fromkeys(rule.text for rule in unused))
             self.on_unused(f"--filter: no table is selected by {texts}; check the spelling")
 
+    def takes_database(self, database: str) -> bool:
+        """Return whether the filter selects a database as such, as `db.*` does."""
+        return self.takes(database, "")
+
     def may_take_from(self, database: str) -> bool:
         """Return False if the filter selects no table of a database, whatever the table's name."""
         return any(rule.takes and rule.database.search(database) for rule in self.rules)

@@ -48,6 +48,8 @@ class Settings:
     """Whether each server's group ID is its port, for firewall rules. This needs root."""
     tikv: str = ""
     """Lines of TiKV's configuration, which replace the usual ones with the same keys."""
+    tidb: str = ""
+    """Further lines of TiDB's configuration."""
 
 
 class Cluster:
@@ -359,6 +361,7 @@ class Cluster:
             socket = "tidb.sock"
             temp-dir = {json.dumps(str(self.home / "tidb-tmp"))}
             enable-telemetry = false
+            {self.settings.tidb}
             [instance]
             tidb_enable_ddl = {json.dumps(self.runs_ddl)}
             [security]

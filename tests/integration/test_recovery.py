@@ -66,8 +66,7 @@ def test_the_statements_put_a_partition_back(cluster, sql, tmp_path, keys, how, 
     found = [(int(a), int(b), c.decode()) for a, b, c in sql.run("SELECT id, day, note FROM t")]
     assert sorted(found) == sorted((rows | {row[0]: row for row in later}).values())
     sql.run("ADMIN CHECK TABLE t")
-    if cluster.release.version >= (7, 0):
-        assert sql.number("SELECT COUNT(*) FROM t PARTITION (p1)") >= 30
+    assert "REORGANIZE" not in str(document["statements"])
 
 
 def test_the_manuals_privileges_restore_everything(cluster, sql, tmp_path):

@@ -295,6 +295,7 @@ def _fill_plan(
     request = replace(request, end_ts=end_ts)
     plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)
     plan.notes += history.notes
+    plan.is_from_backups = history.is_net
     if selection.txns:
         noun = "transaction" if len(selection.txns) == 1 else "transactions"
         return f"Undo of {noun} {', '.join(map(str, sorted(selection.txns)))}"
@@ -317,11 +318,15 @@ def _apply_in_rounds(
     """
     planned = plan.total("conflicts")
     _apply(sql, plan, is_atomic=is_atomic)
-    if is_atomic or rounds == 1 or plan.total("conflicts") == planned:
+    failed = plan.total("conflicts") - planned
+    if is_atomic or rounds == 1 or not failed or plan.is_from_backups:
         return plan
-    log.info("progress", "some rows were written during the undo; reading their history again")
+    log.info(
+        "progress", "some rows may have been written during the undo; reading their history again"
+    )
     again = plan_again()
-    if again.total("conflicts") >= plan.total("conflicts"):
+    # A source that does not show the undo itself, such as a copied store, plans its rows again.
+    if again.size > failed or again.total("conflicts") >= plan.total("conflicts"):
         return plan
     again = _apply_in_rounds(sql, again, plan_again, is_atomic=False, rounds=rounds - 1)
     again.add_results_of(plan)

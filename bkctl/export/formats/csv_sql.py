@@ -18,15 +18,28 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from bkctl.codec.escaped import in_hex
-from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
+from bkctl.export.formats import value_sums
 from bkctl.export.formats.arrow import binary_array, is_bytes
 from bkctl.export.formats.sql_comments import for_tidb
 from bkctl.export.formats.sql_literals import holds_unchecked_bytes, json_wrapper
+from bkctl.export.formats.time_zone import repeats_in_some_zone
 from bkctl.export.model.row_batch import RowBatch
+from bkctl.tidb.rewrite.write_rules import (
+    FROM_UTC,
+    LENIENT_MODE,
+    SERVER_ZONE,
+    STRICT_MODE,
+    TIDB_SETTINGS,
+    UTC,
+    WriteRules,
+    offset_at,
+    survives_in,
+)
 from bkctl.tidb.row.cells import DamagedRowError
-from bkctl.tidb.schema.ddl import quoted
-from bkctl.tidb.schema.table_info import Column
+from bkctl.tidb.schema.ddl import quoted, string_literal
+from bkctl.tidb.schema.table_info import Column, Name, Table
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.json_text import json_for_loading
 from bkctl.tidb.values.table_decoder import ColumnCells
@@ -34,9 +47,8 @@ from bkctl.tidb.values.table_decoder import ColumnCells
 _STATEMENT_BYTES = 1 << 20
 """The target size of an INSERT statement, small enough for any usual server configuration."""
 
-_LENIENT_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
-SQL_MODE = f"STRICT_ALL_TABLES,{_LENIENT_SQL_MODE}"
-"""Keeps an ID of 0 and invalid dates, and makes a value that does not fit its column an error."""
+ZONE_VARIABLE, MODE_VARIABLE = "@bkctl_time_zone", "@bkctl_sql_mode"
+"""The variables by which `load.sh` replaces the server's time zone, and the strict SQL mode."""
 
 _LARGEST_FLOAT = (b"3.4028235e38", b"3.4028234e38")
 """The shortest text of the largest FLOAT, which is out of range, and one that is within range."""
@@ -52,7 +64,9 @@ class TextRows(ABC):
     - `table`: the table's name.
     - `columns`: the columns to write.
     - `zone`: a function that converts TIMESTAMP values from UTC, or None to keep UTC.
-    - `is_random`: whether the table has an AUTO_RANDOM column.
+    - `rules`: the table's rules for a session that loads the rows.
+
+    `sums` are the checksums of the rows so far, or 0 if the load needs none.
     """
 
     def __init__(
@@ -60,11 +74,11 @@ class TextRows(ABC):
         table: str,
         columns: Sequence[Column],
         zone: Zone | None = None,
-        *,
-        is_random: bool = False,
+        rules: WriteRules | None = None,
     ) -> None:
         self._table, self._columns, self._zone = table, columns, zone
-        self._is_random = is_random
+        self._rules = rules or WriteRules(Table(0, Name(table), cols=list(columns)))
+        self.sums = 0
 
     @property
     @abstractmethod
@@ -129,7 +143,13 @@ class SqlRows(TextRows):
 
     @property
     def head(self) -> bytes:
-        return session_settings("+00:00", is_random=self._is_random).encode()
+        text = session_settings(UTC)
+        if self._rules.needs_zone:
+            choice = f"SET {ZONE_VARIABLE}=IFNULL({ZONE_VARIABLE}, "
+            text += f"{for_tidb(f'{choice}{SERVER_ZONE})')};\n"
+            text += f"/*!40103 {choice}@@global.time_zone)*/;\n"
+            text += _set_time_zone(ZONE_VARIABLE)
+        return (text + self._set_mode(STRICT_MODE) * self._rules.needs_lenient_mode).encode()
 
     def of(self, rows: RowBatch) -> Iterator[memoryview | bytes]:
         pieces: list[pa.Array | bytes] = [b"("]
@@ -141,17 +161,54 @@ class SqlRows(TextRows):
             if column.type.kind == kinds.ENUM and (is_invalid := _is_invalid_enum(cells)).any():
                 literals = [pc.if_else(is_invalid, b"0", _concatenate(literals, len(rows)))]
                 has_invalid_enum |= is_invalid
+            if column.type.kind == kinds.TIMESTAMP and self._rules.needs_zone:
+                # TiDB Lightning accepts only literals, and skips comments.
+                is_real = _minutes(cells) >= 0
+                ends = (pc.if_else(is_real, f"/*!40103 {e}*/".encode(), b"") for e in FROM_UTC)
+                literals = [next(ends), *literals, next(ends)]
             pieces += literals
         pieces.append(b"),\n")
         joined = _concatenate(pieces, len(rows))
+        if value_sums.needs_sums(self._rules):
+            self.sums = value_sums.added([self.sums, value_sums.sums_of(self._rules, rows)])
+        if not (zones := self._own_zones(rows)):
+            yield from self._in_modes(joined, has_invalid_enum)
+            return
+        zones[ZONE_VARIABLE] = sorted(set(range(len(rows))).difference(*zones.values()))
+        for zone, own in zones.items():
+            yield _set_time_zone(zone).encode()
+            if own:
+                yield from self._in_modes(joined.take(own), has_invalid_enum[own])
+
+    def _own_zones(self, rows: RowBatch) -> dict[str, list[int]]:
+        """Group the rows that may be in a repeated hour by the SQL for a zone that keeps them."""
+        if not self._rules.needs_zone or not (columns := self._rules.timestamps):
+            return {}
+        minutes = np.stack([_minutes(rows.cells(each)) for each in columns], axis=1)
+        zones: dict[str, list[int]] = {}
+        for row in np.flatnonzero(repeats_in_some_zone(minutes).any(axis=1)).tolist():
+            own = minutes[row][minutes[row] >= 0].astype("datetime64[m]")
+            times = [f"'{each}:00'".replace("T", " ") for each in own]
+            is_safe = " AND ".join(survives_in(each, ZONE_VARIABLE) for each in times)
+            zone = f"IF({is_safe}, {ZONE_VARIABLE}, {offset_at(times[0], ZONE_VARIABLE)})"
+            zones.setdefault(zone, []).append(row)
+        return zones
+
+    def _in_modes(self, joined: pa.Array, has_invalid_enum: Mask) -> Iterator[memoryview | bytes]:
         if not has_invalid_enum.any():
             yield from self._statements(joined)
             return
-        # Strict mode rejects the error value of an ENUM, so only these rows are loaded without it.
+        # Strict mode rejects the error value of an ENUM, so these rows are loaded without it.
         yield from self._statements(joined.filter(~has_invalid_enum))
-        yield _set_sql_mode(_LENIENT_SQL_MODE).encode()
+        yield self._set_mode(LENIENT_MODE).encode()
         yield from self._statements(joined.filter(has_invalid_enum))
-        yield _set_sql_mode(SQL_MODE).encode()
+        yield self._set_mode(STRICT_MODE).encode()
+
+    def _set_mode(self, mode: str) -> str:
+        """Return the statement for a SQL mode. Only `load.sh` relaxes it, as it checks the rows."""
+        if self._rules.needs_lenient_mode:
+            return f"/*!40101 SET SQL_MODE=IFNULL({MODE_VARIABLE}, '{mode}')*/;\n"
+        return _set_sql_mode(mode)
 
     def _statements(self, joined: pa.Array) -> Iterator[memoryview | bytes]:
         """Group formatted rows into INSERT statements of about one megabyte, and yield their bytes.
@@ -223,20 +280,29 @@ class SqlRows(TextRows):
         return super()._texts(column, cells)
 
 
-def session_settings(time_zone: str, *, is_random: bool) -> str:
+def session_settings(time_zone: str) -> str:
     """Return the SET statements that make a server load exported rows without altering values.
 
-    `time_zone` is a valid zone name or offset. `is_random` means that the table has an AUTO_RANDOM
-    column.
+    `time_zone` is a valid zone name or offset.
     """
-    allowing = f"{for_tidb('SET allow_auto_random_explicit_insert=1')};\n"
     return (
         "/*!40101 SET NAMES utf8mb4*/;\n"
         "/*!40014 SET FOREIGN_KEY_CHECKS=0*/;\n"
-        f"{_set_sql_mode(SQL_MODE)}"
-        f"/*!40103 SET TIME_ZONE='{time_zone}'*/;\n"
-        "/*!40101 SET AUTOCOMMIT=1*/;\n" + (allowing if is_random else "")
+        f"{_set_sql_mode(STRICT_MODE)}"
+        f"{_set_time_zone(string_literal(time_zone))}"
+        "/*!40101 SET AUTOCOMMIT=1*/;\n"
+        f"{for_tidb(f'SET {TIDB_SETTINGS}')};\n"
     )
+
+
+def _set_time_zone(zone: str) -> str:
+    return f"/*!40103 SET TIME_ZONE={zone}*/;\n"
+
+
+def _minutes(cells: ColumnCells) -> I64:
+    """Return the Unix time of each TIMESTAMP in minutes, or -1 for NULL and the zero value."""
+    found = kinds.moments(cells.values)
+    return np.where(found.is_real & ~cells.is_null, found.days * 1440 + found.second // 60, -1)
 
 
 def _set_sql_mode(mode: str) -> str:

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone, tzinfo
-from functools import lru_cache
-from zoneinfo import ZoneInfo
+from functools import cache, lru_cache, partial
+from zoneinfo import ZoneInfo, available_timezones
 
 import numpy as np
 from msgspec.structs import replace
 
+from bkctl.codec.strings import I64, Mask
 from bkctl.errors import UsageError
 from bkctl.tidb.values.decode_column import Moments
 
 _OFFSET = re.compile(r"([+-])(\d{1,2}):(\d{2})", re.ASCII)
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _DAY = 86400
+_PERIOD = 6 * 1440
+"""No time zone changes its offset twice within this many minutes."""
 _UTC = ("", "UTC", "+00:00")
 
 
@@ -73,6 +77,33 @@ def time_zone_converter(text: str) -> Callable[[Moments], Moments] | None:
         )
 
     return shift
+
+
+def repeats_in_some_zone(minutes: I64) -> Mask:
+    """Mark the Unix times, in minutes, whose local time occurs twice in any known time zone."""
+    periods = np.unique(minutes[minutes >= 0] // _PERIOD).tolist()
+    near = sorted({each + step for each in periods for step in (-1, 0, 1)})
+    spans = np.array([e for period in near for e in _repeated(period)], np.int64).reshape(-1, 2)
+    begun, ended = (np.searchsorted(np.sort(each), minutes, "right") for each in spans.T)
+    found: Mask = (begun > ended) & (minutes >= 0)
+    return found
+
+
+@cache
+def _all_zones() -> list[tzinfo]:
+    return [ZoneInfo(name) for name in available_timezones()]
+
+
+@cache
+def _repeated(period: int) -> set[tuple[int, int]]:
+    """Return the spans of minutes around the moments in a period at which a clock is set back."""
+    spans, minutes = set(), range(period * _PERIOD, (period + 1) * _PERIOD + 1)
+    for zone in _all_zones():
+        before, after = _offset(zone, minutes[0]), _offset(zone, minutes[-1])
+        if after < before:
+            at = minutes[-bisect_right(minutes[::-1], after, key=partial(_offset, zone))]
+            spans.add((at - (before - after) // 60, at + (before - after) // 60))
+    return spans
 
 
 def _offset(zone: tzinfo, minute: int) -> int:

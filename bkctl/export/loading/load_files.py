@@ -14,7 +14,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from bkctl.export.formats.csv_sql import SQL_MODE
 from bkctl.export.formats.time_zone import sql_time_zone
 from bkctl.export.loading.load_script import load_script
 from bkctl.export.loading.schema_files import SchemaFiles
@@ -23,6 +22,7 @@ from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.tables import ExportedTable
 from bkctl.export.output.files import ENDINGS
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.tidb.rewrite.write_rules import STRICT_MODE
 
 _TOML_SPECIAL = re.compile(r'["\\\x00-\x1f\x7f]')
 _PATTERN_SPECIAL = re.compile(r"[\\.+*?()|\[\]{}^$]")
@@ -52,7 +52,7 @@ def lightning_config(request: ExportRequest, tables: Iterable[ExportedTable]) ->
     return (
         "# Settings for TiDB Lightning. Create the schema first: bash load.sh --schema-only\n"
         "[tidb]\n"
-        f"sql-mode = {_string(SQL_MODE)}\n\n"
+        f"sql-mode = {_string(STRICT_MODE)}\n\n"
         "[tidb.session-vars]\n"
         f"time_zone = {_string(sql_time_zone(request.files.time_zone))}\n\n"
         "[mydumper]\n"

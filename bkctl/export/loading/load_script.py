@@ -1,8 +1,8 @@
 """`load.sh`, the script that loads a CSV or SQL export with the mysql or mariadb client.
 
 It runs the files in dependency order, and checks what the servers do not treat as errors: the
-warnings of LOAD DATA, and the number of rows in each table. A table that fails does not stop the
-others. Names appear only as quoted arguments, never in comments or as commands.
+warnings of LOAD DATA, and each table's row count and checksums. A table that fails does not stop
+the others. Names appear only as quoted arguments, never in comments or as commands.
 
 A CSV file mixes UTF-8 text with raw bytes, so it is read with CHARACTER SET binary. For MySQL and
 MariaDB, text is then labeled as UTF-8, column by column, so that they convert it to the column's
@@ -14,8 +14,9 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
+from bkctl.export.formats import value_sums
 from bkctl.export.formats.arrow import is_bytes
-from bkctl.export.formats.csv_sql import CsvRows, session_settings
+from bkctl.export.formats.csv_sql import MODE_VARIABLE, CsvRows, session_settings
 from bkctl.export.formats.sql_comments import for_tidb
 from bkctl.export.formats.sql_literals import holds_unchecked_bytes
 from bkctl.export.formats.time_zone import is_fixed_offset, sql_time_zone
@@ -23,6 +24,7 @@ from bkctl.export.loading.schema_files import SchemaFiles
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.tables import ExportedTable
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.tidb.rewrite.write_rules import UTC, WriteRules
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, Column
 from bkctl.tidb.values import decode_column as kinds
@@ -31,20 +33,23 @@ from bkctl.tidb.values.table_decoder import data_columns
 _CSV_INPUT = "/dev/fd/3"
 _BEGINNING = r"""#!/usr/bin/env bash
 # Loads this export of bkctl into TiDB, MySQL or MariaDB.
-usage='usage: bash load.sh [--schema-only | --check-only] [--table DB.TABLE]... CLIENT [OPTION]...
+usage='usage: bash load.sh [--schema-only | --check-only] [--table DB.TABLE]... [--time-zone ZONE]
+  CLIENT [OPTION]...
 example: bash load.sh mysql --host 127.0.0.1 --port 4000 --user root'
 set -o pipefail
 
-mode=all chosen=() seen=()
+mode=all chosen=() seen=() zone=''
 while :; do
   case $1 in
     --schema-only | --check-only) mode=$1 && shift ;;
     --table) chosen+=("$2") && shift 2 || set -- ;;
+    --time-zone) [[ $2 =~ ^[A-Za-z0-9_/:+-]+$ ]] && zone=$2 && shift 2 || set -- ;;
     '' | -*) echo "$usage" >&2 && exit 2 ;;
     *) break ;;
   esac
 done
 client=("$@" --batch --skip-column-names --skip-force --binary-mode --default-character-set=utf8mb4)
+client+=(--comments) # A view can have optimizer hints.
 directory=$(dirname -- "${BASH_SOURCE[0]}")
 failures=0
 
@@ -81,15 +86,16 @@ create() {
     fail "cannot create $2 from $3; see the error above"
 }
 
-# load DATABASE NAME ROWS COUNT_QUERY MYSQL_LOAD_DATA TIDB_LOAD_DATA [FILE]...
+# load DATABASE NAME ROWS COUNT_QUERY MYSQL_LOAD_DATA TIDB_LOAD_DATA SETTINGS [FILE]...
 # Loads a table and checks the result. The LOAD DATA statements are empty for SQL files.
 load() {
   local database=$1 name=$2 rows=$3 query=$4 statement=$5 file output shown='' warnings=0
   [ "$mode" = --schema-only ] && return
   [ "$is_tidb" = 0 ] || statement=$6
-  [ "$mode" = --check-only ] || for file in "${@:7}"; do
+  [ "$mode" = --check-only ] || for file in "${@:8}"; do
     if [ -z "$statement" ]; then
-      contents "$file" | sql "$database"
+      { printf '%s' "${zone:+SET @bkctl_time_zone = '$zone'; }$7" && contents "$file"; } |
+        sql "$database"
     else
       output=$(contents "$file" |
         sql "$database" --local-infile=1 3<&0 < <(printf '%s\n' "$statement")) && {
@@ -103,9 +109,22 @@ load() {
   # The error value of an ENUM is loaded correctly, but causes a warning.
   local found=${output%$'\t'*} expected_warnings=${output#*$'\t'}
   [ "$warnings" -le "$expected_warnings" ] ||
-    fail "LOAD DATA changed or skipped rows of table $name ($warnings warnings):"$'\n'"$shown" ||
-    return
+    fail "LOAD DATA changed or skipped rows of table $name ($warnings warnings):
+$shown
+An export with --format sql also loads the rows that only a lenient SQL mode accepts." || return
   [ "$found" = "$rows" ] || fail "table $name has $found rows, but the export has $rows"
+}
+
+# compare DATABASE NAME QUERY CHECKSUM GENERATED_CHECKSUM: checks the values of a loaded table.
+compare() {
+  local found
+  [ "$mode" = --schema-only ] && return
+  found=$(printf '%s\n' "$3" | sql "$1") ||
+    fail "cannot compute the checksums of table $2; see the error above" || return
+  [ "${found%$'\t'*}" = "$4" ] || fail "table $2 has other values than the export. To see which \
+ones a strict SQL mode rejects, empty it, and run its data files with the client" || return
+  [ "${found#*$'\t'}" = "$5" ] || fail "table $2 has all rows, but other values in a stored \
+generated column. If they were written in another time zone, specify it with --time-zone"
 }
 
 # setting NAME: prints the value of a global variable, or nothing if the server does not have it.
@@ -219,17 +238,42 @@ def _table_commands(
     ]
     rows = str(sum(file.total_kvs for file in files))
     arguments = quoted(table.database), table.shown_name, rows, _count_query(table), *statements
-    yield _command("load", *arguments, *(file.name for file in files))
+    rules = WriteRules(table.model)
+    lenient = f"SET {MODE_VARIABLE} = '{rules.lenient_mode}'; " * rules.needs_lenient_mode
+    if files and (note := describe_time_zone(request, table)):
+        warning = _command("warn", f"{note}.")
+        yield warning if is_csv else f'{{ [ -n "$zone" ] || {warning}; }}'
+    yield _command("load", *arguments, lenient, *(file.name for file in files))
+    if files and not is_csv and value_sums.needs_sums(rules):
+        query = (
+            f"SET time_zone = '{UTC}', sql_mode = '{rules.lenient_mode}'; SELECT "
+            f"{', '.join(value_sums.sum_expressions(rules))} FROM {quoted(table.name)};"
+        )
+        sums = value_sums.unpacked(value_sums.added(file.crc64xor for file in files))
+        yield _command("compare", *arguments[:2], query, *map(str, sums))
     if is_csv and table.is_computed:
         yield _command("warn", f"table {table.shown_name} is empty: {_ALL_GENERATED}")
     if files:
         yield from _warnings(request, table)
 
 
+def describe_time_zone(request: ExportRequest, table: ExportedTable) -> str:
+    """Return which time zone a load assumes, or "" if nothing in the table depends on it."""
+    if request.files.file_format == "parquet" or not WriteRules(table.model).needs_zone:
+        return ""
+    zone, remedy = "the server's time zone", "specify it with load.sh --time-zone"
+    if request.files.file_format == "csv":
+        zone, remedy = f"the time zone {sql_time_zone(request.files.time_zone)}", "use --format sql"
+    return (
+        f"table {table.shown_name}: load.sh computes its generated values, partitions and CHECK "
+        f"constraints in {zone}. If the rows were written in another one, {remedy}"
+    )
+
+
 def _csv_statements(table: ExportedTable, time_zone: str, *, is_tidb: bool) -> str:
     """Return the SQL that loads a CSV file into `table`, and prints and counts any warnings."""
     return (
-        session_settings(sql_time_zone(time_zone), is_random=table.model.auto_random_bits > 0)
+        session_settings(sql_time_zone(time_zone))
         + f"{load_data_statement(table, _CSV_INPUT, is_tidb=is_tidb)};\n"
         + "SHOW WARNINGS;\nSELECT @@warning_count;"
     )

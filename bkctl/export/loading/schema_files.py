@@ -12,8 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from msgspec.structs import replace
-
 from bkctl.errors import UsageError
 from bkctl.export.formats.sql_comments import (
     fits_in_comment,
@@ -25,17 +23,19 @@ from bkctl.export.formats.sql_comments import (
 from bkctl.export.loading.placement_policy import create_policies, policies_of
 from bkctl.export.model.file_names import stem
 from bkctl.export.model.tables import ExportedTable
+from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.schema.counters import MAX_SIGNED
 from bkctl.tidb.schema.ddl import (
     create_database,
     create_statement,
+    default_statements,
     foreign_key_clause,
     quoted,
     type_of,
 )
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.schema.sequences import last_value
-from bkctl.tidb.schema.table_info import Name, Table
+from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.values.decode_column import VECTOR
 
 _HEAD = (
@@ -45,8 +45,6 @@ _HEAD = (
     "/*!40103 SET TIME_ZONE='+00:00'*/;\n"
 )
 """Session settings that allow zero dates and interpret TIMESTAMP defaults as UTC."""
-
-_NAME_LENGTH = 64
 
 
 class SchemaFiles:
@@ -125,7 +123,9 @@ class SchemaFiles:
             self.view_files[table.stem] = f"{table.stem}-schema-view.sql"
             self._add(self.view_files[table.stem], *drops, statement)
         else:
-            self._add(file, portable_statement(model, statement), *_high_counter(model, name))
+            settings = (for_tidb(f"SET {each}") for each in WriteRules(model).create_settings)
+            changes = *map(for_tidb, default_statements(model, name)), *_high_counter(model, name)
+            self._add(file, *settings, portable_statement(model, statement), *changes)
 
     def _without_columnar(self, table: ExportedTable) -> Table:
         """Return the table's definition without the indexes that exist only in TiFlash.
@@ -142,7 +142,7 @@ class SchemaFiles:
         return table.model.without_columnar_indexes()
 
     def _constraints(self, table: ExportedTable) -> Iterator[str]:
-        """Yield the table's foreign key clauses, renaming those whose names are already taken.
+        """Yield the table's foreign key clauses. Only TiDB sees a name that is already taken.
 
         MySQL requires the names to be unique within a database, TiDB only within a table.
         """
@@ -151,12 +151,12 @@ class SchemaFiles:
             to = quoted(each.table.text)
             if database.lower() != table.database.lower():
                 to = quoted(database, each.table.text)
-            number = 0
-            while (table.database, name.lower()) in self._foreign_keys:
-                number += 1
-                name = f"{table.name[: _NAME_LENGTH - 10]}_ibfk_{number}"
+            clause = foreign_key_clause(each, to)
+            if (table.database, name.lower()) in self._foreign_keys:
+                named = f"CONSTRAINT {quoted(name)}"
+                clause = for_tidb(named) + clause.removeprefix(named)
             self._foreign_keys.add((table.database, name.lower()))
-            yield foreign_key_clause(replace(each, name=Name(name)), to)
+            yield clause
 
     def _add(self, name: str, *statements: str) -> None:
         self.texts[name] = _HEAD + "".join(

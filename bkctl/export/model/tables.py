@@ -18,7 +18,8 @@ from bkctl.export.model.schemas import Schemas
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
-from bkctl.tidb.schema.ddl import default_statements, foreign_key_clause, quoted
+from bkctl.tidb.rewrite.write_rules import describe_full_counter
+from bkctl.tidb.schema.ddl import foreign_key_clause, quoted
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
 from bkctl.tidb.schema.table_info import PUBLIC, UNSIGNED, ForeignKey, Name, Table
 from bkctl.tidb.table_filter import TableFilter
@@ -228,10 +229,10 @@ def _exported(
     model, notes = with_loadable_foreign_keys(name, model, models)
     model, renamed = with_unique_check_names(model, info.name, check_names)
     check_names.update(each.name.folded for each in model.constraints)
-    notes += [*renamed, *describe_omissions(info.document)]
     notes += [
-        f"CREATE TABLE cannot express a column's default; after loading, run: {statement}"
-        for statement in default_statements(model, quoted(*name))
+        *renamed,
+        *describe_omissions(info.document),
+        *describe_full_counter(model, quoted(*name)),
     ]
     return ExportedTable(*name, model, ids, notes=tuple(notes))
 

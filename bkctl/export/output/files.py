@@ -143,7 +143,7 @@ class TextFile:
     """A CSV or SQL data file, optionally compressed."""
 
     def __init__(self, output: OutputFile, text: TextRows, compression: str) -> None:
-        self._output, self._text = output, text
+        self._output, self.text = output, text
         self._into = _compressor(compression, output)
         self.plain_bytes = 0
         self._write(text.head)
@@ -153,7 +153,7 @@ class TextFile:
         return self._output.size
 
     def write(self, rows: RowBatch) -> None:
-        for piece in self._text.of(rows):
+        for piece in self.text.of(rows):
             self._write(piece)
 
     def finish(self, *, sync: bool) -> FinishedSst:

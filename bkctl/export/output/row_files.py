@@ -35,6 +35,7 @@ from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.consumer import PendingFile, RangeScan
 from bkctl.sst.write.writer import FinishedSst
+from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.tablecodec import META, RECORD_SIZE, TablePart
 from bkctl.tidb.values.table_decoder import TableRows, data_columns
@@ -274,10 +275,8 @@ class RowFiles:
             compression, size = self._format.compression, self._format.file_size
             return ParquetFile(output, columns, table.wide, compression, size)
         kind = CsvRows if self._format.file_format == "csv" else SqlRows
-        is_random = table.model.auto_random_bits > 0
-        text = kind(
-            table.name, columns, time_zone_converter(self._format.time_zone), is_random=is_random
-        )
+        zone = time_zone_converter(self._format.time_zone)
+        text = kind(table.name, columns, zone, WriteRules(table.model))
         return TextFile(output, text, self._format.compression)
 
     def _save(self) -> None:
@@ -311,6 +310,7 @@ class RowFiles:
         """
         plain_bytes, brange = file.plain_bytes, self._range
         self._saved_bytes += plain_bytes
+        sums = file.text.sums if isinstance(file, TextFile) else 0
 
         def describe(finished: FinishedSst) -> BackupFile:
             return BackupFile(
@@ -320,7 +320,7 @@ class RowFiles:
                 end_key=brange.raw_end_key,
                 start_version=0,
                 end_version=self._task.end_ts,
-                crc64xor=0,
+                crc64xor=sums,
                 total_kvs=rows,
                 total_bytes=plain_bytes,
                 cf=table,

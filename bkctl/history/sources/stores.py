@@ -279,6 +279,7 @@ class StoreHistory:
 
     def _prepare(self, source: StoreSource) -> StoreSnapshots:
         stores = source.stores
+        self.cluster_id = stores.ident.cluster_id
         if stores.ident.api_version != API_V1:
             raise UsageError(
                 f"{stores.path}: cannot read changes from a store with API "

@@ -7,9 +7,9 @@ from collections.abc import Set
 from datetime import datetime, timedelta, timezone
 
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.expressions import Expressions, Literals
 from bkctl.history.undo.literals import NULL, for_utc
 from bkctl.history.undo.live_table import LiveTables
+from bkctl.tidb.rewrite.expressions import Expressions, Literals
 from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.table_info import TimeToLive
 from bkctl.tidb.values.decode_column import TIMESTAMP

@@ -44,8 +44,8 @@ _PATIENCE_SECONDS, _LEAST_LOSS_SECONDS = 250.0, 0.25
 _DUPLICATE = 1062
 # Lock wait timeout, deadlock, NOWAIT, schema change, retryable error, write conflict.
 _TRANSIENT = frozenset({1205, 1213, 3572, 8022, 8028, 9007})
-# A value that the column, a CHECK constraint or the partitions do not allow any more.
-_INVALID_VALUE = frozenset({1048, 1264, 1265, 1292, 1364, 1366, 1406, 1526, 1748, 3819})
+# Access is denied, the cluster is read-only, or a resource group throttles the session.
+_FORBIDDEN = frozenset({1044, 1142, 1143, 1227, 1290, 1836, 8121, 8252, 8253, 8254})
 # The transaction exceeds txn-total-size-limit or tidb_mem_quota_query.
 _TOO_LARGE = frozenset({8004, 8175})
 # An index entry is not the one that TiDB computes from its row.
@@ -171,7 +171,7 @@ class UndoApplier:
                 groups, awaited = self._after_lock(groups, e, time.monotonic() - started)
                 continue
             except StatementRejectedError as e:
-                if e.code not in _TRANSIENT | _TOO_LARGE | _INCONSISTENT or attempt == _ATTEMPTS:
+                if attempt == _ATTEMPTS if e.code in _TRANSIENT else _stops_all_rows(e):
                     raise
                 if len(offered) > 1:
                     self._most_rows = sum(each.size for each in offered) // 2
@@ -180,8 +180,7 @@ class UndoApplier:
                     attempt += 1
                     continue
                 failures = {}
-                reason = _LARGE_GROUP if e.code in _TOO_LARGE else _WRONG_ENTRIES
-                self._leave_alone(groups[0], f"{reason} ({e})")
+                self._leave_alone(groups[0], _describe(e))
             done = self._finished - finished
             if done and awaited is None:
                 careful = _MOST_CAREFUL_ROWS if offered[0].has_checks else self._careful_rows
@@ -284,10 +283,15 @@ class UndoApplier:
         """
         step, error = failure.step, failure.error
         columns = "".join(f", CAST({quoted(each.column)} AS BINARY)" for each in step.values)
-        with self._sql.transaction() as transaction, running(transaction, step):
-            found = transaction.rows(
-                f"SELECT {step.reverted or 'FALSE'}{columns} FROM {step.source} WHERE {step.row}"
-            )
+        query = f"SELECT {step.reverted or 'FALSE'}{columns} FROM {step.source} WHERE {step.row}"
+        try:
+            with self._sql.transaction() as transaction, running(transaction, step):
+                found = transaction.rows(query)
+        except StatementRejectedError as e:
+            if _stops_all_rows(e):
+                raise
+            self._leave_alone(group, _describe(error or e))
+            return
         is_reverted = found[0][0] if found else step.outcome == "delete"
         if is_reverted and group.size == 1 and step.action is Action.DELETE:
             counts = self._plan.counts[step.table]
@@ -302,10 +306,9 @@ class UndoApplier:
         elif found and step.action is Action.INSERT and group.size == 1:
             reason = _SET_BACK if is_reverted else INSERTED_AGAIN
         elif error is not None:
-            is_duplicate = error.code == _DUPLICATE
-            if is_duplicate and not self._is_last_pass:
+            if error.code == _DUPLICATE and not self._is_last_pass:
                 return
-            reason = f"{'a unique value is in use' if is_duplicate else 'invalid value'} ({error})"
+            reason = _describe(error)
         elif found:
             reason = _SET_BACK if is_reverted else ROW_CHANGED
         else:
@@ -344,6 +347,20 @@ class UndoApplier:
         self._finished += len(groups)
         self._setbacks, self._lost_seconds = 0, 0.0
         self._advance(rows)
+
+
+def _stops_all_rows(error: StatementRejectedError) -> bool:
+    """Return whether an error ends the undo. Any other, known or not, concerns only its rows."""
+    return error.is_about_cluster or error.code in _FORBIDDEN or "disk full" in str(error).lower()
+
+
+def _describe(error: StatementRejectedError) -> str:
+    reasons = {
+        _DUPLICATE: "a unique value is in use",
+        **dict.fromkeys(_TOO_LARGE, _LARGE_GROUP),
+        **dict.fromkeys(_INCONSISTENT, _WRONG_ENTRIES),
+    }
+    return f"{reasons.get(error.code, 'invalid value')} ({error})"
 
 
 def _pause(seconds: float) -> float:
@@ -389,7 +406,7 @@ def _run(transaction: SqlTransaction, step: Step) -> _Failure | None:
                 return _Failure(step, is_inexact=True)
             return None
     except StatementRejectedError as e:
-        if e.code != _DUPLICATE and e.code not in _INVALID_VALUE:
+        if e.code in _TRANSIENT | _TOO_LARGE | _INCONSISTENT or _stops_all_rows(e):
             raise
         return _Failure(step, e)
 

@@ -8,10 +8,10 @@ SHARD_ROW_ID_BITS, so that the shard bits of an old row ID count as a part of it
 from __future__ import annotations
 
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.expressions import Literals
 from bkctl.history.undo.literals import NULL
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.row_ids import substitute
+from bkctl.tidb.rewrite.expressions import Literals
 from bkctl.tidb.schema.table_info import UNSIGNED
 from bkctl.tidb.values import decode_column as kinds
 

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from bkctl.history.undo.constraints import HAS_CHILDREN, PARENT_GONE, Role, Token
 from bkctl.history.undo.decide import Row, RowDecision, Write
-from bkctl.history.undo.literals import UTC
+from bkctl.tidb.rewrite.write_rules import UTC
 
 DEPENDENT = "the row can be reverted only together with a row that has a conflict"
 VALUE_IN_USE = "a unique value is in use by another row"

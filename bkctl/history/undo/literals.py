@@ -7,22 +7,19 @@ import numpy as np
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.export.formats.sql_literals import holds_unchecked_bytes, json_wrapper
+from bkctl.tidb.rewrite.write_rules import FROM_UTC
 from bkctl.tidb.row.decode import DamagedRowError
-from bkctl.tidb.schema.ddl import quoted, string_literal
+from bkctl.tidb.schema.ddl import string_literal
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.json_text import json_for_loading
 from bkctl.tidb.values.table_decoder import ColumnCells
 
-NULL, UTC = "NULL", "+00:00"
+NULL = "NULL"
 INVALID_ENUM = "0"
 """The error value of an ENUM, which a session can write only without a strict SQL mode."""
 OLD_TYPE = " /* in the old type */"
 """The end of a literal whose value in the column's present type is unknown."""
-
-_FROM_UTC = "CONVERT_TZ(", f", '{UTC}', @@time_zone)"
-# TiDB stores these as UTF-8, and converts them when they are cast to bytes.
-_CONVERTED_CHARSETS = frozenset({"gbk", "gb18030"})
 
 
 def literals(column: Column, cells: ColumnCells) -> list[str]:
@@ -37,22 +34,12 @@ def for_any_zone(column: Column, literal: str) -> str:
     """Return an expression that has a literal's value in every time zone, not only in UTC."""
     if column.type.kind != kinds.TIMESTAMP or literal == NULL or literal.startswith("'0000"):
         return literal
-    return literal if literal.endswith(OLD_TYPE) else literal.join(_FROM_UTC)
+    return literal if literal.endswith(OLD_TYPE) else literal.join(FROM_UTC)
 
 
 def for_utc(value: str) -> str:
     """Strip the time zone conversion that `for_any_zone` added, and return the UTC literal."""
-    return value.removeprefix(_FROM_UTC[0]).removesuffix(_FROM_UTC[1])
-
-
-def exact_value(column: Column, expression: str = "") -> str:
-    """Return a column, or an expression of its type, so that comparisons ignore the collation."""
-    name = expression or quoted(column.name.text)
-    if column.type.kind not in kinds.TEXTS or column.type.charset == "binary":
-        return name
-    if column.type.charset in _CONVERTED_CHARSETS:
-        name = f"CONVERT({name} USING utf8mb4)"
-    return f"CAST({name} AS BINARY)"
+    return value.removeprefix(FROM_UTC[0]).removesuffix(FROM_UTC[1])
 
 
 def bytes_literal(value: bytes, *, is_ascii_only: bool = False) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 
 from bkctl.clients.sql import SqlClient
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.literals import UTC
+from bkctl.tidb.rewrite.write_rules import SERVER_ZONE_QUERY, server_zone
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import TableInfo
 
@@ -67,9 +67,7 @@ class LiveTables:
     @property
     def time_zone(self) -> str:
         """The time zone of new sessions."""
-        [(own, system)] = self._ask("SELECT @@global.time_zone, @@system_time_zone")
-        zone: str = system if own.upper() == "SYSTEM" else own
-        return UTC if zone in ("UTC", "Etc/UTC") else zone
+        return server_zone(*self._ask(SERVER_ZONE_QUERY)[0])
 
     @property
     def local_time(self) -> datetime:

@@ -19,7 +19,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from bkctl.history.changes import read_changes, select_tables
-from bkctl.history.model import History, Version
+from bkctl.history.model import History, Version, cluster_creation
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.undo import column_history, evidence, moves, table_writes
 from bkctl.history.undo.aftereffects import RELOADS
@@ -45,7 +45,13 @@ from bkctl.history.undo.row_ids import has_substitutes
 from bkctl.history.undo.safeguards import CandidateRow, Safeguards
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
 from bkctl.history.undo.steps import Action, Assumption, Conflict, LaterWrite, Step, UndoPlan
-from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
+from bkctl.history.undo.survey import (
+    UndoRequest,
+    by_name,
+    describe_older_commits,
+    references,
+    survey,
+)
 from bkctl.history.undo.table_writes import RowWrite, TableWrites
 from bkctl.history.undo.whereabouts import Whereabouts
 from bkctl.tidb.table_filter import TableFilter
@@ -97,6 +103,8 @@ def plan_undo(
             if reload := RELOADS.get(name.lower()):
                 plan.reloads[name] = reload
                 plan.notes.append(f"table {name}: the undo ends with {reload}, which TiDB requires")
+    if (created := cluster_creation(history)) and not plan.left_out:
+        plan.notes.append(describe_older_commits(created))  # A restore has no trace of a DELETE.
     if changed:
         children = {name.lower() for name in changed}
         parents = {each.parent for each in references(tables) if each.child in children}

@@ -58,13 +58,13 @@ class Safeguards:
         self._evidence = ZoneEvidence(table, sql.expressions, entries)
         self._finder = None if live is None else ZoneFinder(live)
         self._has_risks = bool(
-            sql.expressions.has_zoned_values or sql.model.ttl or self._counters.has_column
+            sql.expressions.needs_zone or sql.model.ttl or self._counters.has_column
         )
         self.remaining: set[str] = set()
 
     def is_batch_full(self, rows: Sequence[CandidateRow]) -> bool:
         """Return whether to pass `rows` to `check` now; only time zone queries need batches."""
-        if not self._sql.expressions.has_zoned_values or len(rows) == _BATCH_ROWS:
+        if not self._sql.expressions.needs_zone or len(rows) == _BATCH_ROWS:
             return True
         outcome = rows[-1].outcome
         images = (outcome.before, outcome.after, outcome.current)
@@ -103,7 +103,7 @@ class Safeguards:
 
     def _zone_condition(self, row: CandidateRow) -> str:
         outcome, wanted = row.outcome, row.outcome.decision.wanted
-        if wanted == outcome.current or not self._sql.expressions.has_zoned_values:
+        if wanted == outcome.current or not self._sql.expressions.needs_zone:
             return ""
         reversal = Reversal(
             self._image(outcome.before, 0 if self._is_net else row.since - 1),
@@ -111,7 +111,8 @@ class Safeguards:
             None if wanted is None else self._sql.by_name(wanted),
             self._assigned(row),
         )
-        return self._evidence.condition(reversal)
+        # A CHECK constraint can only reject the row, so UTC is safe if TiDB cannot be asked.
+        return self._evidence.condition(reversal, with_checks=self._finder is not None)
 
     def _image(self, row: Row | None, ts: int) -> Image | None:
         if row is None:

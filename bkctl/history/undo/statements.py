@@ -7,6 +7,8 @@ condition that selects the row.
 
 from __future__ import annotations
 
+import re
+from calendar import monthrange
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 
@@ -16,19 +18,21 @@ from bkctl.history.changes import decoding
 from bkctl.history.schemas import Definition
 from bkctl.history.undo.column_history import ColumnHistory
 from bkctl.history.undo.decide import Row
-from bkctl.history.undo.expressions import UNKNOWN_VALUE, Expressions, Literals
-from bkctl.history.undo.literals import INVALID_ENUM, NULL, UTC, exact_value, for_any_zone, for_utc
+from bkctl.history.undo.literals import INVALID_ENUM, NULL, for_any_zone, for_utc
 from bkctl.history.undo.row_ids import row_id_of, substitute
-from bkctl.history.undo.steps import LENIENT_MODE, Action, Step, Values
+from bkctl.history.undo.steps import Action, Step, Values
+from bkctl.tidb.rewrite.expressions import UNKNOWN_VALUE, Expressions, Literals
+from bkctl.tidb.rewrite.write_rules import UTC, exact_value
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import ON_UPDATE_NOW, Column
 from bkctl.tidb.tablecodec import table_of
 from bkctl.tidb.values import decode_column as kinds
-from bkctl.tidb.values.table_decoder import TableRows, data_columns
+from bkctl.tidb.values.table_decoder import TableRows
 
 _ROW_ID = "_tidb_rowid"
 # It separates the `parts` of a step. No name or value has it, because it is not valid in UTF-8.
 _CUT = "\ud800"
+_DATE = re.compile(r"(\d{4})-(\d\d)-(\d\d)")
 _JSON = "CAST(", " AS JSON)"
 
 
@@ -68,10 +72,11 @@ class TableStatements:
         self.has_substitutes = safe_row_id is not None
         info, self.model = definition.info, definition.model
         self.name = info.full_name
-        self.columns = data_columns(self.model)
+        self.expressions = Expressions(self.model)
+        self.columns = self.expressions.written
+        self._lenient = f"sql_mode = '{self.expressions.lenient_mode}'"
         self.is_clustered, self.is_partitioned = self.model.is_clustered, bool(info.partitions)
         self._names = [quoted(each.name.text) for each in self.columns]
-        self.expressions = Expressions(self.model)
         generated = [each for each in self.model.columns if each.generated_expr_string]
         self._stored = [*self.columns, *(each for each in generated if each.generated_stored)]
         self._folded = [each.name.folded for each in self._stored]
@@ -79,6 +84,7 @@ class TableStatements:
         self._enums = [n for n, each in enumerate(self.columns) if each.type.kind == kinds.ENUM]
         self.places = {each.name.folded: n for n, each in enumerate(self.columns)}
         self.primary = self.sources_of(each.name.folded for each in self.model.primary_columns)
+        self._dates = self.sources_of(self.expressions.partition_dates)
         self.automatic = {n for n, each in enumerate(self.columns) if each.has(ON_UPDATE_NOW)}
         self.generated = range(len(self.columns), len(self._stored))
         self._inputs = {n: self.sources_of([self._folded[n]]) for n in self.generated}
@@ -145,7 +151,7 @@ class TableStatements:
     def literals(self, column: Column, rows: TableRows) -> list[str]:
         """Return a column's values as SQL literals, in the form that `decode` uses."""
         found = self.column_history.literals(column, rows)
-        if self.expressions.has_zoned_values:
+        if self.expressions.needs_zone:
             return [for_any_zone(column, each) for each in found]
         return found
 
@@ -245,9 +251,14 @@ class TableStatements:
         step = Step(action, self.name, source, where, parts, reverted, described, outcome)
         if time_zone != UTC:
             step = replace(step, settings=[f"time_zone = {string_literal(time_zone)}"])
-        if wanted is None or action is Action.DELETE:
-            return step
-        return self._verified(step, wanted, columns)
+        written = None if action is Action.DELETE else wanted
+        if (
+            self.expressions.has_row_expressions
+            or any(one and _is_odd_date(one[n]) for n in self._dates for one in (row, written))
+            or any(written and written[n] == INVALID_ENUM and n in columns for n in self._enums)
+        ):
+            step = replace(step, settings=[*step.settings, self._lenient])
+        return step if written is None else self._verified(step, written, columns)
 
     def _verified(self, step: Step, wanted: Row, columns: Sequence[int]) -> Step:
         """Return `step` with a query that checks values that TiDB computes or may adjust."""
@@ -257,8 +268,7 @@ class TableStatements:
             if wanted[n] != UNKNOWN_VALUE
             and (step.action is Action.INSERT or not {*columns, *self.automatic}.isdisjoint(inputs))
         ]
-        if any(wanted[n] == INVALID_ENUM and n in columns for n in self._enums):
-            step = replace(step, settings=[*step.settings, LENIENT_MODE])
+        if self._lenient in step.settings:
             doubtful += self._checked(columns)
         if not doubtful:
             return step
@@ -329,6 +339,14 @@ class TableStatements:
             is_number = n in self.numeric and digits[0].isdigit()
             is_plain = literal[0] == "'" or literal == NULL or is_number or n in self._binary
         return f"{_CUT}{literal}{_CUT}" if is_plain else literal
+
+
+def _is_odd_date(literal: str) -> bool:
+    """Return whether a literal is a date that the calendar does not have."""
+    if (found := _DATE.search(literal)) is None:
+        return False
+    year, month, day = map(int, found.groups())
+    return not (year and 0 < month <= 12 and 0 < day <= monthrange(year, month)[1])
 
 
 def _is_binary(column: Column) -> bool:

@@ -13,16 +13,14 @@ import msgspec
 from msgspec import Struct
 
 from bkctl.history.undo.marks import MARK_SETTINGS
+from bkctl.tidb.rewrite.write_rules import STRICT_MODE, TIDB_SETTINGS, UTC
 
-LENIENT_MODE = "sql_mode = 'NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES'"
-_USUAL = (
-    "sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES', time_zone = '+00:00'"
-)
+_USUAL = f"sql_mode = '{STRICT_MODE}', time_zone = '{UTC}'"
 RESET_SETTINGS = f"SET {_USUAL}"
 """The statement that takes back the `settings` of a step."""
 SESSION_SETTINGS = (
     "SET NAMES utf8mb4",
-    f"SET SESSION {_USUAL}, foreign_key_checks = 0, allow_auto_random_explicit_insert = 1, "
+    f"SET SESSION {_USUAL}, foreign_key_checks = 0, {TIDB_SETTINGS}, "
     "tidb_opt_write_row_id = 1, transaction_isolation = 'REPEATABLE-READ', "
     # A commit then fails if it deletes an index entry that does not exist.
     "tidb_txn_assertion_level = 'STRICT'",
@@ -158,6 +156,7 @@ class UndoPlan:
         self.reloads: dict[str, str] = {}
         """The statement that makes TiDB use a system table's reverted rows, by the table's name."""
         self.notes: list[str] = []
+        self.is_from_backups = False
         self.is_busy = False
         """Whether clients kept writing to the tables, or related ones, up to the history's end."""
         self.found_txns: set[int] = set()

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Sequence, Set
 
 from msgspec import Struct
 
+from bkctl.codec.tso import format_ts
 from bkctl.history.changes import changed_rows
-from bkctl.history.model import HasGaps, History, Version
+from bkctl.history.model import HasGaps, History, Version, cluster_creation
 from bkctl.history.schemas import Definition, PhysicalTable
 from bkctl.history.undo.aftereffects import describe_successor
 from bkctl.history.undo.constraints import Reference
@@ -88,12 +89,12 @@ def survey(
 
     `names` are the names of the tables that exist at the end, in lowercase.
     """
-    found = Survey()
+    found, created = Survey(), cluster_creation(history)
     for part in parts:
         if isinstance(history, HasGaps):
             found.obstacle = found.obstacle or history.unobserved(part.id)
         definitions: set[Definition] = set()
-        is_copy = False
+        is_copy = is_restored = False
         lacks_history = not request.txns and history.start_ts < part.backup_ts
         for row in changed_rows(history, part):
             value = row.before
@@ -104,9 +105,12 @@ def survey(
                     definitions.add(part.at(version.commit_ts))
                     is_copy |= version.commit_ts < part.definitions[0].since
                     lacks_history |= version.commit_ts <= part.loaded_until
+                    is_restored |= version.commit_ts < created
                     found.txns.update(request.txns & {version.start_ts})
                 value = version.value
         found.is_changed |= bool(definitions)
+        if is_restored:
+            found.obstacle = found.obstacle or describe_older_commits(created)
         if lacks_history:
             found.obstacle = found.obstacle or part.describe_restore()
         found.obstacle = found.obstacle or _find_obstacle(
@@ -116,6 +120,15 @@ def survey(
             since = 0 if history.is_net else min(each.since for each in definitions)
             found.successor = describe_successor(part, since, names)
     return found
+
+
+def describe_older_commits(created: int) -> str:
+    """Return why the commits before the cluster's creation at `created` are not reverted."""
+    return (
+        f"commits before {format_ts(created)} are older than the cluster's ID, so they are assumed "
+        "to come from a restore, which keeps no history and makes an UPDATE look like an INSERT; "
+        "select later commits, or read the original cluster's backups with --storage or --log"
+    )
 
 
 def _find_obstacle(

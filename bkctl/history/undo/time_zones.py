@@ -14,10 +14,11 @@ from msgspec import Struct
 from bkctl.clients.sql import SqlTransaction, StatementRejectedError
 from bkctl.codec.strings import ByteStrings
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.expressions import UNKNOWN_VALUE, Expressions, Literals
 from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
-from bkctl.history.undo.literals import NULL, UTC, for_any_zone, for_utc, literals
+from bkctl.history.undo.literals import NULL, for_any_zone, for_utc, literals
 from bkctl.history.undo.live_table import LiveTables
+from bkctl.tidb.rewrite.expressions import UNKNOWN_VALUE, Expressions, Literals
+from bkctl.tidb.rewrite.write_rules import UTC, survives_in
 from bkctl.tidb.row.cells import SLACK
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import Column, Index
@@ -61,7 +62,7 @@ class ZoneEvidence:
         self._table, self._expressions, self._entries = table, expressions, entries
         self._info, self._model = table.definitions[-1].info, table.definitions[-1].model
 
-    def condition(self, row: Reversal) -> str:
+    def condition(self, row: Reversal, *, with_checks: bool = False) -> str:
         """Return a SQL condition that holds in the time zones that revert `row` correctly.
 
         Return "" if the time zone does not matter.
@@ -69,6 +70,7 @@ class ZoneEvidence:
         if self._expressions.has_zoned_filter:
             return _UNKNOWN  # nothing shows that a row was left out of a partial index
         parts = [*self._of_columns(row), *self._of_indexes(row), *self._of_partitions(row)]
+        parts += self._of_checks(row) if with_checks else ()
         return " AND ".join(dict.fromkeys([*parts, *self._unambiguous(row)])) if parts else ""
 
     def _is_assigned(self, row: Reversal, name: str) -> bool:
@@ -84,6 +86,15 @@ class ZoneEvidence:
                 witness = row.before.values
             if self._is_assigned(row, name) and self._expressions.depends_on_zone(name, witness):
                 yield self._expressions.yields_stored_value(name, witness)
+
+    def _of_checks(self, row: Reversal) -> Iterator[str]:
+        """Yield the CHECK constraints that the row has passed; others get the server's zone."""
+        if row.wanted is not None and row.before is not None:
+            passed = self._table.at(row.before.ts).model.constraints
+            for each in self._expressions.zoned_checks:
+                yield (
+                    self._expressions.passes(each, row.before.values) if each in passed else "TRUE"
+                )
 
     def _of_indexes(self, row: Reversal) -> Iterator[str]:
         for index in self._expressions.zoned_indexes:
@@ -149,8 +160,7 @@ class ZoneEvidence:
         for values in (row.wanted, row.current and row.current.values):
             for value in (values or {}).values():
                 if (literal := for_utc(value)) != value:
-                    back = f"CONVERT_TZ({value}, @@time_zone, '{UTC}')"
-                    yield f"{back} = CAST({literal} AS DATETIME(6))"
+                    yield survives_in(literal, "@@time_zone")
 
 
 def _index_literal(column: Column, value: bytes | None) -> str:

@@ -130,13 +130,16 @@ def tables_of_files(
     yield from SchemaReader(BackupSnapshot(backup_dir, files, cipher).pairs).all_tables()
 
 
-def keys_of_tables(tables: Iterable[TableInfo], wanted: TableFilter) -> KeySet:
+def keys_of_tables(
+    tables: Iterable[TableInfo], wanted: TableFilter, databases: Iterable[str] = ()
+) -> KeySet:
     """Return the key ranges of those `tables` that match the table filter `wanted`.
 
-    Their partitions are included. Raise UsageError if no table matches.
+    Their partitions are included. Raise UsageError if no table matches. A rule that selects one of
+    `databases` is not reported as misspelled.
     """
     found: list[KeyRange] = []
-    names = []
+    names = [(each, "") for each in databases]
     for table in tables:
         if wanted.takes(table.database.name, table.name):
             names.append((table.database.name, table.name))

@@ -31,6 +31,7 @@ from bkctl.restore.cluster.preflight import Layout, Reader, describe_downgrade
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,
+    TiFlashReplicas,
     TtlTable,
     disable_ttl,
     read_cluster_settings,
@@ -159,13 +160,13 @@ class SettingsRestore:
                     for use in uses
                 ]
         for kind, listed in (
-            (SettingKind.TIFLASH_REPLICA, found.tiflash_replicas),
             (SettingKind.TABLE_ATTRIBUTES, found.attributes),
             (SettingKind.AUTO_INCREMENT, found.auto_increments),
         ):
             settings += [
                 Setting(kind, each.name, SettingStatus.MANUAL, sql=each.sql) for each in listed
             ]
+        settings += map(self._tiflash_replica, found.tiflash_replicas)
         settings += [
             Setting(
                 SettingKind.TTL, table.name, SettingStatus.DISABLED, sql=(table.enable_statement,)
@@ -175,6 +176,17 @@ class SettingsRestore:
             for table in found.ttl_tables
         ]
         return SettingsReport(tuple(settings), tuple(problems))
+
+    @cached_property
+    def _tiflash_stores(self) -> int:
+        return sum(each.is_tiflash for each in self._pd.stores())
+
+    def _tiflash_replica(self, each: TiFlashReplicas) -> Setting:
+        """Return the statements for a table's replicas, without one that TiDB would reject."""
+        sql, reason = each.sql, ""
+        if each.count > self._tiflash_stores:
+            sql, reason = sql[:1], f"when the cluster has enough TiFlash stores, run: {sql[1]}"
+        return Setting(SettingKind.TIFLASH_REPLICA, each.name, SettingStatus.MANUAL, reason, sql)
 
     def check(self) -> None:
         """Raise UsageError if `--disable-ttl` is set and some table schemas are unreadable.

@@ -26,7 +26,8 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.storage.base import read_many
 
 _DEFAULT_RESERVE, _RESERVED_SHARE = 5 << 30, 0.05
-# This share of a store's capacity is left to the application and to compactions.
+# This share of a store's capacity is left to the application and to compactions. On a store that is
+# nearly full already, half of its room is enough, or as much as the restore writes.
 _MARGIN = 0.02
 _POLL_SECONDS = 1.0
 _SETTLE_SECONDS = 30.0
@@ -58,7 +59,8 @@ class Space:
         self._request, self._client, self._is_in_use = request, stores, is_in_use
         self._stores: dict[int, StoreSpace] = {}
         self._reserves: dict[int, int] = {}
-        self._read_at = -math.inf
+        self._first_available: dict[int, int] = {}
+        self._read_at, self._size = -math.inf, math.inf
         self._recent: deque[tuple[float, Counter[int]]] = deque()
         self._unreported = Counter[int]()
 
@@ -69,9 +71,16 @@ class Space:
 
         Raise UsageError if not even the `least` bytes that the data can take would fit.
         """
-        self._read()
-        rooms = [*map(self._room, self._stores)]
-        replicas = min(len(rooms), PdConfig(self._request.pd, self._request.tls).max_replicas())
+        self._size = size
+        try:
+            self._fetch()
+            replicas = PdConfig(self._request.pd, self._request.tls).max_replicas()
+        except UsageError as e:
+            warn(f"cannot check the stores' free space, so it is assumed to suffice: {e}")
+            return SpaceEstimate(size, None, 1)
+        # After its own start, PD calls all stores down.
+        ids = [id for id, each in self._stores.items() if not each.is_leaving] or [*self._stores]
+        rooms, replicas = [*map(self._room, ids)], min(len(ids), replicas)
         free = None if math.inf in rooms else int(sum(rooms))
         estimate = SpaceEstimate(size * replicas, free, replicas)
 
@@ -79,7 +88,7 @@ class Space:
             return sum(min(room, size) for room in rooms) >= size * replicas
 
         if not fits(size):
-            facts = f"{estimate}; {self._describe(min(self._stores, key=self._room))}"
+            facts = f"{estimate}; {self._describe(min(ids, key=self._room))}"
             if not fits(least()):
                 raise UsageError(f"cannot restore: the data does not fit: {facts}. {_REMEDY}")
             warn(f"the data may not fit, in which case the restore stops early: {facts}")
@@ -114,10 +123,15 @@ class Space:
         deadline = self._client.pd.deadline(self._request.deadline)
         while True:
             try:
-                self._stores = fetch_store_space(self._request.pd, self._request.tls)
-                break
+                return self._fetch()
             except UsageError as e:
+                if not self._stores:  # PD has never answered, and `check` has warned of that.
+                    self._read_at = time.monotonic() + _SETTLE_SECONDS
+                    return None
                 deadline.wait(RetryCause.UNREACHABLE, f"cannot read the stores' free space: {e}")
+
+    def _fetch(self) -> None:
+        self._stores = fetch_store_space(self._request.pd, self._request.tls)
         new = [
             id for id, each in self._stores.items() if each.capacity and id not in self._reserves
         ]
@@ -134,7 +148,9 @@ class Space:
     def _kept(self, store_id: int) -> float:
         capacity, reserve = self._stores[store_id].capacity, self._reserves[store_id]
         reserved = max(reserve, capacity * _RESERVED_SHARE) if reserve else 0
-        return reserved + capacity * _MARGIN * self._is_in_use
+        first = self._first_available.setdefault(store_id, self._stores[store_id].available)
+        margin = min(capacity * _MARGIN, max(self._size, (first - reserved) / 2))
+        return reserved + margin * self._is_in_use
 
     def _room(self, store_id: int) -> float:
         store = self._stores.get(store_id)

@@ -63,7 +63,8 @@ def _digest_of_first(pairs: Iterable[tuple[bytes, bytes]]) -> bytes:
     return digest.digest()
 
 
-def _sums_of(batches: Iterable[PairBatch]) -> Sums:
+def sums_of(batches: Iterable[PairBatch]) -> Sums:
+    """Return the totals of some pairs, as backupmeta and TiKV count them."""
     totals = Accounting()
     for batch in batches:
         heartbeat.beat()
@@ -146,7 +147,7 @@ class ExpectedSource(Struct, frozen=True):
         while sum(map(len, head)) < _FIRST_PAIRS and (batch := next(batches, None)) is not None:
             head.append(batch)
         first = _digest_of_first((e.keys[n], e.values[n]) for e in head for n in range(len(e)))
-        return Expected(self.excerpt.keys, self.sums or _sums_of(chain(head, batches)), first)
+        return Expected(self.excerpt.keys, self.sums or sums_of(chain(head, batches)), first)
 
 
 def read_with_copies(
@@ -210,7 +211,7 @@ class _Comparison(Struct, frozen=True):
                 found = Checksums(stores, self.ts, Pacing(), check=heartbeat.beat).of(asked)
                 rest -= asked
         for keys in rest.ranges:
-            found += _sums_of(Reader(layout, pd, self.ts).batches(keys.start_key, keys.end_key))
+            found += sums_of(Reader(layout, pd, self.ts).batches(keys.start_key, keys.end_key))
         return found
 
 

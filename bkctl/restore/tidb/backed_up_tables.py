@@ -15,6 +15,7 @@ from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.table_key_ranges import databases_named_in
 from bkctl.restore.cluster.damaged_tables import (
     DamageFinder,
     TableDamage,
@@ -23,6 +24,8 @@ from bkctl.restore.cluster.damaged_tables import (
 )
 from bkctl.restore.cluster.space import stored_size
 from bkctl.restore.plan import RestorePlan, RestoreRequest
+from bkctl.restore.tidb.load import LOGGED_COPIES
+from bkctl.restore.tidb.omissions import describe_settings, describe_users
 from bkctl.restore.tidb.progress import digest_of
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.sst.read.reader import SstReader
@@ -30,8 +33,8 @@ from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName
 from bkctl.tidb.row.collations import new_collations
-from bkctl.tidb.schema.meta_reader import SchemaReader
-from bkctl.tidb.schema.table_info import Index, Table
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader
+from bkctl.tidb.schema.table_info import PUBLIC, Index, Table
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart, part_of, table_prefix
 
@@ -108,15 +111,44 @@ class BackedUpTables:
         wanted = what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
         # Without a filter of its own, a restore has the tables that the backup's filter selected.
         excluded = NO_KEYS if what.tables else self.reader.coverage.excluded
+        self._databases = self._whole_databases(wanted)
+        names = [each.name for each in self._databases]
         self.chosen = choose_tables(
-            self._schemas, newest, wanted, renames, self.reader.end_ts, excluded
+            self._schemas, newest, wanted, renames, self.reader.end_ts, excluded, names
         )
+        used = {each.old_name[0] for each in self.chosen}
+        self.empty_databases = {
+            renames.of(e.name, "")[0]: e.document for e in self._databases if e.name not in used
+        }
         self._usable = [each for each in self.chosen if not each.refusal]
         self.notes = {each.new_name: list(each.notes) for each in self.chosen}
         self.problems: list[str] = []
         self._damage: dict[TableName, TableDamage] = {}
         if plan.losses:
             self._examine_damage(wanted)
+
+    def _whole_databases(self, wanted: TableFilter) -> list[DatabaseInfo]:
+        """Return the databases that both the restore's filter and the backup's select as such."""
+        rules = self._plan.chain[-1].facts.filter_rules
+        backed_up = TableFilter.of_recorded(rules) if rules else wanted
+        return [
+            each
+            for each in self._schemas.databases or databases_named_in(self.reader.newest[0])
+            if backed_up
+            and backed_up.takes_database(each.name)
+            and wanted.takes_database(each.name)
+            if not each.is_system and each.document.get("state") == PUBLIC
+        ]
+
+    def describe_omissions(self, *, with_users: bool) -> Iterator[str]:
+        """Yield notes on what a restore of whole databases leaves out."""
+        if with_users:
+            yield describe_users(self._schemas)
+        # Attributes are only in the DDL history, which is too large to read for a single table.
+        if self._databases and (
+            note := describe_settings(self.reader, self._schemas, self._usable)
+        ):
+            yield note
 
     def _examine_damage(self, wanted: TableFilter) -> None:
         """Record which selected tables the backup's damage affects, and add warnings about them."""
@@ -186,9 +218,11 @@ class BackedUpTables:
             sizes[name][planned.shown_name] = planned.file.total_bytes or planned.file.size
         return sizes
 
-    def stored_size(self) -> int:
-        """Return the size of the files that have any keys of the tables."""
-        return stored_size(planned for _, planned in self._files())
+    def stored_size(self, logged: Collection[TableName] = ()) -> int:
+        """Return the space for the files of the tables. The `logged` ones are not compressed."""
+        plain = {e.shown_name: e.file.total_bytes for name, e in self._files() if name in logged}
+        ingested = stored_size(each for _, each in self._files() if not plain.get(each.shown_name))
+        return ingested + LOGGED_COPIES * sum(plain.values())
 
     def least_size(self) -> int:
         """Return a lower bound for the size of the tables in a store, which gets them in zstd."""

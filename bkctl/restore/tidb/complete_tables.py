@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
-from bkctl.clients.sql import SqlClient, StatementRejectedError
+from bkctl.clients.sql import StatementRejectedError
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.next_ids import raise_counters, with_ids_in_use
@@ -20,11 +20,13 @@ from bkctl.restore.tidb.references import Reference, above_children
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.rewrite.write_rules import UTC, WriteRules
 from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Index, Name, Table
 
 _DUPLICATE_ENTRY, _UNKNOWN_INDEX = 1062, 1176
+_OTHER_VALUES = (8134, 8223)  # An index entry differs from its row.
 _WEAK_PRIMARY = "former_primary_key"
 _INVALID_QUERY = (1054, 1064, _UNKNOWN_INDEX)  # also an unknown column, or a syntax error
 
@@ -66,7 +68,7 @@ class TableCompleter:
 
     def __init__(
         self,
-        sql: SqlClient,
+        sql: RestoreSession,
         tables: NewTables,
         checkpoint: Checkpoint[Progress],
         is_replicated: Callable[[ChosenTable], bool],
@@ -94,7 +96,8 @@ class TableCompleter:
         is_checked = record.stage >= Stage.CHECKED
         try:
             if not is_checked:
-                record.is_exact = self._rebuild_indexes(each, record, found)
+                with self._sql.in_zone(self._zone_of_rebuild(each, record)):
+                    record.is_exact = self._rebuild_indexes(each, record, found)
             if problem := self._problem_with(each, record.rows, is_checked=is_checked):
                 return problem
             with self._checkpoint.changing():
@@ -104,6 +107,17 @@ class TableCompleter:
         except StatementRejectedError as e:
             return f"cannot rebuild the restored table's indexes or set its ID counters: {e}"
         return ""
+
+    def _zone_of_rebuild(self, each: ChosenTable, record: TableProgress) -> str:
+        rules, notes = WriteRules(each.table), self._tables.notes[each.new_name]
+        zoned = each.table.indexes if rules.has_zoned_filter else rules.zoned_indexes
+        if not any(index in zoned for index in _plan(each.table, "", record).indexes):
+            return UTC
+        notes.append(
+            f"its indexes were built in the server's time zone, {self._sql.server_zone}; if the "
+            "application uses another one, drop and add those on generated values in that zone"
+        )
+        return self._sql.server_zone
 
     def _name(self, each: ChosenTable) -> str:
         return quoted(*self._tables.temporary_name(each))
@@ -205,12 +219,39 @@ class TableCompleter:
             if not is_checked and not each.table.temp_table_type:
                 started_at = time.monotonic()
                 try:
-                    self._check_table(name)
+                    self._check_in_zone(each)
                 finally:
                     self.check_seconds += time.monotonic() - started_at
         except StatementRejectedError as e:
             return f"the restored table failed TiDB's check: {e}"
         return ""
+
+    def _check_in_zone(self, each: ChosenTable) -> None:
+        """Check a table in the server's time zone if its index entries can depend on that.
+
+        Sessions in other zones may have written them, so only the other indexes have to pass.
+        """
+        name, rules = self._name(each), WriteRules(each.table)
+        zoned = [
+            index
+            for index in each.table.indexes
+            if index in rules.zoned_indexes
+            or (rules.has_zoned_filter and index.condition_expr_string)
+        ]
+        try:
+            with self._sql.in_zone(self._sql.server_zone if zoned else UTC):
+                self._check_table(name)
+        except StatementRejectedError as e:
+            if not zoned or e.code not in _OTHER_VALUES:
+                raise
+            for index in each.table.indexes:
+                if index not in zoned and not (index.is_primary and each.table.is_clustered):
+                    self._sql.rows(f"ADMIN CHECK INDEX {name} {quoted(index.name.text)}")
+            self._tables.notes[each.new_name].append(
+                f"its indexes {', '.join(e.name.text for e in zoned)} do not match the rows "
+                f"in the server's time zone, {self._sql.server_zone}, and are assumed to be from "
+                "sessions in another one; run ADMIN CHECK TABLE in the application's time zone"
+            )
 
     def _check_table(self, name: str) -> None:
         """Run ADMIN CHECK TABLE, and raise StatementRejectedError if it fails.

@@ -8,7 +8,7 @@ A table that TiDB cannot create as it was is left out, and the other tables are 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -20,8 +20,9 @@ from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.select_tables import SYSTEM_DATABASES, ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.schema.ddl import create_database, create_statement, default_statements, quoted
-from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
+from bkctl.tidb.schema.meta_reader import Document, Needed, SchemaReader
 from bkctl.tidb.schema.sequences import restart_statements
 from bkctl.tidb.schema.table_info import Table, read_model
 
@@ -88,13 +89,16 @@ class NewTables:
         name = chosen.new_name
         return self._temporary[name] if chosen.has_rows and name not in self.in_place else name
 
-    def check_privileges(self) -> None:
+    def check_privileges(self, warn: Callable[[str], None]) -> None:
         """Raise UsageError if the TiDB user is not allowed to run ADMIN CHECK TABLE."""
         try:
             self._sql.rows("ADMIN SHOW DDL")
-        except SqlError as e:
+        except StatementRejectedError as e:
             if e.code not in _NOT_SUPER:
-                raise
+                warn(
+                    f"cannot check for the SUPER privilege, so the user is assumed to have it: {e}"
+                )
+                return
             raise UsageError(
                 f"{e}; the restore runs ADMIN CHECK TABLE, which requires the SUPER privilege. "
                 "Specify a user that has it with --tidb-user"
@@ -181,7 +185,8 @@ class NewTables:
             del self._made[each.new_name]
 
     def _allow(self) -> None:
-        for setting in _ALLOWED:
+        own = {one for each in self.with_rows for one in WriteRules(each.table).create_settings}
+        for setting in (*_ALLOWED, *own):
             try:
                 self._sql.rows(f"SET SESSION {setting}")
             except SqlError as e:
@@ -201,6 +206,15 @@ class NewTables:
                 for each in self.remaining:
                     if each.new_name[0].lower() == name.lower():
                         self.leave_out(each, f"its database cannot be created: {e}")
+
+    def create_empty_databases(self, databases: Mapping[str, Document]) -> Iterator[str]:
+        """Create those of the databases that are missing, and yield a message for each failure."""
+        existing = self._databases() if databases else set()
+        for name in (each for each in databases if each.lower() not in existing):
+            try:
+                self._sql.rows(create_database(databases[name], quoted(name)))
+            except StatementRejectedError as e:
+                yield f"database {name}, which has no tables, cannot be created: {e}"
 
     def _create_sequence(self, each: ChosenTable) -> None:
         name = quoted(*each.new_name)

@@ -59,7 +59,7 @@ OnLoaded = Callable[[Slice, SliceTotals], None]
 # An open transaction delays the checkpoints of all subscribers, so each one is short.
 _MOST_KEYS, _MOST_BYTES = 8192, 2 << 20
 # For a while, a transaction is in the Raft log, the WAL and an SST file.
-_LOGGED_COPIES = 3
+LOGGED_COPIES = 3
 
 
 class Inserter(Struct, frozen=True):
@@ -86,7 +86,7 @@ class Inserter(Struct, frozen=True):
             if self.take is not None:
                 self.take(size)
             start, end = next(iter(pairs)), next(reversed(pairs)) + b"\0"
-            self.space.take(start, size * _LOGGED_COPIES)
+            self.space.take(start, size * LOGGED_COPIES)
             ts, deadline = self.stores.pd.tso(), self.stores.pd.deadline(self.seconds)
             while (lock := LockResolver(self.stores).resolve(start, end, ts)) is not None:
                 deadline.wait(RetryCause.BUSY, str(lock))
@@ -219,8 +219,8 @@ class TableLoader(Struct, frozen=True):
 
         def report(job: Slice, totals: SliceTotals) -> None:
             on_loaded(job, totals)
-            if self.verifier is not None and totals.digest is not None:
-                self.verifier.remember(job.source.keys, totals.digest)
+            if self.verifier is not None and totals.expected is not None:
+                self.verifier.remember(job.source.keys, totals.expected)
             counter.add(job.source.file_sizes)
 
         return report

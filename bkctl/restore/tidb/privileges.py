@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
-from bkctl.clients.sql import SqlClient
+from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.errors import UsageError
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.publish_tables import enforces_foreign_keys
@@ -19,9 +19,14 @@ _GRANT = re.compile(rf"GRANT (.+?) ON {_NAME}\.{_NAME} TO ", re.DOTALL)
 _WILDCARDS = {"%": ".*", "_": "."}
 
 
-def check_grants(sql: SqlClient, tables: NewTables) -> None:
+def check_grants(sql: SqlClient, tables: NewTables, warn: Callable[[str], None]) -> None:
     """Raise UsageError if SHOW GRANTS, which includes the active roles, lacks a privilege."""
-    grants = [found for (text,) in sql.rows("SHOW GRANTS") if (found := _GRANT.match(str(text)))]
+    try:
+        rows = sql.rows("SHOW GRANTS")
+    except StatementRejectedError as e:  # as with skip-grant-table
+        warn(f"cannot check the SQL user's privileges, so they are assumed to suffice: {e}")
+        return
+    grants = [found for (text,) in rows if (found := _GRANT.match(str(text)))]
     missing: dict[str, set[str]] = {}
     for privilege, name in set(_needed(sql, tables)) if grants else ():
         if not any(_gives(each, privilege, name) for each in grants):

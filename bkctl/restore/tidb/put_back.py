@@ -1,90 +1,284 @@
 """Writes the statements that copy the rows of restored partitions into the live table.
 
 EXCHANGE PARTITION would discard the rows that were written since, and TiDB refuses it for a table
-with a global index. INSERT IGNORE would hide the rows that fit no partition. The rows are therefore
-inserted in batches, with an ON DUPLICATE KEY clause that changes nothing.
+with a global index. REORGANIZE PARTITION can duplicate rows that clients update (tidb#59680).
+INSERT IGNORE would hide the rows that fit no partition. The rows are therefore inserted in batches,
+with an ON DUPLICATE KEY clause that changes nothing. Only the copy is queried here.
 """
 
 from __future__ import annotations
 
+import base64
 import re
 from collections.abc import Iterator, Sequence
+from itertools import product
+from typing import Any
 
-from bkctl.clients.release import Release
+from msgspec.structs import replace
+
+from bkctl.clients.sql import StatementRejectedError
+from bkctl.restore.tidb.backed_up_tables import physical_ids
 from bkctl.restore.tidb.select_tables import ChosenTable
-from bkctl.tidb.schema.ddl import LIST, RANGE, partition_definition, quoted
-from bkctl.tidb.schema.table_info import PRIMARY, PartitionDefinition, Table
-from bkctl.tidb.values.decode_column import BIT, ENUM, SET
-from bkctl.tidb.values.table_decoder import data_columns
+from bkctl.restore.tidb.session import RestoreSession
+from bkctl.tidb.rewrite.expressions import Expressions
+from bkctl.tidb.rewrite.write_rules import (
+    FROM_UTC,
+    STRICT_MODE,
+    TIDB_SETTINGS,
+    UTC,
+    WriteRules,
+    offset_at,
+)
+from bkctl.tidb.schema.ddl import LIST, RANGE, partition_definition, quoted, string_literal
+from bkctl.tidb.schema.repair_statements import free_index_name
+from bkctl.tidb.schema.table_info import (
+    NOT_NULL,
+    UNSIGNED,
+    Column,
+    FieldType,
+    PartitionDefinition,
+    Table,
+)
+from bkctl.tidb.values.decode_column import BIT, ENUM, MOMENTS, SET, TIMESTAMP
 
 _BATCH_ROWS = 10_000
-_HAS_REORGANIZE = Release(7, 0)
-_SESSION = (
-    "SET SESSION autocommit = 1, time_zone = '+00:00', allow_auto_random_explicit_insert = 1, "
-    "sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES'"
-)
+_ROW_ID = "_tidb_rowid"
 
 
-def put_back_statements(copy: ChosenTable, live: Table, release: Release | None) -> Iterator[str]:
-    """Yield the statements that add the dropped partitions of `copy` to `live`, and its rows."""
-    source, target = quoted(*copy.new_name), quoted(*copy.old_name)
-    present = {each.name.folded for each in data_columns(live)}
-    names = [quoted(e.name.text) for e in data_columns(copy.table) if e.name.folded in present]
-    if not names:
-        return
-    yield _SESSION
-    for change in _partition_changes(copy, live):
-        # Without REORGANIZE, the rows go to the partition that has taken over their values.
-        if change.startswith("ADD") or release is None or release >= _HAS_REORGANIZE:
-            yield f"ALTER TABLE {target} {change}"
-    shard, columns = _shard_column(copy.table), ", ".join(names)
-    batch = f"BATCH ON {source}.{quoted(shard)} LIMIT {_BATCH_ROWS} " if shard else ""
-    yield (
-        f"{batch}INSERT INTO {target} ({columns}) SELECT {columns} FROM {source} "
-        f"ON DUPLICATE KEY UPDATE {target}.{names[-1]} = {target}.{names[-1]}"
-    )
+class PutBack:
+    """Plans the statements for `copy`, which is now called `name`. `notes` are for the user."""
 
+    def __init__(self, sql: RestoreSession, copy: ChosenTable, name: str, live: Table) -> None:
+        self._sql, self._copy, self._name, self._live = sql, copy, name, live
+        self._source, self._target = quoted(*copy.new_name), quoted(*copy.old_name)
+        self._old, self._rules = Expressions(copy.table), WriteRules(live)
+        self._zone = sql.server_zone if self._rules.needs_zone else UTC
+        # A table that was created again has unrelated column IDs and row IDs.
+        self._is_same = not {*physical_ids(copy.table)}.isdisjoint(physical_ids(live))
+        self.notes: list[str] = []
+        self._matches = dict(self._match_columns())
 
-def describe_lost_columns(copy: ChosenTable, live: Table) -> Iterator[str]:
-    """Yield a note for each column of `copy` that the statements leave out."""
-    present = {each.name.folded for each in data_columns(live)}
-    for each in data_columns(copy.table):
-        if each.name.folded not in present:
+    def statements(self) -> list[str]:
+        """Return the statements, or none and a note if they could change a value."""
+        try:
+            return [*self._statements()] if self._matches and self._fits_zone() else []
+        except StatementRejectedError as e:
+            self.notes.append(f"no statements are printed, because a query of the copy failed: {e}")
+            return []
+
+    def _statements(self) -> Iterator[str]:
+        # Between equal types, a lenient mode has nothing to adjust.
+        pairs = ((old, self._rules.columns[name]) for name, old in self._matches.items())
+        is_lenient = all(_type(old) == _type(new) for old, new in pairs)
+        values = dict(self._values())
+        is_lenient &= len(values) == len(self._rules.written)
+        mode = self._rules.lenient_mode if is_lenient else STRICT_MODE
+        yield (
+            f"SET SESSION autocommit = 1, time_zone = '{UTC}', {TIDB_SETTINGS}, sql_mode = '{mode}'"
+        )
+        if added := ", ".join(self._missing_partitions()):
+            yield f"ALTER TABLE {self._target} ADD PARTITION ({added})"
+        shard, is_indexed = self._shard_column()
+        if not is_indexed:
+            index = quoted(free_index_name(self._copy.table))
+            yield f"ALTER TABLE {self._source} ADD INDEX IF NOT EXISTS {index} ({quoted(shard)})"
+        batch = f"BATCH ON {self._source}.{quoted(shard)} LIMIT {_BATCH_ROWS} " if shard else ""
+        last, current = f"{self._target}.{[*values][-1]}", UTC
+        for (zone, where), source in product(self._zones(), self._sources()):
+            if zone != current:
+                yield f"SET time_zone = {string_literal(current := zone)}"
             yield (
-                f"the live table has no column {each.name.text!a}; if it was renamed, add it to "
-                "the INSERT statement"
+                f"{batch}INSERT INTO {self._target} ({', '.join(values)}) SELECT "
+                f"{', '.join(values.values())} FROM {source}{where} "
+                f"ON DUPLICATE KEY UPDATE {last} = {last}"
             )
 
+    def _match_columns(self) -> Iterator[tuple[str, Column]]:
+        """Yield the name of each live column whose values the copy has, and the copy's column."""
+        by_id = {each.id: each for each in self._rules.written} if self._is_same else {}
+        old_ids = {each.id for each in self._old.written} & by_id.keys()
+        by_name = {each.name.folded: each for each in self._rules.written if each.id not in old_ids}
+        for old in self._old.written:
+            new, name = by_id.get(old.id) or by_name.get(old.name.folded), f"{old.name.text!a}"
+            if new is None:
+                self.notes.append(
+                    f"the live table has no column {name}; if it was renamed, add it to the INSERT "
+                    "statement"
+                )
+            elif self._is_same and new.id != old.id and _type(new) == _type(old):
+                self.notes.append(
+                    f"column {name} is assumed to have been dropped and added again, so its old "
+                    "values stay only in the copy"
+                )
+            else:
+                if self._is_same and new.id != old.id:  # A conversion gives a column a new ID.
+                    self.notes.append(f"column {name} is assumed to have been converted since")
+                yield new.name.folded, old
 
-def _shard_column(table: Table) -> str:
-    """Return the indexed column by which TiDB can divide the rows into batches, or ""."""
-    if not table.is_clustered:
-        return "_tidb_rowid"
-    columns = table.cols or []
-    keys = [columns[e.columns[0].offset] for e in table.indexes if e.is_primary]
-    keys = keys or [each for each in columns if each.has(PRIMARY)]
-    return next((e.name.text for e in keys if e.type.kind not in (BIT, ENUM, SET)), "")
+    def _values(self) -> Iterator[tuple[str, str]]:
+        """Yield the columns to insert, each with the expression for its value."""
+        prefix = f"{self._source}." if self._surviving else ""
+        for each in self._rules.written:
+            if old := self._matches.get(each.name.folded):
+                yield quoted(each.name.text), prefix + quoted(old.name.text)
+            elif self._is_same and (value := _value_of_older_rows(each)):
+                yield quoted(each.name.text), value
+
+    @property
+    def _has_key(self) -> bool:
+        """Whether a unique key recognizes every row that the live table still has."""
+        required = {name for name, each in self._rules.columns.items() if each.has(NOT_NULL)}
+        return self._live.is_clustered or any(
+            index.is_unique and not index.condition_expr_string
+            for index in self._live.indexes
+            if {each.name.folded for each in index.columns} <= required
+        )
+
+    @property
+    def _surviving(self) -> dict[int, str]:
+        """The live partitions, by ID, in which only row IDs tell the old rows that are left."""
+        found = () if self._has_key or self._copy.table.is_clustered else self._live.partitions
+        return {e.id: quoted(e.name.text) for e in found if e.id in self._copy.partition_ids}
+
+    def _sources(self) -> Iterator[str]:
+        """Yield the FROM clauses that together select the rows to insert."""
+        surviving, source = self._surviving, self._source
+        restored = [
+            each for each in self._copy.table.partitions if each.id in self._copy.partition_ids
+        ]
+        if not self._has_key:
+            note = "without a unique key on NOT NULL columns, a second run inserts the rows twice"
+            if len(surviving) < len(restored):
+                note += ". The first does too if the rows were moved, and not dropped or truncated"
+            self.notes.append(note)
+        if not surviving:
+            yield source
+        for each in restored if surviving else ():
+            own = f"{source} PARTITION ({quoted(each.name.text)})"
+            if each.id in surviving:
+                # BATCH allows no other table in WHERE, and NOT EXISTS would scan it for each batch.
+                own += (
+                    f" LEFT JOIN {self._target} PARTITION ({surviving[each.id]}) AS bkctl_live ON "
+                    f"bkctl_live.{_ROW_ID} = {source}.{_ROW_ID} JOIN {own} AS bkctl_lost ON "
+                    f"bkctl_lost.{_ROW_ID} = {source}.{_ROW_ID} AND bkctl_live.{_ROW_ID} IS NULL"
+                )
+            yield own
+
+    def _fits_zone(self) -> bool:
+        """Return whether the server's time zone gives the copy's stored generated values."""
+        if not self._rules.needs_zone:
+            return True
+        names = {name: quoted(each.name.text) for name, each in self._old.columns.items()}
+        stored = (name for name in self._old.zoned_columns if self._rules.zoned_columns)
+        if equal := " AND ".join(self._old.yields_stored_value(name, names) for name in stored):
+            with self._sql.in_zone(self._zone):
+                if self._query("1", f" WHERE NOT ({equal}) LIMIT 1"):
+                    self.notes.append(
+                        f"no statements are printed, because the server's time zone, {self._zone}, "
+                        "would give the rows other generated values. Copy them with INSERT ... "
+                        "SELECT in the time zone of the application's sessions"
+                    )
+                    return False
+        self.notes.append(
+            f"the statements compute generated values in the server's time zone, {self._zone}, "
+            "which is assumed to be that of the application's sessions"
+        )
+        return True
+
+    def _zones(self) -> Iterator[tuple[str, str]]:
+        """Yield time zones and WHERE clauses. Rows near a repeated hour get fixed offsets."""
+        old = filter(None, (self._matches.get(each.name.folded) for each in self._rules.timestamps))
+        names, zone = [quoted(each.name.text) for each in old], string_literal(self._zone)
+
+        def terms(table: str) -> tuple[str, str]:
+            near = " OR ".join(_is_near_repeat(f"{table}.{name}", zone) for name in names)
+            offsets = (offset_at(f"{table}.{name}", zone, "@@time_zone") for name in names)
+            return f"({near})", f"COALESCE({', '.join(offsets)})"
+
+        near, offset = terms(self._name)
+        is_fixed = not names or self._zone[0] in "+-"
+        found = () if is_fixed else self._query(f"DISTINCT {offset}", f" WHERE {near}")
+        near, offset = terms(self._source)
+        yield self._zone, f" WHERE {near} IS NOT TRUE" if found else ""
+        for (each,) in found:
+            yield str(each), f" WHERE {near} AND {offset} = @@time_zone"
+
+    def _shard_column(self) -> tuple[str, bool]:
+        """Return the column by which TiDB divides the rows, or "", and whether it has an index."""
+        table = self._copy.table
+        if not table.is_clustered:
+            return _ROW_ID, True
+        # A batch is a range of local times, which is ambiguous in a repeated hour.
+        unfit = BIT, ENUM, SET, *([TIMESTAMP] if self._zone[0] not in "+-" else [])
+        first, placing = table.primary_columns[0], self._old.partition_columns(table.partition)
+        cut = {e.name.folded for index in table.indexes for e in index.columns if e.length >= 0}
+        keys = [e for e in table.primary_columns if e == first or e.name.folded not in cut]
+        keys = sorted(
+            (e for e in keys if e.type.kind not in unfit), key=lambda e: e.name.folded in placing
+        )
+        is_coarse = not keys
+        if keys and len(table.primary_columns) > 1:  # TiDB never divides rows of equal value.
+            counts = ", ".join(f"APPROX_COUNT_DISTINCT({quoted(e.name.text)})" for e in keys)
+            for *found, rows in self._query(f"{counts}, COUNT(*)"):
+                sizes = {e.id: int(rows) / max(1, int(n)) for e, n in zip(keys, found, strict=True)}
+                keys = [min(keys, key=lambda e: (max(sizes[e.id], _BATCH_ROWS / 100), e != first))]
+                is_coarse = sizes[keys[0].id] > _BATCH_ROWS
+        if is_coarse:
+            self.notes.append(
+                "no column of the primary key divides the rows into small batches; if a single "
+                "transaction is too large, raise tidb_mem_quota_query in the session"
+            )
+        return (keys[0].name.text, keys[0] == first) if keys else ("", True)
+
+    def _query(self, columns: str, rest: str = "") -> Sequence[tuple[Any, ...]]:
+        return self._sql.rows(f"SELECT LOW_PRIORITY {columns} FROM {self._name}{rest}")
+
+    def _missing_partitions(self) -> Iterator[str]:
+        """Yield the definitions of the restored partitions whose values no live partition takes."""
+        table, live = self._copy.table, self._live
+        old, new = table.partition, live.partition
+        if (
+            not (old and new)
+            or old.type != new.type
+            or (old.expr, old.columns) != (new.expr, new.columns)
+        ):
+            return
+        names = {each.name.folded for each in live.partitions}
+        for number, each in enumerate(table.partitions):
+            if each.id in self._copy.partition_ids and each.name.folded not in names:
+                at = _successor(old.type, table.partitions[: number + 1], live.partitions)
+                if at == len(live.partitions):
+                    yield partition_definition(old.type, each)
+                elif at is not None:
+                    self.notes.append(
+                        f"the rows of partition {each.name.text!a} go to "
+                        f"{live.partitions[at].name.text!a}, which has their values now"
+                    )
 
 
-def _partition_changes(copy: ChosenTable, live: Table) -> Iterator[str]:
-    """Yield the ALTER TABLE clauses that create the restored partitions which `live` lacks."""
-    old, new = copy.table.partition, live.partition
-    if not (old and new) or (old.type, old.expr, old.columns) != (new.type, new.expr, new.columns):
-        return
-    names = {each.name.folded for each in live.partitions}
-    by_successor: dict[int, list[PartitionDefinition]] = {}
-    for number, each in enumerate(copy.table.partitions):
-        if each.id in copy.partition_ids and each.name.folded not in names:
-            at = _successor(old.type, copy.table.partitions[: number + 1], live.partitions)
-            if at is not None:
-                by_successor.setdefault(at, []).append(each)
-    for at, dropped in by_successor.items():
-        successor = live.partitions[at : at + 1]
-        parts = ", ".join(partition_definition(old.type, each) for each in (*dropped, *successor))
-        if successor:
-            yield f"REORGANIZE PARTITION {quoted(successor[0].name.text)} INTO ({parts})"
-        else:
-            yield f"ADD PARTITION ({parts})"
+def _type(column: Column) -> FieldType:
+    kind = column.type
+    return replace(kind, flags=kind.flags & (NOT_NULL | UNSIGNED), elements=kind.elements or None)
+
+
+def _value_of_older_rows(column: Column) -> str:
+    """Return the value that rows show in a column that was added after them, or "" if unknown."""
+    if column.type.kind == BIT and column.origin_default_bit is not None:
+        return f"x'{base64.b64decode(column.origin_default_bit).hex()}'"
+    if column.origin_default is None:
+        return "" if column.has(NOT_NULL) else "NULL"
+    text = str(column.origin_default)
+    if column.type.kind in MOMENTS and text.upper() in ("CURRENT_DATE", "CURRENT_TIMESTAMP"):
+        return text
+    is_utc = column.type.kind == TIMESTAMP and not text.startswith("0000")
+    return string_literal(text).join(FROM_UTC) if is_utc else string_literal(text)
+
+
+def _is_near_repeat(column: str, zone: str) -> str:
+    """Return a condition that clocks are set back near a TIMESTAMP; it holds in any session."""
+    local = f"CONVERT_TZ({column}, @@time_zone, {zone})"
+    ends = (f"CONVERT_TZ({local} {sign} INTERVAL 3 HOUR, {zone}, '{UTC}')" for sign in "-+")
+    return f"TIMESTAMPDIFF(MINUTE, {', '.join(ends)}) > 360"
 
 
 def _successor(

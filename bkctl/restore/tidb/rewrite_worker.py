@@ -11,7 +11,7 @@ from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
-from bkctl.restore.tidb.verify import Digest, Shape
+from bkctl.restore.tidb.verify import Expectation, Shape
 from bkctl.storage.base import Storage
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 
@@ -42,7 +42,7 @@ class SliceTotals(Struct, frozen=True):
 
     rows: int
     size: int
-    digest: Digest | None = None
+    expected: Expectation | None = None
 
 
 def load_slices(host: HostContext, slices: Sequence[Slice]) -> list[SliceTotals]:
@@ -68,9 +68,10 @@ def move_slice(
     part, pairs, size = job.part, 0, 0
     step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1
 
-    batches, digests = job.source.batches(storage), list[Digest]()
-    if job.shape is not None:
-        batches = job.shape.hashing(batches, digests)
+    found: list[Expectation] = []
+    batches = (
+        job.shape.read(job.source, storage, found) if job.shape else job.source.batches(storage)
+    )
 
     def moved() -> Iterator[PairBatch]:
         nonlocal pairs, size
@@ -82,4 +83,4 @@ def move_slice(
                 yield PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))
 
     write(moved())
-    return SliceTotals(pairs if part.has_rows else 0, size, *digests)
+    return SliceTotals(pairs if part.has_rows else 0, size, *found)

@@ -22,7 +22,7 @@ from contextlib import ExitStack
 from functools import cached_property
 
 from bkctl.clients.pd import PdClient
-from bkctl.clients.release import INGEST_RACE, oldest_release
+from bkctl.clients.release import INGEST_RACE
 from bkctl.clients.safe_point import fetch_gc_services
 from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
@@ -62,7 +62,7 @@ from bkctl.restore.tidb.progress import (
     digest_of,
 )
 from bkctl.restore.tidb.publish_tables import publish
-from bkctl.restore.tidb.put_back import describe_lost_columns, put_back_statements
+from bkctl.restore.tidb.put_back import PutBack
 from bkctl.restore.tidb.references import (
     Reference,
     count_orphans,
@@ -84,10 +84,6 @@ from bkctl.tidb.table_filter import TableFilter
 
 Warn = Callable[[str], None]
 
-_NO_USERS = Routine(
-    "--tidb does not restore users and grants. To read them, restore --filter 'mysql.*' --rename "
-    "mysql=mysql_old; a restore into an empty cluster, without --tidb, includes them"
-)
 OPTIONAL_STEP_SECONDS = 60.0
 """How long all tables together wait for ANALYZE, and how long for the counts of orphans."""
 
@@ -166,6 +162,7 @@ class _TableRestore:
         self._stale: list[ChosenTable] = []
         self._changed: list[str] = []
         self._notes: list[str] = []
+        self._caution = warn or self._notes.append
         self._statements: list[str] = []
         self._orphans: list[Orphans] = []
         self._continues = False
@@ -211,10 +208,10 @@ class _TableRestore:
             "SELECT variable_value FROM mysql.tidb WHERE variable_name = 'new_collation_enabled'"
         )
         self._source.check_collations(in_cluster=bool(found) and str(found[0][0]).lower() == "true")
-        self._tables.check_privileges()
-        check_grants(self._sql, self._tables)
-        if into.what.tables is None or into.what.tables.texts[0] == "*.*":
-            self._notes.append(_NO_USERS)
+        self._tables.check_privileges(self._caution)
+        check_grants(self._sql, self._tables, self._caution)
+        is_all = into.what.tables is None or into.what.tables.texts[0] == "*.*"
+        self._notes += self._source.describe_omissions(with_users=is_all)
         warn_of_stopped_stores(into.pd, into.tls, self._warn)
         if self._checkpoint.state is not None:
             self._take_over()
@@ -244,11 +241,12 @@ class _TableRestore:
         source = self._source
         plain = {name: size for own in source.file_sizes().values() for name, size in own.items()}
         left = max(0.0, 1 - self._taken_up / max(1, sum(plain.values())))
+        logged = {name for name, record in self._records.items() if record.is_logged}
         self._space = Space(self._request.into, self._stores, is_in_use=True)
         self._estimate = self._space.check(
-            int(source.stored_size() * left),
+            int(source.stored_size(logged) * left),
             lambda: int(source.least_size() * left),
-            self._notes.append if self._is_dry_run else self._warn,
+            self._caution,
         )
 
     def _check_any_remains(self) -> None:
@@ -385,6 +383,8 @@ class _TableRestore:
     def _verifier(self, created: dict[TableName, Table]) -> TableVerifier:
         """Return a verifier for the tables that the request selects in the backup."""
         what, plan = self._request.into.what, self._plan
+        if [each.name for each in plan.loaded.backups] != [each.name for each in plan.chain]:
+            raise DamagedBackupError("--verify: the restore does not read all backups of the chain")
         verifier = TableVerifier(what, plan.loaded)
         loaded = {each.new_name for each in self._tables.with_rows}
         excluded = NO_KEYS if what.tables else plan.loaded.coverage.excluded
@@ -576,11 +576,11 @@ class _TableRestore:
         live = read_tables(self._pd, (each.old_name for each in copies)) if copies else {}
         for each in copies:
             if each.old_name in live:
-                release = oldest_release(self._pd.stores())
-                self._statements += put_back_statements(each, live[each.old_name], release)
-                self._tables.notes[each.new_name] += describe_lost_columns(
-                    each, live[each.old_name]
-                )
+                name = quoted(*self._tables.temporary_name(each))
+                with sql_phase(f"TiDB is examining the rows of {each.display_name}"):
+                    put_back = PutBack(self._sql, each, name, live[each.old_name])
+                    self._statements += put_back.statements()
+                self._tables.notes[each.new_name] += put_back.notes
 
     def _publish(self) -> None:
         finished = [e for e in self._tables.unpublished if e.new_name not in self._problems]
@@ -590,6 +590,7 @@ class _TableRestore:
         checked = [each for each in finished if each.has_rows]
         is_replicated = any(map(self._methods.is_replicated, checked))
         publish(self._sql, self._tables, checked, is_replicated=is_replicated)
+        self._changed += self._tables.create_empty_databases(self._source.empty_databases)
 
     def result(self, started_at: float) -> TablesResult:
         """Return each table's names, row count, size, notes and error, and the elapsed time."""

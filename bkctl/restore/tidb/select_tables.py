@@ -12,6 +12,8 @@ from bkctl.keys import KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.read.table_key_ranges import is_excluded, tables_at_end
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName, with_new_names
+from bkctl.tidb.rewrite.write_rules import describe_full_counter
+from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import (
     PUBLIC,
@@ -52,6 +54,7 @@ class ChosenTable(Struct, frozen=True):
     notes: tuple[str, ...] = ()
     refusal: str = ""
     partition_ids: tuple[int, ...] = ()
+    is_cached: bool = False
 
     @property
     def source_ids(self) -> tuple[int, ...]:
@@ -81,11 +84,12 @@ def choose_tables(
     renames: Renames,
     end_ts: int,
     excluded: KeySet,
+    databases: Iterable[str] = (),
 ) -> tuple[ChosenTable, ...]:
     """Return the backup's tables that the filter `wanted` selects, with their new names.
 
     Tables are matched by the names that they had at the backup timestamp `end_ts`. Those among the
-    `excluded` keys are skipped.
+    `excluded` keys are skipped. The rules may also name the selected `databases`.
 
     Raise UsageError if no table matches, if a system table is not renamed, or if a rule in
     `renames` matches nothing. Raise CorruptionError if the schemas cannot be read.
@@ -106,8 +110,9 @@ def choose_tables(
             "Specify tables as db.table; * is a wildcard"
         )
     names = [(table.database.name, table.name) for table in found]
-    wanted.check_used(names)
-    renames.check_used(names)
+    whole = [(each, "") for each in {*databases} - {database for database, _ in names}]
+    wanted.check_used([*names, *whole])
+    renames.check_used([*names, *whole])
     for table in found:
         new_database, _ = renames.of(table.database.name, table.name)
         if table.database.is_system and new_database.lower() == table.database.name.lower():
@@ -130,7 +135,12 @@ def choose_tables(
             continue
         kept, notes = _strip_cluster_features(with_read_time(_with_new_names(model, moved), end_ts))
         notes += [*describe_read_time(model, end_ts), *describe_omissions(table.document)]
-        own = ChosenTable(*about, kept, tuple(model.foreign_keys), tuple(notes))
+        notes += describe_full_counter(model, quoted(*about[1]))
+        if is_cached := bool(table.document.get("cache_table_status")):
+            notes.append("the restored table is not cached, unlike the original")
+        own = ChosenTable(
+            *about, kept, tuple(model.foreign_keys), tuple(notes), is_cached=is_cached
+        )
         chosen.append(_with_only_partitions(own, table, wanted) if wanted.partitions else own)
     return tuple(chosen)
 
@@ -196,8 +206,6 @@ def _describe_stripped_features(table: Table) -> Iterator[str]:
         yield ("TTL_ENABLE is OFF on the restored table, so that TiDB does not delete expired rows")
     if table.tiflash_replica:
         yield "the table's TiFlash replicas are not restored"
-    if table.cache_table_status:
-        yield "the restored table is not cached, unlike the original"
     for index in table.indexes:
         if index.is_columnar:
             yield f"index {index.name.text!a} is left out because it requires TiFlash"

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import Any
 
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
@@ -13,10 +14,9 @@ from bkctl.errors import BkctlError
 from bkctl.process import phases
 from bkctl.process.events import Routine
 from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.rewrite.write_rules import SERVER_ZONE_QUERY, UTC, server_zone
+from bkctl.tidb.schema.ddl import string_literal
 
-# TiDB is shutting down, the statement or its DDL job was cancelled, the schema is out of date, or
-# PD, TiKV or a Region is busy or cannot be reached.
-_PASSING = frozenset({1053, 1317, 8027, 8028, 8214, 9001, 9002, 9003, 9004, 9005, 9010, 9011})
 _INTERRUPTED = 1317
 _POLL_SECONDS = 0.5
 _ENDED = ("synced", "cancelled", "rollback done")
@@ -60,9 +60,28 @@ class RestoreSession(SqlClient):
         try:
             return super().rows(statement, *values)
         except StatementRejectedError as e:
-            if e.code in _PASSING:
+            if e.is_about_cluster:
                 raise SqlError(str(e), e.code) from None
             raise
+
+    @cached_property
+    def server_zone(self) -> str:
+        """The time zone of new sessions."""
+        return next((server_zone(*row) for row in self.rows(SERVER_ZONE_QUERY)), UTC)
+
+    @contextmanager
+    def in_zone(self, zone: str) -> Iterator[None]:
+        """Run the statements of the block in a time zone, also after a reconnection."""
+        if zone == UTC:
+            yield
+            return
+        usual, self._settings = self._settings, [f"SET time_zone = {string_literal(zone)}"]
+        try:
+            self.rows(self._settings[0])
+            yield
+        finally:
+            self._settings = usual
+            self.close()  # The next statement gets a new session.
 
     def rows_until(self, deadline: float, statement: str) -> Sequence[tuple[Any, ...]]:
         """Run a statement that the restore can do without, until a `time.monotonic` deadline.

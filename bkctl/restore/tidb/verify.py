@@ -5,7 +5,7 @@ after their prefix, and of the rows' decoded columns. Index values can contain I
 compared only if those are unchanged; ADMIN CHECK TABLE compares them with the rows in any case.
 
 The backup's side is computed while the loader reads it, if that reads exactly the same files and
-keys. Any other range is downloaded again.
+keys. Any other range is downloaded again. `file_audit` checks the reader that both use.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from bkctl.clients.reading import pages_at
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.strings import ByteStrings, Mask
-from bkctl.keys import KeyRange
+from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.fetch.progress import Advance, RangeCounter
 from bkctl.process import heartbeat
 from bkctl.process.phases import phase
@@ -35,6 +35,8 @@ from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.verify import VERIFYING
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestoreRequest
+from bkctl.restore.tidb.file_audit import FileCheck, Reading, audited, check_files, unproven_files
+from bkctl.storage.base import Storage
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.tidb.schema.meta_reader import TableInfo
@@ -50,6 +52,13 @@ class Digest(Struct, frozen=True):
 
     pairs: int
     sha256: bytes
+
+
+class Expectation(Struct, frozen=True):
+    """The digest of a range of the backup, and what was read for it."""
+
+    digest: Digest
+    reading: Reading
 
 
 class Shape(Struct, frozen=True):
@@ -72,6 +81,14 @@ class Shape(Struct, frozen=True):
             yield batch
         named = sorted(f"{name!a}{each.hexdigest()}" for name, each in hashes.items())
         found.append(Digest(pairs, hashlib.sha256("".join(named).encode()).digest()))
+
+    def read(
+        self, source: ChainExcerpt, storage: Storage, found: list[Expectation]
+    ) -> Iterator[PairBatch]:
+        """Yield the batches of `source`, and append the result to `found` after the last one."""
+        reading, digests = Reading(), list[Digest]()
+        yield from self.hashing(audited(source, storage, reading), digests)
+        found.append(Expectation(digests[0], reading))
 
     def digest(self, batches: Iterable[PairBatch]) -> Digest:
         """Return the digest of all `batches`."""
@@ -105,7 +122,7 @@ class _Part(Struct, frozen=True):
 class _Comparison(Struct, frozen=True):
     part: _Part
     source: ChainExcerpt
-    expected: Digest | None
+    expected: Expectation | None
 
     @property
     def bounds(self) -> tuple[bytes, bytes]:
@@ -114,10 +131,18 @@ class _Comparison(Struct, frozen=True):
         start, end = (new.prefix + key[len(old.prefix) :] for key in (keys.start_key, keys.end_key))
         return start, new.end if keys.end_key == old.end else end
 
-    def run(self, host: HostContext) -> tuple[int, str]:
+    def run(self, host: HostContext) -> tuple[int, str, Reading]:
+        known = [self.expected] if self.expected else []
+        if not known:
+            deque(self.part.old.read(self.source, host.storage, known), maxlen=0)
+        pairs, problem = self._difference(host, known[0].digest)
+        if not known[0].reading.is_merged:
+            problem = f"the {self.part.label} are not the newest versions in the backup's files"
+        return pairs, problem, known[0].reading
+
+    def _difference(self, host: HostContext, expected: Digest) -> tuple[int, str]:
         """Return the number of pairs in the cluster, and how they differ from the backup, or ""."""
         part, pd = self.part, host.loader.stores.pd
-        expected = self.expected or part.old.digest(self.source.batches(host.storage))
         pages = pages_at(StoreClient(pd, is_background=True), pd.tso(), *self.bounds)
         try:
             found = part.new.digest(PairBatch.of_columns(*page) for page in pages)
@@ -130,7 +155,9 @@ class _Comparison(Struct, frozen=True):
         return found.pairs, f"the {part.label} differ from the backup: a key range has {how}"
 
 
-def _compare(host: HostContext, comparisons: Sequence[_Comparison]) -> list[tuple[int, str]]:
+def _compare(
+    host: HostContext, comparisons: Sequence[_Comparison]
+) -> list[tuple[int, str, Reading]]:
     return [each.run(host) for each in comparisons]
 
 
@@ -139,10 +166,11 @@ class TableVerifier:
 
     def __init__(self, what: RestoreRequest, chain: LoadedChain) -> None:
         self._excerpts = Excerpts(chain, what.backup.cipher)
+        self._chain, self._cipher = chain, what.backup.cipher
         self._end_ts = chain.backups[-1].meta.end_version
         self._partitions = what.tables.partitions if what.tables else ()
         self._parts: dict[TablePart, _Part] = {}
-        self._known: dict[KeyRange, Digest] = {}
+        self._known: dict[KeyRange, Expectation] = {}
         self.problems: dict[TableName, str] = {}
         self.pairs = 0
 
@@ -179,13 +207,13 @@ class TableVerifier:
         part = self._parts.get(own) if own else None
         return part.old if part and source == self._excerpts.of(source.keys) else None
 
-    def remember(self, keys: KeyRange, digest: Digest) -> None:
+    def remember(self, keys: KeyRange, expected: Expectation) -> None:
         """Keep the digest of a range of the backup, so that `run` need not download it."""
-        self._known[keys] = digest
+        self._known[keys] = expected
 
     def run(self, workers: Workers, borders: Sequence[bytes], advance: Advance) -> None:
         """Compare all tables, in ranges between the sorted keys `borders` of the backup."""
-        ranges = []
+        ranges, read = [], Reading()
         for own, part in self._parts.items():
             cuts = borders[bisect_right(borders, own.prefix) : bisect_left(borders, own.end)]
             ranges += [(part, KeyRange(*each)) for each in pairwise((own.prefix, *cuts, own.end))]
@@ -196,7 +224,7 @@ class TableVerifier:
         counter = RangeCounter("verifying", map(sizes, ranges), advance)
         groups = (
             [
-                _Comparison(part, self._excerpts.of(keys), self._known.get(keys))
+                _Comparison(part, self._excerpts.of(keys), self._known.pop(keys, None))
                 for part, keys in some
             ]
             for some in in_jobs(ranges, lambda each: sum(sizes(each).values()))
@@ -204,8 +232,29 @@ class TableVerifier:
         jobs = ((some[0].bounds[0], some) for some in groups)
         with phase(VERIFYING), closing(workers.run(_compare, jobs)) as results:
             for comparisons, found in results:
-                for each, (pairs, problem) in zip(comparisons, found, strict=True):
+                for each, (pairs, problem, reading) in zip(comparisons, found, strict=True):
                     counter.add(each.source.file_sizes)
+                    read.add(reading)
                     self.pairs += pairs
                     if problem:
                         self.problems.setdefault(each.part.table, problem)
+        self._check_files(workers, read)
+
+    def _check_files(self, workers: Workers, read: Reading) -> None:
+        parts = sorted(self._parts, key=lambda each: each.prefix)
+        starts = [each.prefix for each in parts]
+
+        def parts_of(check: FileCheck) -> Iterator[_Part]:
+            for keys in check.layer.usable.ranges:
+                first, end = bisect_right(starts, keys.start_key), bisect_left(starts, keys.end_key)
+                yield from (self._parts[each] for each in parts[first - 1 : end])
+
+        keys = KeySet.of(KeyRange(each.prefix, each.end) for each in parts)
+        checks = [*unproven_files(self._chain, keys, read, self._cipher)]
+        groups = in_jobs(checks, lambda each: sum(file.size for file in each.layer.files))
+        jobs = ((next(parts_of(some[0])).new.part.prefix, some) for some in groups)
+        with phase(VERIFYING), closing(workers.run(check_files, jobs)) as results:
+            for some, problems in results:
+                for check, problem in zip(some, problems, strict=True):
+                    for part in parts_of(check) if problem else ():
+                        self.problems.setdefault(part.table, problem)

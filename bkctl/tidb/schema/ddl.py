@@ -313,7 +313,7 @@ def _default(column: Column) -> str:
     if column.has(NO_DEFAULT):
         return ""
     kind, default = column.type.kind, column.default
-    if kind == _BIT and column.default_bit:
+    if kind == _BIT and column.default_bit and not column.default_is_expr:
         bits = int.from_bytes(base64.b64decode(column.default_bit), "big")
         return f"DEFAULT b'{bits:b}'"
     if default is None:

@@ -48,6 +48,12 @@ class Statements(Struct, frozen=True):
     sql: tuple[str, ...]
 
 
+class TiFlashReplicas(Statements, frozen=True):
+    """The statements that remove a table's replicas, and that create `count` of them."""
+
+    count: int
+
+
 class TtlTable(Struct, frozen=True):
     """A table whose expired rows TiDB deletes automatically (TTL_ENABLE='ON').
 
@@ -75,7 +81,7 @@ class ClusterSettings(Struct, frozen=True):
     resource_groups: list[ResourceGroup] = field(default_factory=list)
     policies: dict[int, PlacementPolicy] = field(default_factory=dict)
     policy_uses: dict[int, list[PolicyUse]] = field(default_factory=dict)
-    tiflash_replicas: list[Statements] = field(default_factory=list)
+    tiflash_replicas: list[TiFlashReplicas] = field(default_factory=list)
     attributes: list[Statements] = field(default_factory=list)
     auto_increments: list[Statements] = field(default_factory=list)
     ttl_tables: list[TtlTable] = field(default_factory=list)
@@ -123,9 +129,7 @@ def read_cluster_settings(records: Records) -> ClusterSettings:
     settings = ClusterSettings()
     problems = settings.problems
     try:
-        settings.resource_groups.extend(
-            _read_hash(records, b"ResourceGroups", ResourceGroup, "resource group", problems)
-        )
+        settings.resource_groups.extend(read_resource_groups(records, problems))
         for policy in _read_hash(records, b"Policies", PlacementPolicy, "policy", problems):
             settings.policies[policy.id] = policy
         attributes = read_attributes(records, problems.append)
@@ -136,6 +140,11 @@ def read_cluster_settings(records: Records) -> ClusterSettings:
     except CorruptionError as e:
         settings.unreadable_tables.append(f"cannot read all of TiDB's schemas: {e}")
     return settings
+
+
+def read_resource_groups(records: Records, problems: list[str]) -> Iterator[ResourceGroup]:
+    """Yield the resource groups, and append a message to `problems` for each unreadable one."""
+    return _read_hash(records, b"ResourceGroups", ResourceGroup, "resource group", problems)
 
 
 def disable_ttl(table_info: bytes) -> bytes:
@@ -238,7 +247,7 @@ def _add_table(
         # TiDB ignores a statement that sets the count that the table already has. Setting 0 also
         # clears the flag that marks the replica as available for queries.
         sql = tuple(f"{alter} SET TIFLASH REPLICA {count};" for count in (0, wanted))
-        settings.tiflash_replicas.append(Statements(table.full_name, sql))
+        settings.tiflash_replicas.append(TiFlashReplicas(table.full_name, sql, replica.count))
     clauses = {each.id: f" PARTITION {quoted(each.name)}" for each in table.partitions}
     for physical_id in table.physical_ids:
         if physical_id in attributes:

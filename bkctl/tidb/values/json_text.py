@@ -42,7 +42,7 @@ _VAR_STRING = 253
 
 
 class TypedValue(NamedTuple):
-    """A date, time or binary value in a JSON document, whose type JSON text cannot express.
+    """A date, time, binary or unsigned value in a JSON document, whose type text cannot express.
 
     `path` is its JSON path, and `expression` is SQL that evaluates to the value.
     """
@@ -140,6 +140,8 @@ class _Document:
             if kind in _SQL_TYPES:
                 output = self._scalar(kind, at)[1:-1]
                 yield TypedValue(path, f"CAST('{output}' AS {_SQL_TYPES[kind]})")
+            elif kind == UINT and (number := _INT64.unpack_from(data, at)[0]) >= 0:
+                yield TypedValue(path, f"CAST({number} AS UNSIGNED)")
             elif kind == _OPAQUE and data[at] == _VAR_STRING:
                 yield TypedValue(path, f"x'{self._text(at + 1).hex()}'")
             elif kind in (OBJECT, ARRAY) and (count := _COUNT.unpack_from(data, at)[0]):
@@ -195,7 +197,7 @@ class _Document:
         return _names_in(places, text) if known else _names_in.__wrapped__(places, text)
 
     def _scalar(self, kind: int, at: int) -> str:
-        if kind >= _OPAQUE:
+        if kind >= _OPAQUE or kind == UINT:
             self.has_typed_values = True
         if (read := self._fixed.get(kind)) is not None:
             return read(self._data, at)

@@ -46,7 +46,7 @@ def test_foreign_keys_are_inline_and_have_unique_names() -> None:
         in texts["shop.a-schema.sql"]
     )
     assert (
-        "  CONSTRAINT `b_ibfk_1` FOREIGN KEY (`id`) REFERENCES `other`.`x` (`id`)\n"
+        "  /*!99999 CONSTRAINT `fk_1` */ FOREIGN KEY (`id`) REFERENCES `other`.`x` (`id`)\n"
         in texts["shop.b-schema.sql"]
     )
     assert "SET FOREIGN_KEY_CHECKS=0" in texts["shop.a-schema.sql"]

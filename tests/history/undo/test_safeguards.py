@@ -13,8 +13,9 @@ from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.safeguards import NEEDS_TIDB
 from bkctl.history.undo.script import script
-from bkctl.history.undo.steps import LENIENT_MODE, UndoPlan
+from bkctl.history.undo.steps import UndoPlan
 from bkctl.history.undo.survey import UndoRequest
+from bkctl.tidb.rewrite.write_rules import LENIENT_MODE
 from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, PRIMARY
@@ -80,17 +81,20 @@ def test_stored_generated_column_is_checked_unless_its_inputs_are_mixed():
     info = table(column(1, "a"), column(2, "b"), column(3, "g", expression="`a` + `b`"))
     changed = {1: row(1, 1, 2), TXN: row(5, 1, 6)}
     plan = planned(info, {1: changed, 2: changed | {20: row(5, 3, 8)}})
-    assert [each.check.partition(" AND ")[2] for each in plan.steps()] == ["`g` <=> 2", ""]
+    assert [each.check.partition(" AND ")[2] for each in plan.steps()] == [
+        "`g` <=> 2 AND `a` <=> 1",
+        "`a` <=> 1",
+    ]
     assert plan.is_exact
-    assert sum("ROLLBACK" in each for each in script(plan, is_atomic=False)) == 1
+    assert sum("ROLLBACK" in each for each in script(plan, is_atomic=False)) == 2
 
 
-def test_only_an_invalid_enum_value_is_written_without_strict_mode():
+def test_an_invalid_enum_value_is_written_without_strict_mode():
     enum = column(1, "e", kinds.ENUM)
     enum["type"]["Elems"] = ["0"]
     plan = planned(table(enum), {n + 1: {1: row(n), TXN: None} for n in (0, 1)})
     found = [(each.statement.partition("VALUES ")[2], [*each.settings]) for each in plan.steps()]
-    assert found == [("(0, 1)", [LENIENT_MODE]), ("('0', 2)", [])]
+    assert found == [("(0, 1)", [f"sql_mode = '{LENIENT_MODE}'"]), ("('0', 2)", [])]
 
 
 @pytest.mark.parametrize(("bits", "inserted"), [(4, SHARDED), (2, SHARDED - 2**63)])

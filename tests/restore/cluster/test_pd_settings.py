@@ -23,10 +23,9 @@ pytestmark = pytest.mark.usefixtures("at_once")
 GROUP_PATH = "/resource-manager/api/v1/config/group"
 SSD_SQL = "ALTER PLACEMENT POLICY `ssd` CONSTRAINTS='[+disk=ssd]';"
 TABLE_SQL = [
-    "ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 0;",
-    "ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 2 LOCATION LABELS 'zone';",
     "ALTER TABLE `test`.`placed` PARTITION `P0` ATTRIBUTES='merge_option=deny';",
     "ALTER TABLE `test`.`moved` AUTO_INCREMENT=4001;",
+    "ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 0;",
 ]
 
 
@@ -120,7 +119,8 @@ def test_a_dry_run_prints_the_sql_and_changes_nothing(chain: Archive, tmp_path: 
     with Cluster(tmp_path, stores=1) as cluster:
         planned = restore(chain, cluster, tmp_path, "--dry-run")
         assert planned.code == 0, planned.stderr
-        assert re.findall("ALTER [PT].*;", planned.stdout) == [SSD_SQL, *TABLE_SQL]
+        assert re.findall("(?m)^  (ALTER .*;)", planned.stdout) == [SSD_SQL, *TABLE_SQL]
+        assert re.search("-- .* REPLICA 2 LOCATION LABELS 'zone';", planned.stdout)
         assert "no store matches the constraints [+disk=ssd]" in planned.stdout
         assert "resource groups would be restored: Night" in planned.stdout
         assert "add --disable-ttl" in planned.stderr

@@ -68,5 +68,23 @@ def test_writes_count_before_pd_reports_them(tmp_path, available, monkeypatch):
             space.take(b"b", 3 << 30)
 
 
+def test_little_data_fits_close_to_the_reserve(archive, tmp_path, available):
+    available[1] = lambda: 51 << 30
+    with Cluster(tmp_path, stores=1) as cluster:
+        assert restore(archive, cluster, tmp_path, "--into-nonempty").code == 0
+
+
+def test_a_store_that_is_scaled_in_is_no_room(archive, tmp_path, available, monkeypatch):
+    def listed(state, store, plain=web._store):
+        found = plain(state, store)
+        found["store"]["state_name"] = "Offline" if store.id == 4 else "Up"
+        return found
+
+    monkeypatch.setattr(web, "_store", listed)
+    with Cluster(tmp_path, stores=4) as cluster:
+        done = restore(archive, cluster, tmp_path, "--dry-run", "--json")
+    assert done.document["space"]["free"] == 3 * (950 << 30)
+
+
 def test_sizes_are_binary():
     assert [*map(read_size, ("0B", "0KiB", "5GB", "1.5TiB"))] == [0, 0, 5 << 30, 3 << 39]

@@ -6,13 +6,14 @@ import shlex
 
 import pytest
 
-from bkctl.restore.tidb.put_back import _partition_changes
+from bkctl.restore.tidb.put_back import PutBack
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.schema.ddl import RANGE
 from bkctl.tidb.schema.table_info import Name, Partition, PartitionDefinition, Table
 from tests.restore.tidb.test_run import Made, in_use, restore
 from tests.support.console import bkctl
+from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
 from tests.tidb.made import number, partitioned, row_key, row_v2
@@ -94,14 +95,14 @@ def ranged(*bounds):
     ("live", "expected"),
     [
         ((9, 20, 100), []),
-        ((9,), ["ADD", "20"]),
-        ((9, 100), ["REORGANIZE", "20", "100"]),
-        ((5, 15, 200, 300), ["REORGANIZE", "20", "200"]),
+        ((9,), ["PARTITION", "20"]),
+        ((9, 100), []),
+        ((5, 15, 200, 300), []),
     ],
 )
-def test_a_dropped_partition_returns_to_its_place(live, expected):
+def test_a_dropped_partition_is_added_only_if_no_other_has_its_values(live, expected):
     copy = ChosenTable(("a", "t"), ("a", "u"), {}, ranged(9, 20, 100), partition_ids=(20,))
-    changes = "".join(_partition_changes(copy, ranged(*live)))
+    changes = "".join(PutBack(None, copy, "", ranged(*live))._missing_partitions())
     assert re.findall(r"^\w+|(?<=THAN \()\d+", changes) == expected
 
 
@@ -124,3 +125,15 @@ def test_privileges_are_checked_first(made, tmp_path, grant, lacks):
     assert done.code == (2 if lacks else 0)
     assert (f"privileges {lacks} ON `shop`.*" if lacks else "users and grants") in done.stderr
     assert set(re.findall(r"(\S+) has no effect", done.stderr)) == {"--update", "--ssh-user"}
+
+
+def test_a_server_that_shows_no_grants_gets_the_tables(made, tmp_path):
+    def answer(statement):
+        if statement == "SHOW GRANTS":
+            raise SqlProblem(1141, "There is no such grant")
+        return tidb.answer(statement)
+
+    with in_use(made, tmp_path) as (cluster, tidb, sql):
+        sql.answer = answer
+        done = restore(made, cluster, sql, "monday", *ONE, *COPY)
+    assert (done.code, "assumed to suffice" in done.stderr) == (0, True)

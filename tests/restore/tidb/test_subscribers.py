@@ -201,7 +201,8 @@ def test_resume_keeps_an_unchanged_table_without_the_backup_service(site):
 
 
 def test_a_table_is_analyzed_before_it_gets_its_name(site):
-    (note,) = site.restore().document["tables"][0]["notes"]
+    uncached, note = site.restore().document["tables"][0]["notes"]
+    assert "not cached" in uncached
     assert note.startswith("its ID counter continues at 4001;")
     assert [each[0] for each in site.statements("ANALYZE", "RENAME")] == ["A", "R"]
 

@@ -1,4 +1,4 @@
-"""Finds the values that TiDB computes from a row, and writes their expressions for a given row.
+"""Writes the expressions that TiDB computes from a row, for a given row.
 
 TiDB evaluates generated columns and partition expressions in the time zone of the session that
 writes. It does not record that zone, so only the stored results tell which zones fit.
@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
-from bkctl.history.undo.literals import exact_value
+from bkctl.tidb.rewrite.write_rules import STRING_OR_NAME, WriteRules, exact_value, name_of
 from bkctl.tidb.schema.ddl import HASH, KEY, RANGE, quoted
-from bkctl.tidb.schema.table_info import UNSIGNED, Column, Partition, Table
+from bkctl.tidb.schema.table_info import UNSIGNED, Column, Constraint
 from bkctl.tidb.values import decode_column as kinds
 
 Literals = Mapping[str, str]
@@ -20,77 +20,12 @@ Literals = Mapping[str, str]
 UNKNOWN_VALUE = "DEFAULT"
 """Stands for a stored generated column in a row that combines the inputs of several versions."""
 
-_STRING_OR_NAME = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`((?:[^`]|``)+)`""", re.DOTALL)
-_TIME_FUNCTION = re.compile(r"(?<!up)date|time|minute|hour|day|week|month|quarter|year|\bextract")
 # TiDB converts a text that ends with an offset. A hexadecimal literal can hide one.
 _TIME_WITH_OFFSET = re.compile(r"\d\d:\d\d[\d:.]* *(?:[Zz]|[+-]\d\d)|\bx'")
-_TIMES = kinds.MOMENTS | {kinds.TIME}
 
 
-class Expressions:
-    """A table's generated columns and partition expression. Column names are in lowercase.
-
-    These attributes tell which of the stored data can depend on the time zone:
-
-    - `zoned_columns`: stored generated columns.
-    - `zoned_indexes`: indexes on virtual columns or expressions.
-    - `has_zoned_filter`: the condition of a partial index.
-    - `has_zoned_values`: any of these, or the choice of the partition.
-    """
-
-    def __init__(self, table: Table) -> None:
-        self.columns = {each.name.folded: each for each in table.columns}
-        self._table = table
-        self._inputs: dict[str, frozenset[str]] = {}
-        self._zoned: set[str] = set()
-        self._parsing: set[str] = set()
-        for name in self.columns:
-            self.inputs(name)
-        zoned = [each for name, each in self.columns.items() if self.may_depend_on_zone(name)]
-        virtual = {each.name.folded for each in zoned if each.is_virtual}
-        indexes = table.index_info or ()
-        self.zoned_columns = [each.name.folded for each in zoned if not each.is_virtual]
-        self.zoned_indexes = [
-            index for index in indexes if any(one.name.folded in virtual for one in index.columns)
-        ]
-        self.has_zoned_filter = any(
-            self.names_in(index.condition_expr_string) & self._zoned for index in indexes
-        )
-        self.has_zoned_values = bool(
-            self.zoned_columns
-            or self.zoned_indexes
-            or self.has_zoned_filter
-            or self.partition_depends_on_zone()
-        )
-
-    def inputs(self, name: str) -> frozenset[str]:
-        """Return the ordinary columns from which column `name` is generated, or else `{name}`."""
-        if name in self._inputs:
-            return self._inputs[name]
-        column = self.columns[name]
-        used = self.names_in(column.generated_expr_string)
-        inputs = frozenset[str]().union(*map(self.inputs, used))
-        self._inputs[name] = inputs if column.generated_expr_string else frozenset({name})
-        functions = _STRING_OR_NAME.sub("", column.generated_expr_string).lower()
-        if (
-            column.type.kind == kinds.TIMESTAMP
-            or "from_unixtime" in functions
-            or used & self._zoned
-        ):
-            self._zoned.add(name)
-        reads_times = column.type.kind in _TIMES or _TIME_FUNCTION.search(functions)
-        if used & self._parsing or (reads_times and any(map(self._is_text, inputs))):
-            self._parsing.add(name)
-        return self._inputs[name]
-
-    def names_in(self, expression: str) -> set[str]:
-        """Return the columns that an expression names."""
-        return {_name(each) for each in _STRING_OR_NAME.finditer(expression)} & self.columns.keys()
-
-    def may_depend_on_zone(self, name: str) -> bool:
-        """Return whether a column is generated, and the time zone can matter for some row."""
-        is_generated = bool(self.columns[name].generated_expr_string)
-        return is_generated and (name in self._zoned or name in self._parsing)
+class Expressions(WriteRules):
+    """Builds SQL conditions that tell whether a session's time zone reproduces a row."""
 
     def depends_on_zone(self, name: str, row: Literals) -> bool:
         """Return whether a column is generated, and the time zone can matter for this row."""
@@ -105,7 +40,9 @@ class Expressions:
         A virtual column is computed from its inputs; with `is_recomputed`, a stored one is too.
         """
         column = self.columns[name]
-        if column.is_virtual or (is_recomputed and column.generated_expr_string):
+        if column.is_virtual or (
+            column.generated_expr_string and (is_recomputed or row[name] == UNKNOWN_VALUE)
+        ):
             return _typed(column, self._with_values(column.generated_expr_string, row))
         return _typed(column, row[name])
 
@@ -124,22 +61,20 @@ class Expressions:
             computed = _sort_key(computed if prefix < 0 else f"LEFT({computed}, {prefix})")
         return f"{computed} <=> {indexed}"
 
-    def partition_depends_on_zone(self, row: Literals | None = None) -> bool:
-        """Return whether the time zone can decide the partition of this row, or of any row."""
-        if not self._table.partitions or (partition := self._table.partition) is None:
-            return False
-        for name in self.partition_columns(partition):
-            column = self.columns[name]
-            if column.is_virtual:
-                if self.depends_on_zone(name, row) if row else self.may_depend_on_zone(name):
-                    return True
-            elif partition.type == KEY and column.type.kind == kinds.TIMESTAMP:
-                return True
-        return False
+    def partition_depends_on_zone(self, row: Literals) -> bool:
+        """Return whether the time zone can decide the partition of this row."""
+        return any(
+            not self.columns[name].is_virtual or self.depends_on_zone(name, row)
+            for name in self._zoned_placing
+        )
+
+    def passes(self, check: Constraint, row: Literals) -> str:
+        """Return a SQL condition that `row` does not violate a CHECK constraint."""
+        return f"({self._with_values(check.expr_string, row)}) IS NOT FALSE"
 
     def yields_partition(self, id: int, row: Literals) -> str:
         """Return a condition that holds if TiDB would assign a row to the partition `id`."""
-        partition, all_parts = self._table.partition, self._table.partitions
+        partition, all_parts = self.table.partition, self.table.partitions
         assert partition is not None
         place = [each.id for each in all_parts].index(id)
         if partition.expr:
@@ -164,25 +99,12 @@ class Expressions:
         others = [one for each in all_parts if each.id != id for one in each.in_values or ()]
         return f"NOT {_is_among(values, others)}"
 
-    def partition_columns(self, partition: Partition) -> list[str]:
-        """Return the columns that a PARTITION BY clause names."""
-        if partition.expr:
-            return sorted(self.names_in(partition.expr))
-        return [each.folded for each in partition.columns or ()]
-
     def _with_values(self, expression: str, row: Literals) -> str:
         def replace(found: re.Match[str]) -> str:
-            name = _name(found)
+            name = name_of(found)
             return self.value(name, row) if name in self.columns else found[0]
 
-        return _STRING_OR_NAME.sub(replace, expression)
-
-    def _is_text(self, name: str) -> bool:
-        return self.columns[name].type.kind in kinds.TEXTS | {kinds.JSON}
-
-
-def _name(found: re.Match[str]) -> str:
-    return (found[1] or "").replace("``", "`").lower()
+        return STRING_OR_NAME.sub(replace, expression)
 
 
 def _sort_key(text: str) -> str:

@@ -1,0 +1,41 @@
+"""One rejected row does not end an undo, and commits from before the cluster are not reverted."""
+
+import pytest
+
+from bkctl.clients.sql import StatementRejectedError
+from tests.history.undo import world as fake
+
+
+@pytest.fixture
+def world():
+    world = fake.World(t="id a", u="id a")
+    world.commit("INSERT INTO t VALUES (1, 1), (2, 666), (3, 3)", "INSERT INTO u VALUES (1, 1)")
+    yield world
+    world.close()
+
+
+@pytest.mark.parametrize(("code", "ends"), [(1411, False), (1105, False), (9005, True)])
+def test_only_an_error_of_the_cluster_ends_the_undo(world, monkeypatch, code, ends):
+    def run(self, statement, plain=fake._Transaction.run):
+        if statement.startswith("INSERT") and "666" in statement:
+            raise StatementRejectedError("rejected", code)
+        return plain(self, statement)
+
+    txn = world.commit("DELETE FROM t", "DELETE FROM u")
+    monkeypatch.setattr(fake._Transaction, "run", run)
+    if ends:
+        with pytest.raises(StatementRejectedError):
+            world.undo(txn)
+        return
+    assert [each.row for each in world.undo(txn).conflicts()] == ["`id` = 2"]
+    assert (world.table("t"), world.table("u")) == ([(1, 1), (3, 3)], [(1, 1)])
+
+
+@pytest.mark.parametrize(("seconds", "is_reverted"), [(-5, True), (5, False), (500, True)])
+def test_commits_before_the_clusters_creation(world, monkeypatch, seconds, is_reverted):
+    txn = world.commit("UPDATE t SET a = 0")
+    world._clock = iter([txn + (60_000 << 18)])
+    cluster_id = (txn >> 18) // 1000 + seconds << 32 | 12345
+    monkeypatch.setattr(fake.MemoryHistory, "cluster_id", cluster_id, raising=False)
+    plan = world.plan(txn)
+    assert (plan.size, plan.is_exact) == (3 * is_reverted, is_reverted)

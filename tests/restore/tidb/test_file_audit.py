@@ -1,0 +1,99 @@
+"""`restore --tidb --verify` exits with 5 for bugs in selecting and reading the backup's files."""
+
+import pytest
+from msgspec.structs import replace
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.keys import NO_KEYS
+from bkctl.repository.catalog import loaded_chain
+from bkctl.repository.read import backup_reader
+from bkctl.repository.read.chain_excerpt import Excerpts
+from bkctl.repository.read.pair_batches import PairBatch
+from bkctl.restore import plan
+from bkctl.restore.tidb.file_audit import FileCheck
+from tests.restore.test_planted_bugs import plant
+from tests.restore.tidb.test_run import Made, in_use, restore
+from tests.support.inline_execution import inline
+from tests.support.take_backup import backup
+from tests.tidb.made import number, row_key, row_v2
+from tests.tidb.stores import opened
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once", "one_process")]
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("audit")
+    store, tidb = opened(folder / "store")
+    with store:
+        tidb.create_database("shop")
+        tables = [tidb.create_table("shop", name) for name in ("orders", "other")]
+        keys = [row_key(each["id"], number(n)) for each in tables for n in range(300)]
+        for n, key in enumerate(keys):
+            tidb.put(key, row_v2({2: b"%d" % n * (n % 200)}))
+        middle = tidb.mark()
+        for n, key in enumerate(keys[::7]):
+            tidb.put(key, row_v2({2: b"new"}) if n % 2 else None)
+        end = tidb.mark()
+    with inline():
+        backup(folder / "store", folder / "backups", end_ts=middle, name="full")
+        backup(folder / "store", folder / "backups", start_ts=middle, end_ts=end, name="night")
+    return Made(folder / "backups", tables)
+
+
+def in_rows(spoil):
+    return lambda batches: (
+        spoil(e) if e.keys[0][:1] == b"t" and len(e) > 9 else e for e in batches
+    )
+
+
+def with_other_hashes(result):
+    def spoiled(meta):
+        return replace(meta, files=tuple(replace(e, sha256=bytes(32)) for e in meta.files))
+
+    full, night = result[0].backups
+    result[0].backups = full, replace(night, stored=replace(night.stored, meta=spoiled(night.meta)))
+    return result
+
+
+BUGS = {
+    "no file is selected": (Excerpts, "of", lambda e: replace(e, layers=())),
+    "the incremental is skipped": (Excerpts, "of", lambda e: replace(e, layers=e.layers[:1])),
+    "the base wins": (Excerpts, "of", lambda e: replace(e, layers=e.layers[::-1])),
+    "the incremental covers nothing": (
+        loaded_chain,
+        "chain_coverage",
+        lambda e: replace(e, usable=(e.usable[0], NO_KEYS)),
+    ),
+    "rows are lost": (backup_reader, "decode_pairs", in_rows(lambda e: e.slice(1, len(e)))),
+    "values are exchanged": (
+        backup_reader,
+        "decode_pairs",
+        in_rows(
+            lambda e: (
+                e
+                if e.is_deleted.any()
+                else replace(e, values=ByteStrings.of(e.values.tolist()[::-1]))
+            )
+        ),
+    ),
+    "the merge loses the end": (PairBatch, "overlaid", lambda e: e.slice(0, len(e) - 1)),
+    "a file has another hash": (plan, "load_checked_chain", with_other_hashes),
+}
+
+
+@pytest.mark.parametrize("bug", [None, *BUGS])
+def test_a_bug_in_the_reader(made, tmp_path, monkeypatch, bug):
+    if bug:
+        plant(monkeypatch, *BUGS[bug])
+    with in_use(made, tmp_path) as (cluster, tidb, sql):
+        done = restore(made, cluster, sql, "--filter", "shop.orders", "--verify")
+    expected = (5, False) if bug else (0, True)
+    assert (done.code, ("shop", "orders") in tidb.tables) == expected, done.stdout + done.stderr
+    assert ("278 key-value pairs, matching" in done.stdout) == (not bug)
+
+
+def test_files_that_were_loaded_whole_are_not_read_again(made, tmp_path, monkeypatch):
+    monkeypatch.delattr(FileCheck, "run")
+    with in_use(made, tmp_path) as (cluster, _, sql):
+        assert restore(made, cluster, sql, "full", "--verify").code == 0
