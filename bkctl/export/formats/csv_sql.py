@@ -236,6 +236,9 @@ class SqlRows(TextRows):
         if column.type.kind in kinds.NUMBERS:
             texts = self._texts(column, cells)
             return [texts.fill_null(b"NULL") if texts.null_count else texts]
+        if column.type.kind == kinds.SET and "" in (column.type.elements or ()):
+            numbers = pa.array(kinds.unsigned(cells.values), mask=cells.is_null)
+            return [numbers.cast(pa.string()).cast(pa.binary()).fill_null(b"NULL")]
         if is_bytes(column):
             return _hexadecimal(column, cells)
         if column.type.kind == kinds.JSON:
