@@ -1,6 +1,6 @@
 """Run SQL statements on a TiDB server through the MySQL protocol.
 
-Each session uses sql_mode '' and the UTC time zone, which the statements of `bkctl.tidb.schema.ddl`
+Each session uses the SQL mode and the time zone that the statements of `bkctl.tidb.schema.ddl`
 require, and does not check foreign keys.
 """
 
@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from bkctl.errors import ClusterError, UsageError, missing_library
 from bkctl.security import Tls
+from bkctl.tidb.schema.ddl import DDL_MODE
 
 if TYPE_CHECKING:
     from pymysql.connections import Connection
@@ -26,7 +27,7 @@ _CLIENT_ERRORS = range(2000, 3000)
 # PD, TiKV or a Region is busy or cannot be reached.
 _CLUSTER_STATES = frozenset({1053, 1317, 8027, 8028, 8214, *range(9001, 9006), 9010, 9011})
 _SETTINGS = (
-    "SET SESSION sql_mode = '', time_zone = '+00:00', foreign_key_checks = 0, "
+    f"SET SESSION sql_mode = '{DDL_MODE}', time_zone = '+00:00', foreign_key_checks = 0, "
     "max_execution_time = 0"
 )
 

@@ -26,6 +26,7 @@ from bkctl.export.model.tables import ExportedTable
 from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.schema.counters import MAX_SIGNED
 from bkctl.tidb.schema.ddl import (
+    DDL_MODE,
     create_database,
     create_statement,
     default_statements,
@@ -41,7 +42,7 @@ from bkctl.tidb.values.decode_column import VECTOR
 _HEAD = (
     "/*!40101 SET NAMES utf8mb4*/;\n"
     "/*!40014 SET FOREIGN_KEY_CHECKS=0*/;\n"
-    "/*!40101 SET SQL_MODE=''*/;\n"
+    f"/*!40101 SET SQL_MODE='{DDL_MODE}'*/;\n"
     "/*!40103 SET TIME_ZONE='+00:00'*/;\n"
 )
 """Session settings that allow zero dates and interpret TIMESTAMP defaults as UTC."""

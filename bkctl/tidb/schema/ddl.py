@@ -2,8 +2,8 @@
 
 As in SHOW CREATE TABLE, TiDB-specific syntax goes in TiDB's conditional comments (/*T![feature] …
 */), so that other servers can run the statement too. Syntax that MariaDB does not support goes in
-MySQL 8's version comments. The statements assume a session with sql_mode '' and the time zone
-+00:00, in which zero dates are allowed and TIMESTAMP defaults equal the stored values.
+MySQL 8's version comments. The statements assume a session with `DDL_MODE` and the time zone
++00:00, in which invalid dates are allowed and TIMESTAMP defaults equal the stored values.
 
 Foreign keys can be added in separate statements, as the referenced tables may be created later.
 """
@@ -77,6 +77,7 @@ _BINARY_NAMES = {
 _DISPLAYED = {1: 4, 2: 6, 3: 11, 8: 20, 9: 9, _YEAR: 4, 15: 5, _BIT: 1, 253: 5, 254: 1}
 """The types that are written with a length, and their default lengths."""
 
+DDL_MODE = "ALLOW_INVALID_DATES"
 _DECIMAL_LENGTH = 10
 _NOW, _TODAY = "CURRENT_TIMESTAMP", "CURRENT_DATE"
 RANGE, HASH, LIST, KEY = 1, 2, 3, 4
@@ -94,7 +95,7 @@ _ALGORITHMS = ("UNDEFINED", "MERGE", "TEMPTABLE")
 _SECURITIES = ("DEFINER", "INVOKER")
 _GLOBAL_TEMPORARY = 1
 _ZERO_TIME = "0000-00-00 00:00:00"
-_BLOB, _LONG_BLOB = 252, 251
+_BLOB, _LONG_BLOB, _JSON = 252, 251, 245
 _TOKEN = re.compile(r"`[^`]*`|'(?:[^'\\]|\\.)*'|[()]", re.DOTALL)
 _ONLY_IN_MYSQL = re.compile("_0900_|gb18030")
 _ESCAPED = str.maketrans({"\\": "\\\\", "'": "''", "\0": "\\0", "\n": "\\n", "\r": "\\r"})
@@ -311,12 +312,16 @@ def _for_mysql(charset: str) -> str:
 
 
 def _default(column: Column) -> str:
-    if column.has(NO_DEFAULT):
+    # TiDB flags a NOT NULL TEXT column with the default '' as having none, but uses it.
+    is_used = column.default == "" and column.type.kind in (_BLOB, _LONG_BLOB)
+    if column.has(NO_DEFAULT) and not (is_used and not column.has(PRIMARY)):
         return ""
     kind, default = column.type.kind, column.default
     if kind == _BIT and column.default_bit and not column.default_is_expr:
         bits = int.from_bytes(base64.b64decode(column.default_bit), "big")
         return f"DEFAULT b'{bits:b}'"
+    if kind == _JSON and default == "null" and not column.default_is_expr:
+        default = ""  # TiDB accepts only this literal, and stores it as null.
     if default is None:
         return "" if column.has(NOT_NULL) else "DEFAULT NULL"
     text = str(default)
