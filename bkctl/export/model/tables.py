@@ -234,6 +234,8 @@ def _exported(
         *describe_omissions(info.document),
         *describe_full_counter(model, quoted(*name)),
     ]
+    if info.document.get("cache_table_status"):
+        notes.append(f"it is loaded without its cache; run: ALTER TABLE {quoted(*name)} CACHE")
     return ExportedTable(*name, model, ids, notes=tuple(notes))
 
 
