@@ -183,7 +183,8 @@ class UndoApplier:
                 self._leave_alone(groups[0], _describe(e))
             done = self._finished - finished
             if done and awaited is None:
-                careful = _MOST_CAREFUL_ROWS if offered[0].has_checks else self._careful_rows
+                has_guards = offered[0].has_checks and self._guards_of(offered[0])
+                careful = _MOST_CAREFUL_ROWS if has_guards else self._careful_rows
                 most = careful if self._is_careful else _MOST_ROWS
                 self._most_rows = min(2 * self._most_rows, most)
             attempt, awaited = 1, None

@@ -130,7 +130,7 @@ class WriteRules:
         """Return the ordinary columns from which column `name` is generated, or else `{name}`."""
         if name in self._inputs:
             return self._inputs[name]
-        column = self.columns[name]
+        column, self._inputs[name] = self.columns[name], frozenset()  # This ends a corrupt cycle.
         expression = column.generated_expr_string
         used = self.names_in(expression)
         inputs = frozenset[str]().union(*map(self.inputs, used))
