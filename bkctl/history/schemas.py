@@ -148,9 +148,10 @@ def physical_tables(
 
     def define(ts: int, table: TableInfo) -> None:
         current[table.database.id, table.id] = table
+        definition = Definition(ts, table)  # It lists all partitions, so they must share it.
         for id in _row_ids(table):
             physical = found.setdefault(id, PhysicalTable(id, []))
-            physical.definitions.append(Definition(ts, table))
+            physical.definitions.append(definition)
             physical.until = None
 
     for table in listed_tables:

@@ -177,14 +177,20 @@ def _operators(expression: str) -> str:
 
 
 def describe_full_counter(table: Table, name: str) -> list[str]:
-    """Return a note if the next AUTO_INCREMENT value does not fit its column, or else []."""
+    """Return a note if the next AUTO_INCREMENT value fits no partition or not its column."""
     column = table.auto_increment_column
     if column is None or (bits := kinds.INTEGER_BITS.get(column.type.kind)) is None:
         return []
-    if table.auto_inc_id < 1 << bits - (not column.has(UNSIGNED)):
+    limit, parted = 1 << bits - (not column.has(UNSIGNED)), table.partition
+    if parted and table.partitions:
+        by = parted.expr or ", ".join(quoted(each.text) for each in parted.columns or ())
+        bound = "".join(table.partitions[-1].less_than or ())
+        if by.lower() == quoted(column.name.folded) and bound.isdecimal():
+            limit = min(limit, int(bound))
+    if table.auto_inc_id < limit:
         return []
     note = (
-        f"its next AUTO_INCREMENT value, {table.auto_inc_id}, does not fit the column, because "
+        f"its next AUTO_INCREMENT value, {table.auto_inc_id}, does not fit the table, because "
         "TiDB reserves IDs in blocks. Before you insert rows, choose an N above all IDs in use, "
         f"and run: ALTER TABLE {name} FORCE AUTO_INCREMENT = N"
     )

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 from bkctl.history.model import Version
-from bkctl.history.schemas import Definition, PhysicalTable
+from bkctl.history.schemas import Definition, PhysicalTable, physical_tables
 from bkctl.history.undo.aftereffects import Expiry, describe_successor
 from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
 from bkctl.history.undo.plan import plan_undo
@@ -175,3 +175,9 @@ def test_index_entry_is_found_by_its_row_and_time(suffix, value):
         return found and int.from_bytes(found[0], "little")
 
     assert [find(7, 19), find(7, NOW), find(8, NOW)] == [1, 2, None]
+
+
+def test_partitions_share_one_decoded_definition():
+    info = table(column(1, "a"), partition=made.partitioned(list(range(200, 250))))
+    parts = physical_tables(MemoryHistory([info], {}, TXN, 99))[1:]
+    assert (len(parts), len({id(each.definitions[0].model) for each in parts})) == (50, 1)
