@@ -30,9 +30,9 @@ from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.read.backup_reader import BackupSnapshot, Encoding
+from bkctl.repository.read.backup_reader import BackupSnapshot, Encoding, merge_chain
 from bkctl.repository.read.base_chain import BaseChain
-from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer
+from bkctl.repository.read.chain_excerpt import ExcerptLayer, reporting_damage
 from bkctl.repository.read.file_index import ChainFiles
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.read.reader import SstReader
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 # A table that is newer than the full backup is cut after this many stored bytes.
 _MOST_CHANGES = 64 << 20
+_KEPT_INDEX = 32 << 20
 _TOP = ASKABLE_KEYS.span.end_key
 
 Layers = tuple[ExcerptLayer, ...]
@@ -81,7 +82,7 @@ class DraftChain:
     ) -> None:
         self._storage, self._report, self._cipher = storage, draft.report, cipher
         self._own = BackupSnapshot(BackupDir(storage, draft.report.name), draft.files)
-        self._earlier = ChainFiles(storage, base.backups if base else ())
+        self._earlier = ChainFiles(storage, base.backups if base else (), _KEPT_INDEX)
         covered = draft.report.covered or ()
         self._in_full = KeySet.of(each.keys for each in covered if not each.start_ts)
         continued = KeySet.of(each.keys for each in covered) - self._in_full
@@ -145,16 +146,22 @@ class DraftChain:
         usable = keys & self._usable
         return ExcerptLayer(number, self._report.name, False, encoding, files, usable, {})
 
-    def pairs(self, keys: KeyRange, layers: Layers) -> Iterator[Pairs]:
-        """Yield the pairs of `keys`, which `layers` include, in batches that start small."""
-        excerpt = ChainExcerpt(keys, layers, self._cipher)
-        for batch in excerpt.batches(self._storage, reads_all=False):
-            yield list(zip(batch.keys.tolist(), batch.values.tolist(), strict=True))
+    def pairs(self, keys: KeyRange, layers: Layers) -> Iterator[tuple[Pairs, bytes, int]]:
+        """Yield the pairs of `keys`, which `layers` include, in batches that start small.
+
+        Each comes with the key up to which it reaches, and with the number of deleted keys there.
+        """
+        opened = [(each.open(self._storage, self._cipher), each.usable) for each in layers]
+        with reporting_damage():
+            for batch in merge_chain(opened, keys.start_key, keys.end_key):
+                live = batch.without(batch.is_deleted)
+                pairs = list(zip(live.keys.tolist(), live.values.tolist(), strict=True))
+                yield pairs, batch.keys[len(batch) - 1] + b"\0", len(batch) - len(live)
 
     def sums(self, keys: KeySet) -> Iterator[Sums]:
         """Read `keys` in batches, and yield the sums of each."""
-        for pairs in self.pairs(keys.span, self.layers(keys)):
-            has_all = keys.has(KeyRange(pairs[0][0], pairs[-1][0] + b"\0"))
+        for pairs, end, _ in self.pairs(keys.span, self.layers(keys)):
+            has_all = bool(pairs) and keys.has(KeyRange(pairs[0][0], end))
             # The backup's own, faster checksum code is among the things to be confirmed.
             joined = [key + value for key, value in pairs if has_all or key in keys]
             yield Sums(reduce(xor, map(crc64, joined), 0), len(joined), sum(map(len, joined)))

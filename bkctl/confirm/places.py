@@ -20,7 +20,9 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import ExcerptLayer
 from bkctl.storage.base import read_many
 
-PLACES = 400
+PLACES, _LEAST_PLACES = 400, 8
+# A run reads a file of each backup that has changed its piece, and a sample at most this many.
+_MOST_READS, _PROBES = 1200, 4
 # The shares of the places that ignore the night's changes.
 _BY_BYTES, _BY_PAIRS, _OF_REGIONS, _WITHOUT_FILE, _AT_BOUNDS = 0.25, 0.25, 0.3, 0.1, 0.05
 _LAST = 1 - 1e-9
@@ -41,6 +43,13 @@ class Places:
         self._chain, self._pieces, self._rng = chain, pieces, rng
         self._starts = [each.keys.ranges[0].start_key for each in pieces]
         self.layers = cache(lambda piece: chain.layers(piece.keys))
+
+    def affordable(self, wanted: int) -> int:
+        """Return the `wanted` number of places, or fewer if many backups share the same pieces."""
+        weights = [each.weight for each in self._pieces]
+        probes = random.Random(0).choices(self._pieces, weights, k=_PROBES)
+        reads = sum(1 for piece in probes for each in self.layers(piece) if each.files)
+        return min(wanted, max(_LEAST_PLACES, _MOST_READS * _PROBES // max(1, reads)))
 
     def piece_from(self, key: bytes) -> Piece:
         """Return the piece that has `key`, or else the next or the last one."""

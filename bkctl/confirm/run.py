@@ -120,6 +120,10 @@ class _Run:
     def bytes_read(self) -> int:
         return sum(each.bytes_received for each in self._metrics.snapshot())
 
+    def _spent(self) -> tuple[int, int]:
+        counts = self._metrics.snapshot()
+        return sum(e.calls for e in counts if e.operation.startswith("open")), self.bytes_read
+
     @property
     def _suspects(self) -> list[Piece]:
         return list(self._sums.different | self._sample.unequal) if self._weight else []
@@ -137,7 +141,7 @@ class _Run:
             return Confirmation(share=1.0)
         chain, lagging = self._chain_of(self._draft), _lagging_keys(report)
         sums = self._sums = Comparison(chain, cluster, request.early, self._check, self._wait)
-        sample = self._sample = Sample(chain, cluster, self._check, self._wait)
+        sample = self._sample = Sample(chain, cluster, self._check, self._wait, self._spent)
         pieces: list[Piece] = []
         left_out: list[Piece] = []
         for piece in chain.pieces(asked):

@@ -2,11 +2,13 @@
 
 A sample finds the faults that repeat, also those that cancel in a checksum and those that leave the
 recorded totals right. Its power depends on the number of places, so its cost need not grow with the
-data: 200 places miss a fault in 5% of the rows once in 28,000 backups.
+data: 200 places miss a fault in 5% of the rows once in 28,000 backups. A long chain gets fewer
+places, and no run starts after the budget of requests or bytes is spent.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from bisect import bisect_left
 from collections import Counter, defaultdict
@@ -15,6 +17,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate
+from operator import lt
 
 from msgspec import Struct
 
@@ -28,6 +31,11 @@ from bkctl.storage.base import NotFoundError
 
 # A run ends after this many bytes of pairs, or after this many requests for empty ranges.
 _RUN_BYTES, _RUN_REQUESTS = 32 << 10, 8
+# The rows of a purge are still in the older backups, so a run also ends after this many batches
+# that are mostly deleted.
+_RUN_PURGED = 2
+# A file that is opened takes two or three requests. The validations may exceed the runs' bytes.
+_MOST_OPENED, _MOST_BYTES, _MORE_BYTES = 1600, 180 << 20, 90 << 20
 _FILES, _FILE_BYTES = 4, 128 << 20
 _THREADS = 8
 
@@ -49,6 +57,8 @@ class _Run(Struct):
 
     keys: KeySet
     is_short: bool
+    most_purged: float
+    purged: int = 0
     pairs: int = 0
     size: int = 0
     requests: int = 0
@@ -56,6 +66,7 @@ class _Run(Struct):
     @property
     def is_over(self) -> bool:
         is_long = self.size >= _RUN_BYTES or self.requests >= _RUN_REQUESTS
+        is_long |= self.purged >= self.most_purged
         return not self.keys or (self.is_short and is_long)
 
 
@@ -67,6 +78,7 @@ class Sample:
     - `failure`: why less than half of the places of some kind could be compared, or "".
 
     `check` raises ClusterError if the comparison must end, and `wait` waits for another thread.
+    `spent` returns how many files the chain has opened so far, and how many bytes it has read.
     """
 
     def __init__(
@@ -75,7 +87,9 @@ class Sample:
         cluster: ClusterSnapshot,
         check: Callable[[], None],
         wait: Callable[[Future[None]], None],
+        spent: Callable[[], tuple[int, int]] = lambda: (0, 0),
     ) -> None:
+        self._spent, self._budget = spent, (_MOST_OPENED, _MOST_BYTES)
         self._chain, self._cluster, self._check, self._wait = chain, cluster, check, wait
         self.unequal: dict[Piece, Unequal] = {}
         self.sizes: Counter[Piece] = Counter()
@@ -92,8 +106,10 @@ class Sample:
     ) -> None:
         """Compare runs at random places in the `pieces` of `keys`, and validate a few new files."""
         places = Places(self._chain, pieces, rng)
-        changed = places.among_changes(keys, PLACES // 2) if is_incremental else []
-        count = PLACES // 2 if changed else PLACES
+        self._budget = self._spent()[0] + _MOST_OPENED, self._spent()[1] + _MOST_BYTES
+        count = places.affordable(PLACES)
+        changed = places.among_changes(keys, count // 2) if is_incremental else []
+        count = count // 2 if changed else count
         anywhere = places.in_files(count)
         regions = (each for each in self._cluster.regions(keys.span) if keys.meets(each))
         # Each place is a key, and whether it is among the changes.
@@ -162,19 +178,35 @@ class Sample:
         """Compare the runs of one piece in key order, and note the kind of each finished place."""
         left = piece.keys
         for start, is_changed in starts:
-            if piece not in self.unequal and left and start >= left.ranges[0].start_key:
+            is_new = left and start >= left.ranges[0].start_key
+            if piece not in self.unequal and is_new and self._may_read():
                 is_compared = False
                 with self._noting(piece, start):
                     self._check()
-                    left = self._run(piece, start, places.layers(piece), is_short=True)
+                    left = self._run(
+                        piece, start, places.layers(piece), is_short=True, most_purged=_RUN_PURGED
+                    )
                     is_compared = True
                 if not (is_compared or piece in self.unequal):
                     continue
             done.append(is_changed)
 
-    def _run(self, piece: Piece, start: bytes, layers: Layers, *, is_short: bool) -> KeySet:
+    def _may_read(self) -> bool:
+        return not self._pairs or all(map(lt, self._spent(), self._budget))
+
+    def _run(
+        self,
+        piece: Piece,
+        start: bytes,
+        layers: Layers,
+        *,
+        is_short: bool,
+        most_purged: float = math.inf,
+    ) -> KeySet:
         """Compare a piece from the key `start` on, and return the keys after the run."""
-        run = _Run(piece.keys.within(KeyRange(start, b"")) & self._cluster.scannable, is_short)
+        run = _Run(
+            piece.keys.within(KeyRange(start, b"")) & self._cluster.scannable, is_short, most_purged
+        )
         for end, pairs in self._expected(run, layers):
             if (lacks_keys := self._differs(run, end, pairs)) is not None:
                 self.unequal.setdefault(piece, Unequal(start, lacks_keys))
@@ -187,11 +219,19 @@ class Sample:
     def _expected(self, run: _Run, layers: Layers) -> Iterator[tuple[bytes, Pairs]]:
         """Yield the chain's next pairs, each time with the key before which it has no others."""
         for keys in run.keys.ranges:
-            for pairs in self._chain.pairs(keys, layers):
+            for pairs, end, deleted in self._chain.pairs(keys, layers):
+                count = len(pairs)
                 if run.is_short:
                     sizes = list(accumulate(len(key) + len(value) for key, value in pairs))
                     del pairs[bisect_left(sizes, _RUN_BYTES - run.size) + 1 :]
-                yield min(pairs[-1][0] + b"\0", keys.end_key), pairs
+                if pairs or run.most_purged < math.inf:
+                    yield (
+                        min(end if len(pairs) == count else pairs[-1][0] + b"\0", keys.end_key),
+                        pairs,
+                    )
+                run.purged += deleted > count
+                if run.is_over:
+                    return
             yield keys.end_key, []
 
     def _differs(self, run: _Run, end: bytes, pairs: Pairs) -> bool | None:
@@ -212,10 +252,11 @@ class Sample:
 
     def _files_to_validate(self, keys: KeySet, rng: random.Random) -> Iterator[BackupFile]:
         """Yield a few new files, each drawn by its size, until they have enough bytes."""
-        files, left = list(self._chain.new_files(keys)), _FILE_BYTES
-        drawn = rng.choices(files, [each.size + 1 for each in files], k=_FILES) if files else ()
+        files = list(self._chain.new_files(keys))
+        left = min(_FILE_BYTES, self._budget[1] + _MORE_BYTES - self._spent()[1])
+        drawn = rng.choices(files, [each.size + 1 for each in files], k=_FILES) if files else []
         for file in dict.fromkeys(drawn):
-            if left > 0:
+            if file is drawn[0] or file.size <= left:
                 left -= file.size
                 yield file
 

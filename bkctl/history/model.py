@@ -106,6 +106,14 @@ class HasGaps(Protocol):
 
 
 @runtime_checkable
+class Audits(Protocol):
+    """A history that reads all commits since its base backup to find signs of ingested rows."""
+
+    def limit_audits(self) -> None:
+        """Allow it to examine only its own time range in a busy table, and to note that."""
+
+
+@runtime_checkable
 class SearchesAhead(Protocol):
     """A history that can search several key ranges together, which is faster than one by one."""
 

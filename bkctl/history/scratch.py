@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 
 from bkctl.errors import TempSpaceError
-from bkctl.process.folders import PrivateFolder
-from bkctl.process.temp_space import ran_out_of_space
+from bkctl.process.folders import PrivateFolder, temp_file_errors
+from bkctl.process.sqlite_files import sqlite_files_in
+from bkctl.process.temp_space import mebibytes, ran_out_of_space, require_temp_space
 
 
 @contextlib.contextmanager
@@ -20,13 +22,8 @@ def scratch_database(work_dir: Path | None) -> Iterator[sqlite3.Connection]:
         try:
             with contextlib.closing(sqlite3.connect(folder / "scratch.db")) as database:
                 database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-                # SQLite sorts in temporary files, and has one directory for them in a process.
-                quoted = str(folder).replace("'", "''") if str(folder).isprintable() else ""
-                database.execute(f"PRAGMA temp_store_directory = '{quoted}'")
-                try:
+                with sqlite_files_in(folder):
                     yield database
-                finally:
-                    database.execute("PRAGMA temp_store_directory = ''")
         except sqlite3.OperationalError as e:
             if "disk is full" in str(e):  # Python 3.10 does not provide SQLite's error codes
                 raise ran_out_of_space(folder, OSError(errno.ENOSPC, str(e))) from None
@@ -34,3 +31,14 @@ def scratch_database(work_dir: Path | None) -> Iterator[sqlite3.Connection]:
                 f"cannot write temporary files in {folder.parent}: {e}. Set --work-dir or TMPDIR "
                 "to a writable directory with free space"
             ) from None
+
+
+def require_scratch_space(database: sqlite3.Connection, estimate: int) -> None:
+    """Raise TempSpaceError if an undo's plan of about `estimate` bytes clearly does not fit."""
+    if file := database.execute("SELECT CAST(file AS BLOB) FROM pragma_database_list").fetchone()[
+        0
+    ]:
+        folder = Path(os.fsdecode(file)).parent
+        purpose = f"the undo's plan is estimated at {mebibytes(estimate)}, and at the least"
+        with temp_file_errors(folder):
+            require_temp_space(folder, int(0.6 * estimate), purpose)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -49,6 +50,7 @@ class RestoreRequest(Struct, frozen=True):
     - `allow_gaps`: if the backup chain has gaps, restore its complete key ranges.
     - `partial`: permit a backup of a corrupt store, in which keys are missing.
     - `skips_damaged`: restore what survives in corrupt files.
+    - `replay_seconds`: how long it took to apply a log backup.
     """
 
     backup: BackupChoice
@@ -60,6 +62,11 @@ class RestoreRequest(Struct, frozen=True):
     allow_gaps: bool = False
     partial: bool = False
     skips_damaged: bool = False
+    replay_seconds: float = 0.0
+
+    def started_at(self) -> float:
+        """Return the monotonic time that counts as the start, if the restore starts now."""
+        return time.monotonic() - self.replay_seconds
 
 
 class RestorePlan(Struct, frozen=True):

@@ -196,7 +196,8 @@ class Chain:
     def pairs(self, keys, layers):
         rows = (each for each in rows_in(keys) if each not in self.missing)
         while batch := list(islice(rows, 20)):
-            yield [(key(*each), b"wrong" if each in self.wrong else VALUE) for each in batch]
+            pairs = [(key(*each), b"wrong" if each in self.wrong else VALUE) for each in batch]
+            yield pairs, pairs[-1][0] + b"\0", 0
 
     def sums(self, keys):
         self.world.now += self.world.weight / 40e6

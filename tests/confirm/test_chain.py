@@ -27,6 +27,6 @@ def test_changes_without_a_full_backups_file_are_cut_by_size():
 def test_sums_omit_the_pairs_between_the_ranges():
     chain = empty_chain()
     chain.layers = lambda keys: ()
-    chain.pairs = lambda keys, layers: [[(key, b"c") for key in (b"a", b"b", b"c")]]
+    chain.pairs = lambda keys, layers: [([(key, b"c") for key in (b"a", b"b", b"c")], b"c\0", 0)]
     (sums,) = chain.sums(KeySet.of([KeyRange(b"a", b"b"), KeyRange(b"c", b"d")]))
     assert (sums.kvs, sums.size) == (2, 4)

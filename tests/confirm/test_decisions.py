@@ -211,6 +211,6 @@ def test_the_sample_finds_files_that_have_a_wrong_last_row(large):
 
 def test_no_further_file_is_validated_after_enough_bytes(large):
     chain = model.Chain(large)
-    files = [replace(chain._file(n), size=100 << 20) for n in range(large.count)]
+    files = [replace(chain._file(n), size=60 << 20) for n in range(large.count)]
     chain.new_files = lambda keys: files
     assert len(list(Sample(chain, None, None, None)._files_to_validate(None, Random(1)))) == 2

@@ -236,8 +236,8 @@ def test_after_an_unexplained_repair_the_earlier_backups_are_doubted(shop):
     patch = """
 usual = run.DraftChain.pairs
 def pairs(self, *args):
-    for own in usual(self, *args):
-        yield own if run.scanned else [(key, value + b"!") for key, value in own]
+    for own, *rest in usual(self, *args):
+        yield own if run.scanned else [(key, value + b"!") for key, value in own], *rest
 def scan_again(self, keys, usual=second_scan.SecondScan.__call__):
     run.scanned = True
     return usual(self, keys)

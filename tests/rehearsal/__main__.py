@@ -3,12 +3,14 @@
 import sys
 from pathlib import Path
 
+from tests.rehearsal.busy_log import rehearse_log
 from tests.rehearsal.steps import HEADING, Rehearsal
 
 if __name__ == "__main__":
     folder, regions = Path(sys.argv[1]).resolve(), int(sys.argv[2])
     rehearsal, smaller = Rehearsal(folder), Rehearsal(folder / "smaller")
     print(HEADING)
+    rehearse_log(rehearsal, folder / "log", 56, 12, 500, latency=0.03)  # a million parts
     rehearsal.rescue(int(sys.argv[3]))
     rehearsal.schedule(regions, 100, compares=True)
     # A bug has all keys examined and scanned again, which takes three times as long.

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.rehearsal.busy_log import rehearse_log
 from tests.rehearsal.steps import Rehearsal
 
 pytestmark = pytest.mark.thorough
@@ -22,3 +23,12 @@ def test_the_counts_do_not_grow_with_the_cluster(tmp_path):
     # the sample still has a place in almost every Region, and reads it on both sides.
     assert max(growth.pop("full backup"), growth.pop("night")) <= (7 + 2) * 300
     assert max(growth.values()) <= 40, growth
+
+
+@pytest.mark.parametrize("regions", [100, 300])
+def test_a_logs_requests_depend_on_its_files_and_not_on_its_parts(tmp_path, regions):
+    rehearsal = Rehearsal(tmp_path / "run")
+    restore, changes = rehearse_log(rehearsal, tmp_path / "log", 8, 2, regions).values()
+    assert not rehearsal.problems
+    assert max(restore[0], changes[0]) <= 3 * 32
+    assert (restore[1], round(changes[1] * 8, 1)) == (1, 1)

@@ -50,9 +50,8 @@ def with_unknown_features(
                 from bkctl.confirm.chain import Draft, DraftChain
 
                 whole = DraftChain(storage, Draft(report, own), base, cipher)
-                pairs = chain.from_iterable(
-                    whole.pairs(SCHEMA_KEYS.span, whole.layers(SCHEMA_KEYS))
-                )
+                batches = whole.pairs(SCHEMA_KEYS.span, whole.layers(SCHEMA_KEYS))
+                pairs = chain.from_iterable(each for each, _, _ in batches)
             elif own:
                 snapshot = BackupSnapshot(BackupDir(storage, report.name), own, cipher)
                 pairs = snapshot.pairs(SCHEMAS, SCHEMAS_END)

@@ -107,6 +107,10 @@ def changes(
     chosen_format = _check_format(row_format, to, as_json=output.json)
     spec = None if to is None else _check_destination(to, sources)
     with open_history(sources, start_ts, selection.end_ts, selection.tables) as history:
+        from bkctl.history.model import Audits
+
+        if isinstance(history, Audits):
+            history.limit_audits()
         selection.check_source(is_net=history.is_net)
         tables = physical_tables(history, wanted or _tables_named_by(row))
         selected = select_tables(history, tables, wanted)

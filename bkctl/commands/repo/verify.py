@@ -125,6 +125,7 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     """Run `bkctl verify`: check backups for corruption, optionally compare them with TiKV stores,
     and print the problems.
     """
+    from bkctl.process.sqlite_files import sqlite_files_in
     from bkctl.verify.verifier import Verifier
 
     names, every, level = options.names, options.every, options.level
@@ -149,6 +150,7 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     is_asked = bool(names or every or is_against)
     has_backups, has_log = _targets(ctx, backups, log_backup, asks_for_backups=is_asked)
     run = _Run(options, stores, cipher)
+    ctx.with_resource(sqlite_files_in(options.access.work_dir))
 
     def verify_log() -> Verification:
         with open_verifier(log_backup.spec()) as verifier:

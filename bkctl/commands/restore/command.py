@@ -21,6 +21,7 @@ from bkctl.commands.restore.to_directory import into_directory
 from bkctl.commands.restore.to_tidb import into_tidb
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
+from bkctl.process.capacity import cores
 from bkctl.process.watchdog import WATCHDOG
 
 if TYPE_CHECKING:
@@ -275,6 +276,7 @@ def with_log(
         select_keys(request.tables, keys.window_among),
         Indexes.REBUILD if has_tidb else Indexes.READ,
         request.fetching.work_dir,
+        jobs=min(request.fetching.jobs, cores()),
     )
     can_skip = not (request.update or cluster.as_new)
     skips_damaged = request.skips_damaged if can_skip else None
@@ -292,6 +294,7 @@ def with_log(
         skips_damaged=skips_damaged,
         pd=cluster.pd,
         tls=tls,
+        progress=options.progress.value,
     ) as replay:
         backup = replace(request.backup, storage=replay.storage, name=replay.name, at=None)
-        yield replace(request, backup=backup), replay.empty_indexes
+        yield replace(request, backup=backup, replay_seconds=replay.seconds), replay.empty_indexes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
@@ -123,12 +124,15 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
             options.schemas, request, options.access, options.encryption, destination, stop.is_asked
         )
         request = replace(request, borrowed=borrowed, is_now=is_from_stores and options.at is None)
+        opened_at = time.monotonic()
         with (
             _open_stores(options, request, remote, destination, executor, stop)
             if is_from_stores
             else open_chain_contents(options, request, destination, stop)
         ) as contents:
+            replay_seconds = time.monotonic() - opened_at if options.log_backup.log_url else 0.0
             report = _write(options, request, contents, destination, executor, hosts, stop)
+            report = replace(report, seconds=round(report.seconds + replay_seconds, 3))
     print_report(report, as_json=options.output.json)
     if report.is_cancelled:
         raise CancelledError(

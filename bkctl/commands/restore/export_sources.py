@@ -70,7 +70,7 @@ def open_chain_contents(
             select = select_keys(request.tables)
             backup = BackupChoice(spec, name, at, backups.store_id, cipher)
             wanted = ReplayRequest(backup, select, Indexes.IGNORE, request.work_dir)
-            wanted = structs.replace(wanted, check=partial(_check_stop, stop))
+            wanted = structs.replace(wanted, check=partial(_check_stop, stop), jobs=request.jobs)
             advice = "Select other tables with --filter, or pass --allow-gaps to export the rest"
             replay = stack.enter_context(
                 replayed(
@@ -81,6 +81,7 @@ def open_chain_contents(
                     skips_damaged=request.skips_damaged,
                     pd=options.pd,
                     tls=tls,
+                    progress=options.progress.value,
                 )
             )
             spec, name, at = replay.storage, replay.name, None

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
@@ -26,6 +29,7 @@ def replayed(
     skips_damaged: bool | None = None,
     pd: str | None = None,
     tls: Tls | None = None,
+    progress: str = "none",
 ) -> Iterator[ReplayedBackup]:
     """Apply a log backup to its base backup, and yield the result as a temporary backup.
 
@@ -34,15 +38,25 @@ def replayed(
     detect such keys, if it wrote the log. `skips_damaged` is the value of --skip-damaged, or None
     if the command cannot take that option.
     """
+    from bkctl.maintain.fetch.progress import FetchProgress
     from bkctl.pitr.log.damage import LogSalvage
     from bkctl.pitr.log.part_reader import DamagedLogError
     from bkctl.pitr.replay.backup import replaying
     from bkctl.pitr.replay.witnesses import running_cluster
     from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
+    from bkctl.ui.progress.transfer import TransferLine
 
+    def show(step: str, files: int, total_files: int, size: int, total_size: int) -> None:
+        line.show(FetchProgress(files, total_files, size, total_size, step))
+
+    started_at, request = time.monotonic(), replace(request, show=show)
     with ExitStack() as stack:
         # The log's connections are closed before the command forks its workers.
-        with options.open() as log_backup, running_cluster(pd, tls, log_backup) as cluster:
+        with (
+            closing(TransferLine(progress)) as line,
+            options.open() as log_backup,
+            running_cluster(pd, tls, log_backup) as cluster,
+        ):
             salvage = LogSalvage()
             view = log_backup.salvaging(salvage) if skips_damaged else log_backup
             try:
@@ -59,4 +73,4 @@ def replayed(
             raise UsageError(f"cannot apply the log: {replay.gaps[0].reason}{more}. {advice}")
         for gap in replay.gaps:
             log.warning("gaps", gap.reason)
-        yield replay
+        yield replace(replay, seconds=time.monotonic() - started_at)

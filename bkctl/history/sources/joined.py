@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from bkctl.history.model import HasGaps, History, KeyHistory, OmitsLocks, Schemas, SearchesAhead
+from bkctl.history.model import (
+    Audits,
+    HasGaps,
+    History,
+    KeyHistory,
+    OmitsLocks,
+    Schemas,
+    SearchesAhead,
+)
 from bkctl.history.sources.safe_point import Collected, GcState
 from bkctl.keys import KeyRange
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed
@@ -36,8 +44,13 @@ class JoinedHistory:
         return self._earlier.ingested(physical_id) if isinstance(self._earlier, HasGaps) else ""
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:
-        if isinstance(self._later, SearchesAhead):
-            self._later.expect(ranges)
+        for each in (self._earlier, self._later):
+            if isinstance(each, SearchesAhead):
+                each.expect(ranges)
+
+    def limit_audits(self) -> None:
+        if isinstance(self._earlier, Audits):
+            self._earlier.limit_audits()
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         later = self._later.changed(start, end)

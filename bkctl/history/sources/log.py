@@ -31,14 +31,15 @@ from bkctl.history.model import (
     Schemas,
     Version,
 )
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import LOCK
-from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.log.backup import LogBackup, encoded_range
 from bkctl.pitr.log.base import open_base, recovery_point, replay_start
+from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
-from bkctl.pitr.replay.row_audit import AuditResult
+from bkctl.pitr.replay.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
@@ -46,12 +47,14 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
-from bkctl.tidb.tablecodec import META, row_of, table_of
+from bkctl.tidb.tablecodec import META, SCHEMA_KEYS, TablePart, row_of, table_of
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 _MARK_SUFFIX = encode(UNDO_MARK.encode())
+# For a listing, the older commits of a table are audited only if they are in fewer parts.
+_MOST_AUDITED_PARTS = 100
 _UNPROVEN = (
     "nothing in the log proves that the row is new: its table was empty, so an import may have "
     "added it. A log backup does not record imported rows"
@@ -79,8 +82,12 @@ def log_history(
     log.check_covers(start_ts, end_ts)
     log = log.needed_through(end_ts)
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
-    with contextlib.closing(ChainValues(storage, chain)) as values:
-        yield _LogHistory(storage, chain, values, log, start_ts, end_ts, work_dir, cluster)
+    with contextlib.closing(ChainValues(storage, chain)) as values, log.spooling(work_dir) as view:
+        yield _LogHistory(storage, chain, values, view, start_ts, end_ts, work_dir, cluster)
+
+
+def _whole_tables(keys: KeySet) -> KeySet:
+    return keys | keys_of_ids(filter(None, (table_of(each.start_key) for each in keys.ranges)))
 
 
 def _version(logged: LogVersion) -> Version:
@@ -109,10 +116,39 @@ class _LogHistory:
         self._verdicts: dict[int, AuditResult] = {}
         self._overwritten: dict[int, bool] = {}
         self._ingested: dict[int, str] = {}
+        self._expected = self._searched = NO_KEYS
+        self._audits_all, self._has_cut_audit = True, False
+        log.prefetch(self._replay_start, end_ts, SCHEMA_KEYS)
+
+    def limit_audits(self) -> None:
+        self._audits_all = False
+
+    def expect(self, ranges: Sequence[KeyRange]) -> None:
+        keys = self._expected = KeySet.of(ranges)
+        # The parts of indexes lie between those of the rows, and the audit of an insert needs them.
+        self._log.prefetch(self.start_ts, self.end_ts, _whole_tables(keys) if ranges[1:] else keys)
+        # A damaged table is reported when it is read, after the changes of the tables before it.
+        with contextlib.suppress(DamagedLogError):
+            view = self._only_changed(keys)
+            self._searched |= keys
+            view.prefetch(self._replay_start, self.end_ts, keys)
+
+    def _only_changed(self, keys: KeySet) -> LogBackup:
+        """Return a view of the log that skips the older parts without a changed key of `keys`."""
+        if self._replay_start >= self.start_ts:
+            return self._log
+        new = KeySet.of(each for each in keys.ranges if not self._searched.has(each))
+        return self._log.only_changed(self.start_ts, self.end_ts, new)
 
     @property
     def notes(self) -> Sequence[str]:
         notes = [*self._chain.all_warnings, *self._gaps.warnings]
+        if self._has_cut_audit:
+            notes.append(
+                "inserts into busy tables are assumed to be new rows: the log before "
+                f"{format_ts(self.start_ts)} was not searched for signs of an unrecorded import, "
+                "as bkctl undo would do"
+            )
         if recovery_point(self._chain) < self._replay_start:
             notes.append(
                 f"backup {self._chain.backups[-1]} may lack writes from before the log's start at "
@@ -143,7 +179,8 @@ class _LogHistory:
                 return None
             return cursor.get(key)
 
-        found = self._log.versions(self._replay_start, self.end_ts, start, end, self._work_dir)
+        log = self._only_changed(KeySet.of([KeyRange(start, end)]))
+        found = log.versions(self._replay_start, self.end_ts, start, end, self._work_dir)
         for key, own in itertools.groupby(found, attrgetter("key")):
             before, known_at, size = None, 0, 0
             versions: list[Version] = []
@@ -198,9 +235,33 @@ class _LogHistory:
         if physical_id not in self._verdicts:
             if known_at is not None and not self._is_overwritten(physical_id):
                 return None
-            verdict = self._gaps.verdict(physical_id, self._known_keys)
+            verdict = self._gaps.verdict(
+                physical_id, self._known_keys, recent=self._recent(physical_id)
+            )
             self._verdicts |= dict.fromkeys(self._gaps.audited_with(physical_id), verdict)
         return self._verdicts[physical_id]
+
+    def _recent(self, physical_id: int) -> Recent | None:
+        """Return the limit for a table's audit. Without one, download for all such audits."""
+        parts = map(TablePart, self._gaps.audited_with(physical_id))
+        keys = KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
+        if any(map(self._is_cut, keys.ranges)):
+            self._has_cut_audit = True
+            return self.start_ts, self._only_changed(keys)
+        expected, self._expected = self._expected.ranges, NO_KEYS
+        changed = (e for e in expected if self._has_parts(self.start_ts, self.end_ts, e, 1))
+        if len(tables := [each for each in changed if not self._is_cut(each)]) > 1:
+            self._log.prefetch(self._replay_start, self.end_ts, _whole_tables(KeySet.of(tables)))
+        return None
+
+    def _is_cut(self, keys: KeyRange) -> bool:
+        times = self._replay_start, self.start_ts
+        return not self._audits_all and self._has_parts(*times, keys, _MOST_AUDITED_PARTS)
+
+    def _has_parts(self, after_ts: int, through_ts: int, keys: KeyRange, count: int) -> bool:
+        bounds = after_ts + 1, through_ts, *encoded_range(keys.start_key, keys.end_key)
+        parts = self._log.index.select(*bounds, is_write=True, in_order=False)
+        return after_ts < through_ts and any(itertools.islice(parts, count - 1, count))
 
     def _is_overwritten(self, physical_id: int) -> bool:
         if physical_id not in self._overwritten:
@@ -217,7 +278,8 @@ class _LogHistory:
 
     @cached_property
     def _new_keys(self) -> KeySet:
-        return keys_of_ids(ids_created_after(self._chain, self._log, self._work_dir))
+        until = self._gaps.followed_jobs[1]
+        return keys_of_ids(ids_created_after(self._chain, self._log, self._work_dir, until))
 
     def _check_needs_no_base(self, key: bytes) -> None:
         """Raise UsageError if `key`, which the base backup omits, may have an old value."""

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from bkctl.history.changes import read_changes, select_tables
 from bkctl.history.model import History, Version, cluster_creation
 from bkctl.history.schemas import PhysicalTable, physical_tables
+from bkctl.history.scratch import require_scratch_space
 from bkctl.history.undo import column_history, evidence, moves, table_writes
 from bkctl.history.undo.aftereffects import RELOADS
 from bkctl.history.undo.column_changes import CONVERTED, NOT_FILLED, ColumnChanges
@@ -91,13 +92,14 @@ def plan_undo(
     tables = physical_tables(history, wanted, with_foreign_keys=True)
     changed, surveyed = {}, by_name(select_tables(history, tables, wanted))
     names = {each.definitions[-1].info.full_name.lower() for each in tables if each.until is None}
+    space = 0
     for name, parts in surveyed.items():
         found = survey(history, parts, request, live, names)
         plan.found_txns |= found.txns
         if found.obstacle:
             plan.left_out[name] = found.obstacle
         elif found.is_changed:
-            changed[name] = parts
+            changed[name], space = parts, space + found.plan_bytes
             if found.successor:
                 plan.remaining.append((name, found.successor))
             if reload := RELOADS.get(name.lower()):
@@ -106,6 +108,7 @@ def plan_undo(
     if (created := cluster_creation(history)) and not plan.left_out:
         plan.notes.append(describe_older_commits(created))  # A restore has no trace of a DELETE.
     if changed:
+        require_scratch_space(plan.database, space)
         children = {name.lower() for name in changed}
         parents = {each.parent for each in references(tables) if each.child in children}
         if wanted is not None and parents - names:

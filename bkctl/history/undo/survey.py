@@ -48,6 +48,8 @@ class Survey(Struct):
     txns: set[int] = set()
     obstacle: str = ""
     successor: str = ""
+    plan_bytes: int = 0
+    """About how much temporary space its plan takes."""
 
 
 def by_name(tables: Iterable[PhysicalTable]) -> dict[str, list[PhysicalTable]]:
@@ -97,7 +99,7 @@ def survey(
         is_copy = is_restored = False
         lacks_history = not request.txns and history.start_ts < part.backup_ts
         for row in changed_rows(history, part):
-            value = row.before
+            value, size = row.before, 0
             for version in row.versions:
                 if version.is_lock:
                     continue
@@ -105,9 +107,11 @@ def survey(
                     definitions.add(part.at(version.commit_ts))
                     is_copy |= version.commit_ts < part.definitions[0].since
                     lacks_history |= version.commit_ts <= part.loaded_until
+                    size = size or _plan_bytes(len(value or b""), len(version.value or b""))
                     is_restored |= version.commit_ts < created
                     found.txns.update(request.txns & {version.start_ts})
                 value = version.value
+            found.plan_bytes += size
         found.is_changed |= bool(definitions)
         if is_restored:
             found.obstacle = found.obstacle or describe_older_commits(created)
@@ -120,6 +124,11 @@ def survey(
             since = 0 if history.is_net else min(each.since for each in definitions)
             found.successor = describe_successor(part, since, names)
     return found
+
+
+def _plan_bytes(before: int, after: int) -> int:
+    """Estimate a row's space: its values are stored as writes, as a decision and as statements."""
+    return 600 + 3 * (before + after) + 4 * max(before, after)
 
 
 def describe_older_commits(created: int) -> str:

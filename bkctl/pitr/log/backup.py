@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from contextlib import contextmanager
 from copy import copy
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain, islice
 from pathlib import Path
 
@@ -14,7 +15,8 @@ from msgspec.structs import astuple, replace
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose, describe_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
-from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.keys import KeyRange, KeySet
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, encode_ts
 from bkctl.pitr.log.compactions import Compactions, LostLogRecords
 from bkctl.pitr.log.damage import Bounds, DamageCheck, LogSalvage
 from bkctl.pitr.log.file_times import TimestampRange
@@ -22,11 +24,14 @@ from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.pitr.log.metadata import LogPart, list_metadata
 from bkctl.pitr.log.migrations import read_migrations
 from bkctl.pitr.log.part_index import PartIndex
-from bkctl.pitr.log.part_reader import DamagedLogError, PartReader
+from bkctl.pitr.log.part_reader import DamagedLogError, PartReader, Records
 from bkctl.pitr.log.restores import Restore, read_restores
 from bkctl.pitr.log.sorting import sort_batches
+from bkctl.pitr.log.spool import Progress, Spool
 from bkctl.pitr.log.unlisted import UnlistedFiles
 from bkctl.pitr.log.versions import LogVersion, join_values, oldest_start, sortable
+from bkctl.process.folders import PrivateFolder
+from bkctl.process.sqlite_files import sqlite_files_in
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
@@ -47,7 +52,7 @@ class LogBackup:
 
     def __init__(self, storage: Storage, backup_dir: BackupDir, keys: LogKeys) -> None:
         """Read the log's time range; see `open_log` for the errors."""
-        self._storage, self._backup_dir, self._keys = storage, backup_dir, keys
+        self._storage, self._backup_dir, self.keys = storage, backup_dir, keys
         self.where = backup_dir.where
         meta = read_log_meta(backup_dir)
         self._migrations = migrations = read_migrations(storage, backup_dir)
@@ -56,10 +61,12 @@ class LogBackup:
             storage, backup_dir, meta.start_version, migrations.truncated_to
         )
         self.salvage: LogSalvage | None = None
-        self._needed_ts = MAX_TS
+        self.spool: Spool | None = None
+        self._needed_ts, self._changed_after = MAX_TS, 0
 
     @cached_property
-    def _index(self) -> PartIndex:
+    def index(self) -> PartIndex:
+        """The parts that the log's metadata lists."""
         # Listed after the checkpoint was read, so a running task cannot leave a gap before it.
         storage, backup_dir, start_ts = self._storage, self._backup_dir, self.range.start_ts
         names = list_metadata(storage, backup_dir)
@@ -75,7 +82,7 @@ class LogBackup:
     @cached_property
     def unlisted(self) -> UnlistedFiles:
         """The data files that no metadata lists."""
-        storage, backup_dir, index = self._storage, self._backup_dir, self._index
+        storage, backup_dir, index = self._storage, self._backup_dir, self.index
         return UnlistedFiles(
             storage, backup_dir, index, lambda: index.add(list_metadata(storage, backup_dir))
         )
@@ -96,13 +103,70 @@ class LogBackup:
         """
         return self._view(self.salvage, ts)
 
+    @contextmanager
+    def spooling(self, work_dir: Path | None) -> Iterator[LogBackup]:
+        """Yield a view of the log that keeps what it downloads, and its index, below `work_dir`."""
+        with PrivateFolder("bkctl-spool-", work_dir) as folder, sqlite_files_in(folder):
+            view = self._view(self.salvage, self._needed_ts)
+            view.spool = Spool(self._backup_dir, folder / "parts")
+            yield view
+
+    def only_changed(self, after_ts: int, through_ts: int, keys: KeySet) -> LogBackup:
+        """Return a view whose reads omit the keys without a write in (`after_ts`, `through_ts`].
+
+        It knows the writes to `keys`, and to those of earlier calls, which must have equal times.
+        """
+        reader, check = PartReader(self._backup_dir, self.keys, self.spool), self.damage_check()
+        newest, oldest = encode_ts(through_ts), encode_ts(after_ts)
+        with self._reporting_corruption():
+            for each in keys.ranges:
+                bounds = Bounds(after_ts + 1, through_ts, *encoded_range(*astuple(each)))
+                for _, records in reader.read(self._writes(check, bounds)):
+                    self.index.add_changed(
+                        key[:-TS_SIZE] for key, _ in records if newest <= key[-TS_SIZE:] < oldest
+                    )
+        view = self._view(self.salvage, self._needed_ts)
+        view._changed_after = after_ts
+        return view
+
+    def prefetch(
+        self, after_ts: int, through_ts: int, keys: KeySet, progress: Progress | None = None
+    ) -> None:
+        """Download together what `versions` needs for `keys`, and choose those parts in `index`."""
+        if self.spool is None or after_ts >= through_ts:
+            return
+        ranges = [encoded_range(*astuple(each)) for each in keys.ranges]
+        choose = partial(self.index.choose, changed_after=self._changed_after)
+        with self._reporting_corruption():
+            self.unlisted.between(after_ts + 1, through_ts)  # This can load further metadata.
+            oldest = choose(after_ts + 1, through_ts, ranges, is_write=True)
+            if oldest != MAX_TS:
+                choose(
+                    self._values_since(oldest, after_ts + 1, through_ts),
+                    through_ts,
+                    ranges,
+                    is_write=False,
+                )
+            self.spool.fetch(self.index.chosen_extents, progress)
+
+    def is_listed_fully(self, after_ts: int, through_ts: int, keys: KeyRange) -> bool:
+        """Return whether intact metadata lists all parts with commits to `keys` in a time range."""
+        log = self.strict()
+        try:
+            log._writes(
+                log.damage_check(), Bounds(after_ts + 1, through_ts, *encoded_range(*astuple(keys)))
+            )
+        except DamagedLogError:
+            return False
+        return True
+
     def strict(self) -> LogBackup:
         """Return a view of the log whose reads raise an error for any damage."""
         return self._view(None)
 
     def _view(self, salvage: LogSalvage | None, needed_ts: int = MAX_TS) -> LogBackup:
         view = copy(self)
-        view._index, view.unlisted, view.restores = self._index, self.unlisted, self.restores
+        view.index, view.unlisted, view.restores = self.index, self.unlisted, self.restores
         view.salvage, view._needed_ts = salvage, needed_ts
         return view
 
@@ -131,12 +195,13 @@ class LogBackup:
 
     def has_keys(self, after_ts: int, through_ts: int, start_key: bytes, end_key: bytes) -> bool:
         """Return False if the metadata shows that `versions` would yield nothing."""
-        bounds = Bounds(after_ts + 1, through_ts, *_encoded(start_key, end_key))
+        bounds = Bounds(after_ts + 1, through_ts, *encoded_range(start_key, end_key))
         check = self.damage_check()
         try:
             # A skipped part still shows that the task observes these keys.
-            listed = self._index.select(*astuple(bounds), is_write=True)
-            return next(chain(self._writes(check, bounds), listed), None) is not None
+            listed = self.index.select(*astuple(bounds), is_write=True, in_order=False)
+            writes = self._writes(check, bounds)  # This raises for lost files.
+            return next(chain(writes if self.salvage else (), listed), None) is not None
         except DamagedBackupError:
             if through_ts > self._needed_ts:
                 return True
@@ -165,13 +230,18 @@ class LogBackup:
         if through_ts > self._needed_ts:
             yield from self._looking_ahead(after_ts, through_ts, start_key, end_key, work_dir)
             return
-        bounds = Bounds(after_ts + 1, through_ts, *_encoded(start_key, end_key))
+        bounds = Bounds(after_ts + 1, through_ts, *encoded_range(start_key, end_key))
         check = self.damage_check(work_dir)
         # A transaction cannot stay open for longer than a day.
         since = max(0, after_ts - _DAY)
         on_missing = check.value_finder(lambda: self.unlisted.between(since, through_ts), bounds)
-        try:
+        with self._reporting_corruption():
             yield from join_values(sort_batches(self._entries(check, bounds), work_dir), on_missing)
+
+    @contextmanager
+    def _reporting_corruption(self) -> Iterator[None]:
+        try:
+            yield
         except DamagedBackupError:
             raise
         except CorruptionError as e:
@@ -197,40 +267,57 @@ class LogBackup:
         """Return a checker that finds records in data files that no `.meta` file lists."""
 
         def listed(bounds: Bounds, is_write: bool) -> Iterator[list[bytes]]:
-            reader = PartReader(self._backup_dir, self._keys)
-            return bounds.entries(reader, self._parts(check, bounds, is_write=is_write))
+            reader = PartReader(self._backup_dir, self.keys, self.spool)
+            parts = self.index.select(*astuple(bounds), is_write=is_write)
+            return bounds.entries(reader, check.intact(parts))
 
-        reader = PartReader(self._backup_dir, self._keys)
+        reader = PartReader(self._backup_dir, self.keys, self.spool)
         check = DamageCheck(self.where, reader, listed, self.salvage, work_dir)
         return check
 
     def _parts(self, check: DamageCheck, bounds: Bounds, *, is_write: bool) -> Iterator[LogPart]:
-        return check.intact(self._index.select(*astuple(bounds), is_write=is_write))
+        return check.intact(
+            self.index.select(
+                *astuple(bounds), is_write=is_write, changed_after=self._changed_after
+            )
+        )
 
     def _writes(self, check: DamageCheck, bounds: Bounds) -> Iterator[LogPart]:
-        check.check_metadata(self._index.corrupt(bounds.min_ts, bounds.max_ts), self.unlisted)
+        check.check_metadata(self.index.corrupt(bounds.min_ts, bounds.max_ts), self.unlisted)
         times = TimestampRange(bounds.min_ts, bounds.max_ts)
         unknown = (each for each in self.restores if each.problem and each.times.overlaps(times))
         holes = [LostLogRecords(each.name, each.problem, each.times) for each in unknown]
-        check.check_holes(self._index.holes(times.first, times.last) + holes, bounds, self.range)
+        check.check_holes(self.index.holes(times.first, times.last) + holes, bounds, self.range)
         unlisted = self.unlisted.between(bounds.min_ts, bounds.max_ts)
         recovered = list(check.recovered(unlisted, bounds))
         return chain(recovered, self._parts(check, bounds, is_write=True))
 
     def _entries(self, check: DamageCheck, bounds: Bounds) -> Iterator[list[bytes]]:
-        reader = PartReader(self._backup_dir, self._keys)
+        reader = PartReader(self._backup_dir, self.keys, self.spool)
         # A long value is logged under its start timestamp, which can be before the time range.
         min_start_ts = None
         for part, records in reader.read(self._writes(check, bounds)):
             oldest = oldest_start(records) if part.is_sst else part.info.min_start_ts
             min_start_ts = oldest if min_start_ts is None else min(min_start_ts, oldest)
-            yield sortable(records, *astuple(bounds), is_write=True)
+            yield sortable(self._needed(part, records), *astuple(bounds), is_write=True)
         if min_start_ts is not None:
-            older = replace(bounds, min_ts=min(min_start_ts, bounds.min_ts))
-            if self._index.has_guesses:
-                # This loads the metadata of each data file of these times.
-                self.unlisted.between(max(older.min_ts, bounds.min_ts - _DAY), older.max_ts)
-            yield from older.entries(reader, self._parts(check, older, is_write=False))
+            older = replace(
+                bounds, min_ts=self._values_since(min_start_ts, bounds.min_ts, bounds.max_ts)
+            )
+            for part, records in reader.read(self._parts(check, older, is_write=False)):
+                yield sortable(self._needed(part, records), *astuple(older), is_write=False)
+
+    def _values_since(self, min_start_ts: int, min_ts: int, max_ts: int) -> int:
+        """Return the time from which the commits in `[min_ts, max_ts]` can have long values."""
+        since = min(min_start_ts, min_ts)
+        if self.index.has_guesses:
+            # This loads the metadata of each data file of these times.
+            self.unlisted.between(max(since, min_ts - _DAY), max_ts)
+        return since
+
+    def _needed(self, part: LogPart, records: Records) -> Records:
+        is_older = self._changed_after and part.info.min_ts <= self._changed_after
+        return self.index.only_changed(records) if is_older else records
 
 
 def open_log(storage: Storage, keys: LogKeys = NO_LOG_KEYS) -> LogBackup:
@@ -265,5 +352,6 @@ def read_log_meta(backup_dir: BackupDir) -> BackupMeta:
     return meta
 
 
-def _encoded(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
+def encoded_range(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
+    """Return the bounds of a range of raw user keys, encoded as the keys in a log are."""
     return encode(start_key), encode(end_key) if end_key else AFTER_ALL_KEYS

@@ -6,6 +6,8 @@ from one flush. It is a whole data file in metadata version 1, and a byte range 
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from msgspec import Struct
 
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo, Metadata
@@ -40,6 +42,16 @@ class LogPart(Struct, frozen=True):
     def stored_size(self) -> int:
         """The number of bytes that the part takes in its file."""
         return self.info.range_length or self.info.length
+
+    @property
+    def extent(self) -> tuple[str, int, int]:
+        """The part's file, and the start and the end of its bytes there."""
+        return self.path, self.info.range_offset, self.info.range_offset + self.stored_size
+
+    @property
+    def is_in_log_file(self) -> bool:
+        """Whether the part is no SST file, and lies within its file's size, if that is known."""
+        return not self.is_sst and self.extent[2] <= (self.file_size or 1 << 40)
 
     @property
     def is_write(self) -> bool:
@@ -82,6 +94,7 @@ def read_parts(backup_dir: BackupDir, name: str) -> list[LogPart]:
     return parts
 
 
+@lru_cache(maxsize=64)
 def is_log_path(path: str) -> bool:
     """Return whether a path from a log backup's metadata stays within the log."""
     return path.startswith(f"{LOG_DATA_FOLDER}/") and not {"", ".", ".."} & set(path.split("/"))

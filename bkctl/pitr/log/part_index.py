@@ -10,14 +10,17 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import weakref
+from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo
-from bkctl.errors import CorruptionError, StorageError
-from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.codec.tso import compose
+from bkctl.errors import CorruptionError, TempSpaceError
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE
 from bkctl.pitr.log.compactions import Compactions, LostLogRecords
 from bkctl.pitr.log.file_times import TimestampRange, likely_times_of, times_of
 from bkctl.pitr.log.metadata import LogPart, read_parts
+from bkctl.process import phases
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.base import map_concurrently
 
@@ -27,17 +30,32 @@ _TABLE_PREFIX = 10
 _SCHEMA = """
     PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -8192;
-    CREATE TABLE parts (prefix, is_write, min_ts, max_ts, first, last, path, file_size, info);
+    CREATE TABLE parts (
+        prefix, is_write, min_ts, max_ts, first, last, min_start_ts, memory, start, end, path,
+        file_size, info
+    );
+    CREATE TABLE chosen (id INTEGER PRIMARY KEY, is_whole);
+    CREATE TABLE changed (key PRIMARY KEY) WITHOUT ROWID;
     CREATE INDEX by_table ON parts (prefix, is_write, max_ts);
     CREATE TABLE files (path PRIMARY KEY, size, is_encrypted) WITHOUT ROWID;
 """
-_INSERT = "INSERT INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
-_SELECT = """
-    SELECT path, file_size, info FROM parts
+_INSERT = f"INSERT INTO parts VALUES ({', '.join('?' * 13)})"
+_MATCHING = """
+    FROM parts
     WHERE (prefix = x'' OR prefix BETWEEN :first_prefix AND :last_prefix) AND is_write = :is_write
         AND max_ts >= :min_ts AND min_ts <= :max_ts AND last >= :start AND first < :end
-    ORDER BY rowid
+        AND (max_ts > :changed_after OR :is_all OR EXISTS (
+            SELECT 1 FROM changed WHERE key <= last
+                AND key >= ifnull(substr(first, 1, length(first) / 9 * 9), x'')
+        ))
 """
+_CHOSEN = "FROM chosen CROSS JOIN parts ON parts.rowid = id"
+# What a part and a record take in memory, besides the records' bytes; and an SST's compression.
+_PART_MEMORY, _RECORD_MEMORY, _SST_RATIO = 1500, 56, 6
+_LARGEST, _MINUTE, _MOMENT = 1 << 44, compose(60_000), (1 << 32) - 1
+
+Outline = tuple[bytes, bytes, int, int, int, int]
+"""A part's first and last key, its ID, its sizes in memory and as stored, and its latest time."""
 
 
 class PartIndex:
@@ -52,12 +70,14 @@ class PartIndex:
         self._unread: dict[str, TimestampRange] = {}
         self._compacted_times: TimestampRange | None = None
         self.has_guesses = False
+        self.records = Counter[int]()
+        """The number of indexed records by the rounded time at which their parts end."""
         self._read_names: set[str] = set()
         self._corrupt: dict[str, CorruptionError] = {}
         self.add(names)
         self._db = sqlite3.connect("", check_same_thread=False)
         weakref.finalize(self, self._db.close)
-        with _index_errors():
+        with index_errors():
             self._db.executescript(_SCHEMA)
 
     def add(self, names: Iterable[str]) -> None:
@@ -91,39 +111,127 @@ class PartIndex:
 
     def has_file(self, path: str) -> bool:
         """Return whether the `.meta` files that are loaded so far name a data file."""
-        with _index_errors():
+        with index_errors():
             return bool(self._db.execute("SELECT 1 FROM files WHERE path = ?", (path,)).fetchall())
 
     def files_named(self, stem: str) -> list[tuple[str, int, bool]]:
         """Return (path, size, is encrypted) for each indexed data file with the prefix `stem`."""
-        with _index_errors():
+        with index_errors():
             query = "SELECT * FROM files WHERE path BETWEEN ? AND ?"
             found = self._db.execute(query, (stem, stem + "~"))
             return [(path, int(size), bool(is_encrypted)) for path, size, is_encrypted in found]
 
     def select(
-        self, min_ts: int, max_ts: int, start: bytes, end: bytes, *, is_write: bool
+        self,
+        min_ts: int,
+        max_ts: int,
+        start: bytes,
+        end: bytes,
+        *,
+        is_write: bool,
+        changed_after: int = 0,
+        in_order: bool = True,
     ) -> Iterator[LogPart]:
-        """Yield the data file sections that may have records in a range of keys and times.
+        """Yield the parts that may have records in a range of keys and times.
 
         `is_write` selects the write CF instead of the default CF. `start` and `end` are encoded
-        keys, and `end` is exclusive. Both times are inclusive.
+        keys, and `end` is exclusive. Both times are inclusive. Parts that end by `changed_after`
+        must span a key of `add_changed`. `in_order` yields the parts file by file.
         """
-        with _index_errors():
-            self.load(min_ts, max_ts)
-            self._load_compacted(TimestampRange(min_ts, max_ts))
-            bounds = {
-                "first_prefix": start[:_TABLE_PREFIX],
-                "last_prefix": end[:_TABLE_PREFIX],
-                "is_write": is_write,
-                "min_ts": _sortable(min_ts),
-                "max_ts": _sortable(max_ts),
-                "start": start,
-                "end": end,
-            }
-            for path, file_size, info in self._db.execute(_SELECT, bounds):
+        rows = f"FROM parts WHERE rowid IN (SELECT rowid {_MATCHING}) ORDER BY rowid"
+        query = f"SELECT path, file_size, info {rows if in_order else _MATCHING}"
+        with index_errors():
+            bounds = self._bounds(min_ts, max_ts, start, end, is_write, changed_after)
+            for path, file_size, info in self._db.execute(query, bounds):
                 if not self._compactions.replaces(path):
                     yield LogPart(path, int(file_size), DataFileInfo.FromString(info), (start, end))
+
+    def _bounds(
+        self, min_ts: int, max_ts: int, start: bytes, end: bytes, is_write: bool, changed_after: int
+    ) -> dict[str, object]:
+        """Load the metadata of a time range, and return the parameters of `_MATCHING`."""
+        self.load(min_ts, max_ts)
+        self._load_compacted(TimestampRange(min_ts, max_ts))
+        return {
+            "first_prefix": start[:_TABLE_PREFIX],
+            "last_prefix": end[:_TABLE_PREFIX],
+            "is_write": is_write,
+            "min_ts": _sortable(min_ts),
+            "max_ts": _sortable(max_ts),
+            "start": start,
+            "end": end,
+            "changed_after": _sortable(changed_after),
+            "is_all": not changed_after,
+        }
+
+    def add_changed(self, keys: Iterable[bytes]) -> None:
+        """Remember encoded keys without timestamps, whose older versions are needed."""
+        with index_errors(), self._db:
+            self._db.executemany("INSERT OR IGNORE INTO changed VALUES (?)", zip(keys))
+
+    def only_changed(self, records: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+        """Return the records of the keys of `add_changed`."""
+        find, query = self._db.cursor().execute, "SELECT 1 FROM changed WHERE key = ?"
+        with index_errors():
+            return [each for each in records if find(query, (each[0][:-TS_SIZE],)).fetchone()]
+
+    def choose(
+        self,
+        min_ts: int,
+        max_ts: int,
+        ranges: Iterable[tuple[bytes, bytes]],
+        *,
+        is_write: bool,
+        changed_after: int,
+    ) -> int:
+        """Choose what `select` would yield for `ranges`; the write CF starts a new choice.
+
+        Return the oldest start timestamp among the chosen parts, or MAX_TS.
+        """
+        # An SST file can be read in part.
+        is_whole = "end > 0 AND (path NOT LIKE '%.sst' OR (first >= :start AND last < :end))"
+        with index_errors(), self._db:
+            if is_write:
+                self._db.execute("DELETE FROM chosen")
+            for start, end in ranges:
+                bounds = self._bounds(min_ts, max_ts, start, end, is_write, changed_after)
+                self._db.execute(
+                    f"INSERT OR IGNORE INTO chosen SELECT rowid, {is_whole} {_MATCHING}", bounds
+                )
+            (oldest,) = self._db.execute(f"SELECT min(min_start_ts) {_CHOSEN}").fetchone()
+        return MAX_TS if oldest is None else int.from_bytes(oldest, "big")
+
+    def chosen_extents(self) -> Iterator[tuple[str, int, int]]:
+        """Yield where the chosen parts that are read as a whole are stored, file by file."""
+        with index_errors():
+            rows = self._db.execute(f"SELECT path, start, end {_CHOSEN} WHERE is_whole ORDER BY id")
+            yield from (each for each in rows if not self._compactions.replaces(each[0]))
+
+    def chosen_size(self) -> int:
+        """Return the stored bytes of the chosen parts."""
+        with index_errors():
+            return int(self._db.execute(f"SELECT total(end - start) {_CHOSEN}").fetchone()[0])
+
+    def chosen_by_key(self) -> Iterator[Outline]:
+        """Yield the chosen parts in the order of their first keys. An SST file has the time 0."""
+        time = "CASE WHEN path LIKE '%.sst' THEN x'00' ELSE max_ts END"
+        query = f"SELECT first, last, id, memory, end - start, {time} {_CHOSEN} ORDER BY 1, 2, 4"
+        with index_errors():
+            for first, last, id, memory, size, ts in self._db.execute(query):
+                yield first, last, id, memory, size, int.from_bytes(ts, "big")
+
+    def stored(
+        self, ids: Iterable[int]
+    ) -> Iterator[tuple[tuple[str, int, bytes], tuple[int, int]]]:
+        """Yield the path, the file size and the `DataFileInfo` of parts, and their byte ranges."""
+        find = self._db.cursor().execute
+        query = "SELECT path, file_size, info, start, end FROM parts WHERE rowid = ?"
+        with index_errors():
+            for path, size, info, start, end in (
+                find(query, (id,)).fetchone() for id in sorted(ids)
+            ):
+                if not self._compactions.replaces(path):
+                    yield (path, int(size), info), (start, end or _LARGEST)
 
     def load(self, min_ts: int, max_ts: int) -> None:
         """Read the `.meta` files that may end at or after `min_ts`, and begin by `max_ts`."""
@@ -134,18 +242,17 @@ class PartIndex:
         for first in range(0, len(names), _FILES_AT_A_TIME):
             batch = names[first : first + _FILES_AT_A_TIME]
             listed = map_concurrently(self._parts_in, batch)
-            rows = (_row(part) for parts in listed for part in parts if part.adds_versions)
-            files = {
-                part.path: (part.path, str(part.file_size), bool(part.info.encryption.iv))
-                for parts in listed
-                for part in parts
-            }
-            with _index_errors(), self._db:
+            rows = (self._row(part) for parts in listed for part in parts if part.adds_versions)
+            one_each = {part.path: part for parts in listed for part in parts}.values()
+            files = [(e.path, str(e.file_size), bool(e.info.encryption.iv)) for e in one_each]
+            with index_errors(), self._db:
                 self._db.executemany(_INSERT, rows)
-                self._db.executemany("INSERT OR IGNORE INTO files VALUES (?, ?, ?)", files.values())
+                self._db.executemany("INSERT OR IGNORE INTO files VALUES (?, ?, ?)", files)
             for name in batch:
                 del self._unread[name]
             self._read_names.update(batch)
+            with phases.phase(f"reading the log's metadata ({first:,} of {len(names):,} files)"):
+                phases.waiting()
         if names or not self._read_names:
             self._compactions.check_not_merged()
         low, high = self._read_times
@@ -155,8 +262,8 @@ class PartIndex:
 
     def _load_compacted(self, times: TimestampRange) -> None:
         if self._compacted_times is None or self._compacted_times & times != times:
-            with _index_errors(), self._db:
-                self._db.executemany(_INSERT, map(_row, self._compactions.new_parts(times)))
+            with index_errors(), self._db:
+                self._db.executemany(_INSERT, map(self._row, self._compactions.new_parts(times)))
             self._compacted_times = times
 
     def _parts_in(self, name: str) -> list[LogPart]:
@@ -166,14 +273,22 @@ class PartIndex:
             self._corrupt[name] = e
             return []
 
-
-def _row(part: LogPart) -> tuple[object, ...]:
-    info = part.info
-    first, last = info.start_key, info.end_key or b"\xff" * 32
-    prefix = first[:_TABLE_PREFIX] if first[:_TABLE_PREFIX] == last[:_TABLE_PREFIX] else b""
-    times = _sortable(info.min_ts), _sortable(info.max_ts)
-    stored = part.path, str(part.file_size), info.SerializeToString()
-    return prefix, part.is_write, *times, first, last, *stored
+    def _row(self, part: LogPart) -> tuple[object, ...]:
+        info, (path, start, end) = part.info, part.extent
+        first, last = info.start_key, info.end_key or b"\xff" * 32
+        prefix = first[:_TABLE_PREFIX] if first[:_TABLE_PREFIX] == last[:_TABLE_PREFIX] else b""
+        if part.is_sst:  # Only its records have the start timestamps, so this is a guess.
+            oldest, size = max(0, info.min_ts - _MINUTE), info.length * _SST_RATIO
+            records = size // 100
+        else:
+            oldest, size, records = info.min_start_ts, info.length, info.number_of_entries
+        if end > min(part.file_size or _LARGEST, _LARGEST):
+            start = end = 0  # The metadata is corrupt, which a read of the part reports.
+        self.records[min(info.max_ts, 1 << 62) | _MOMENT] += records
+        memory = min(_PART_MEMORY + size + records * _RECORD_MEMORY, _LARGEST)
+        times = _sortable(info.min_ts), _sortable(info.max_ts)
+        stored = start, end, path, str(part.file_size), info.SerializeToString()
+        return prefix, part.is_write, *times, first, last, _sortable(oldest), memory, *stored
 
 
 def _sortable(ts: int) -> bytes:
@@ -182,11 +297,12 @@ def _sortable(ts: int) -> bytes:
 
 
 @contextlib.contextmanager
-def _index_errors() -> Iterator[None]:
+def index_errors() -> Iterator[None]:
+    """Report a failure of a temporary SQLite database as TempSpaceError."""
     try:
         yield
     except sqlite3.OperationalError as e:
-        raise StorageError(
-            f"cannot index the log backup's metadata in a temporary file: {e}. Set TMPDIR to a "
+        raise TempSpaceError(
+            f"cannot index the log backup in a temporary file: {e}. Set --work-dir or TMPDIR to a "
             "writable directory with free space"
         ) from None

@@ -13,9 +13,11 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import struct
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
+from operator import itemgetter
 from typing import IO, cast
 
 import zstandard
@@ -24,8 +26,10 @@ from bkctl.codec.cipher import Cipher
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.pitr.log.keys import LogKeys
 from bkctl.pitr.log.metadata import LogPart
+from bkctl.pitr.log.spool import Section, Spool, joined
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.storage.base import NotFoundError, map_concurrently
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.storage.base import NotFoundError, RandomReader, map_concurrently
 
 Records = list[tuple[bytes, bytes]]
 """Keys, encoded and with their timestamps, and their values."""
@@ -33,7 +37,7 @@ Records = list[tuple[bytes, bytes]]
 _ReadAt = Callable[[int, int], bytes]
 
 _CHUNK = 1 << 20
-_PREFETCH_BYTES, _PREFETCH_PARTS = 8 << 20, 256
+_PREFETCH_BYTES, _PREFETCH_PARTS = 8 << 20, 4096
 _UNCOMPRESSED, _ZSTD = 0, 3
 _LEAST_KEY = 17
 _LENGTH = struct.Struct("<I")
@@ -47,67 +51,23 @@ class DamagedLogError(DamagedBackupError):
         self.path, self.what = path, what
 
 
-class PartReader:
-    """Reads, decrypts and verifies the records in sections of log data files (`LogPart`).
+class PartDecoder:
+    """Decrypts, decompresses and verifies the parts of the log at `where`."""
 
-    Methods raise DamagedLogError, or UsageError for a missing or wrong encryption key.
-    """
-
-    def __init__(self, backup_dir: BackupDir, keys: LogKeys) -> None:
-        self._backup_dir, self._keys = backup_dir, keys
+    def __init__(self, where: str, keys: LogKeys) -> None:
+        self._where, self._keys = where, keys
         self._zstd = zstandard.ZstdDecompressor()
 
-    def read(self, parts: Iterable[LogPart]) -> Iterator[tuple[LogPart, Records]]:
-        """Yield batches of log records, each with the data file section that it comes from.
-
-        Checksums are verified last, so trust the records only after the iterator ends.
-        """
-        for is_sst, of_kind in groupby(parts, lambda part: part.is_sst):
-            yield from (self._read_ssts if is_sst else self._read_logs)(of_kind)
-
-    def _read_ssts(self, parts: Iterable[LogPart]) -> Iterator[tuple[LogPart, Records]]:
+    def decode(self, part: LogPart, stored: RandomReader) -> Iterator[Records]:
+        """Yield the records in a part's `stored` bytes; raise CorruptionError or UsageError."""
+        if not part.is_sst:
+            return self._decode(part, stored.read_at)
         from bkctl.pitr.log.sst_records import sst_records
 
-        for part in parts:
-            with self._naming(part), self._backup_dir.open_file(part.path) as file:
-                for records in sst_records(part, file):
-                    yield part, records
-
-    def _read_logs(self, parts: Iterable[LogPart]) -> Iterator[tuple[LogPart, Records]]:
-        for batch in _batches(parts):
-            files = [list(each) for _, each in groupby(batch, lambda part: part.path)]
-            fetched = map_concurrently(self._fetch, files) if files[1:] else map(self._fetch, files)
-            for of_file, contents in zip(files, fetched, strict=True):
-                for part, stored in zip(of_file, contents, strict=True):
-                    with self._naming(part), self._open(part, stored) as read_at:
-                        for records in self._decode(part, read_at):
-                            yield part, records
-
-    def check_stored(self, part: LogPart) -> None:
-        """Check the SHA-256 of an encrypted part's stored bytes, which needs no key."""
-        with self._naming(part), self._open(part, None) as read_at:
-            _check_stored(part, read_at)
-
-    def _fetch(self, parts: list[LogPart]) -> list[bytes | None]:
-        """Return the stored bytes of each section of one data file, or None if over `_CHUNK`."""
-        with self._naming(parts[0]), self._backup_dir.open_file(parts[0].path) as file:
-            return [
-                file.read_at(part.info.range_offset, part.stored_size)
-                if part.stored_size <= _CHUNK
-                else None
-                for part in parts
-            ]
-
-    @contextlib.contextmanager
-    def _open(self, part: LogPart, stored: bytes | None) -> Iterator[_ReadAt]:
-        if stored is not None:
-            yield lambda at, size: stored[at : at + size]
-            return
-        with self._backup_dir.open_file(part.path) as file:
-            yield lambda at, size: file.read_at(part.info.range_offset + at, size)
+        return sst_records(part, stored)
 
     def _decode(self, part: LogPart, read_at: _ReadAt) -> Iterator[Records]:
-        info, where = part.info, self._backup_dir.where
+        info, where = part.info, self._where
         if info.compression_type not in (_UNCOMPRESSED, _ZSTD):
             name = {1: "LZ4", 2: "Snappy"}.get(info.compression_type, info.compression_type)
             raise UsageError(
@@ -133,6 +93,75 @@ class PartReader:
                 "check --log.crypter.key or --log.crypter.key-file"
             ) from None
 
+
+class PartReader(PartDecoder):
+    """Reads the records of parts from the storage, or through a `spool` that keeps their bytes.
+
+    Methods raise DamagedLogError, or UsageError for a missing or wrong encryption key.
+    """
+
+    def __init__(self, backup_dir: BackupDir, keys: LogKeys, spool: Spool | None = None) -> None:
+        super().__init__(backup_dir.where, keys)
+        self._backup_dir, self._spool = backup_dir, spool
+
+    def read(self, parts: Iterable[LogPart]) -> Iterator[tuple[LogPart, Records]]:
+        """Yield batches of log records, each with the data file section that it comes from.
+
+        Checksums are verified last, so trust the records only after the iterator ends.
+        """
+        for batch in _batches(parts):
+            with contextlib.ExitStack() as stack:
+                for part, copy in zip(batch, self._copies(batch, stack), strict=True):
+                    with self._naming(part), self._open(part, copy) as stored:
+                        for records in self.decode(part, stored):
+                            yield part, records
+
+    def check_stored(self, part: LogPart) -> None:
+        """Check the SHA-256 of an encrypted part's stored bytes, which needs no key."""
+        with self._naming(part), self._open(part, None) as stored:
+            _check_stored(part, stored.read_at)
+
+    def _copies(
+        self, parts: list[LogPart], stack: contextlib.ExitStack
+    ) -> Iterator[Section | None]:
+        """Download parts together. Yield the copy of each, or None if it is read from its file."""
+        if self._spool is None:
+            files = [list(each) for _, each in groupby(parts, lambda part: part.path)]
+            fetched = map_concurrently(self._fetch, files) if files[1:] else map(self._fetch, files)
+            yield from chain.from_iterable(fetched)
+            return
+        self._spool.fetch(lambda: (each.extent for each in parts if each.is_in_log_file))
+        file = stack.enter_context(FileReader(self._spool.path))
+        for part in parts:
+            place = self._spool.find(*part.extent)
+            yield None if place is None else Section(file, place, part.stored_size)
+
+    def _fetch(self, parts: list[LogPart]) -> list[Section | None]:
+        """Read those parts of one data file into memory that have at most `_CHUNK` bytes."""
+        spans = {e.extent[1:] for e in parts if not e.is_sst and e.stored_size <= _CHUNK}
+        if not (runs := joined(spans)):
+            return [None] * len(parts)
+        with self._naming(parts[0]), self._backup_dir.open_file(parts[0].path) as file:
+            held = [_Held(file.read_at(start, end - start)) for start, end in runs]
+
+        def section(start: int, end: int) -> Section | None:
+            at = bisect_right(runs, start, key=itemgetter(0)) - 1
+            return (
+                Section(held[at], start - runs[at][0], end - start)
+                if (start, end) in spans
+                else None
+            )
+
+        return [section(*each.extent[1:]) for each in parts]
+
+    @contextlib.contextmanager
+    def _open(self, part: LogPart, copy: Section | None) -> Iterator[RandomReader]:
+        if copy is not None:
+            yield copy
+            return
+        with self._backup_dir.open_file(part.path) as file:
+            yield file if part.is_sst else Section(file, part.info.range_offset, part.stored_size)
+
     @contextlib.contextmanager
     def _naming(self, part: LogPart) -> Iterator[None]:
         try:
@@ -143,6 +172,18 @@ class PartReader:
             what = "is missing" if isinstance(e, NotFoundError) else what
             message = f"{self._backup_dir.where}: the log file {part.path} {what}"
             raise DamagedLogError(message, part.path, what) from None
+
+
+class _Held(RandomReader):
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    @property
+    def size(self) -> int:
+        return len(self._data)
+
+    def read_at(self, offset: int, length: int) -> bytes:
+        return self._data[offset : offset + length]
 
 
 class _DecryptedStream:
@@ -186,7 +227,9 @@ def _checked_records(part: LogPart, read: Callable[[int], bytes]) -> Iterator[Re
     info, digest = part.info, hashlib.sha256()
     rest, size, count = b"", 0, 0
     # Growing the chunk with an unfinished record keeps the copying linear.
-    while size <= info.length and (chunk := read(max(_CHUNK, len(rest)))):
+    while size <= info.length and (
+        chunk := read(min(max(_CHUNK, len(rest)), info.length - size + 1))
+    ):
         digest.update(chunk)
         size += len(chunk)
         records, rest = split_records(rest + chunk)

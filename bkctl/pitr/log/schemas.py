@@ -103,15 +103,18 @@ def schema_reader_at(
     return SchemaReader(overlaid(base_records(chain), changes))
 
 
-def ids_created_after(chain: ChainReader, log: LogBackup, work_dir: Path | None = None) -> set[int]:
+def ids_created_after(
+    chain: ChainReader, log: LogBackup, work_dir: Path | None = None, through_ts: int = 0
+) -> set[int]:
     """Return the table and partition IDs that the log shows to be newer than a backup chain.
 
-    The log has all rows of these, so the chain need not cover them.
+    The log has all rows of these, so the chain need not cover them. The log is read up to
+    `through_ts`, or to its end.
     """
     tables = SchemaReader(base_records(chain)).all_tables()
     known = {id for table in tables for id in table.physical_ids}
     created: set[int] = set()
-    for finished in finished_jobs(log, chain.end_ts, log.range.end_ts, work_dir):
+    for finished in finished_jobs(log, chain.end_ts, through_ts or log.range.end_ts, work_dir):
         job = finished.job
         if not job.has_succeeded:
             continue

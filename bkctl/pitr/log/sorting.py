@@ -1,7 +1,7 @@
 """Sort more byte strings than fit in memory.
 
-Sorted runs go to an unnamed temporary file in blocks. They hold users' rows, so they are encrypted
-with a key that exists only in memory.
+Sorted runs go to an unnamed temporary file in compressed blocks. They hold users' rows, so they are
+encrypted with a key that exists only in memory.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from itertools import accumulate
 from pathlib import Path
 from typing import IO
 
+import zstandard
 from msgspec import msgpack
 
 from bkctl.codec.cipher import new_iv, random_cipher
+from bkctl.process import heartbeat
 from bkctl.process.files.reads import retried_pread
 from bkctl.process.folders import temp_file_errors
 
@@ -107,19 +109,20 @@ class _RunFile:
     def __init__(self, work_dir: Path | None) -> None:
         self._folder = Path(work_dir or tempfile.gettempdir())
         self._file: IO[bytes] | None = None
+        self._zstd = zstandard.ZstdDecompressor()
         self._cipher, self._iv = random_cipher(), new_iv()
         self._size = 0
 
     def write(self, batches: Iterable[list[bytes]]) -> _Run:
         """Append the sorted strings of `batches`, and return their start and end in the file."""
-        start = self._size
+        start, compress = self._size, zstandard.ZstdCompressor(1).compress
         context = self._cipher.at(self._iv, start)
         with temp_file_errors(self._folder):
             if self._file is None:
                 self._file = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 - see close
             for batch in batches:
                 for block in _blocks(batch):
-                    data = msgpack.encode(block)
+                    data = compress(msgpack.encode(block))
                     self._size += self._file.write(
                         context.update(len(data).to_bytes(8, "big") + data)
                     )
@@ -135,11 +138,10 @@ class _RunFile:
                 size = int.from_bytes(
                     context.update(retried_pread(self._file.fileno(), 8, at)), "big"
                 )
-                block = msgpack.decode(
-                    context.update(retried_pread(self._file.fileno(), size, at + 8))
-                )
+                data = context.update(retried_pread(self._file.fileno(), size, at + 8))
             at += 8 + size
-            yield block
+            heartbeat.beat()
+            yield msgpack.decode(self._zstd.decompress(data))
 
     def close(self) -> None:
         """Remove the file."""

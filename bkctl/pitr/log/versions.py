@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
 
 from msgspec import Struct
 
@@ -29,6 +30,7 @@ _LONGEST_VARINT = 10
 _TS = struct.Struct(">Q")
 # No long value is empty.
 _AMBIGUOUS = b""
+_SHORT_RECORD, _parse_short = 16, lru_cache(maxsize=1 << 14)(parse_write)
 
 OnMissing = Callable[[bytes, int], bytes | None]
 """Returns a missing value by its raw key and start timestamp, or None to skip the version."""
@@ -113,7 +115,10 @@ def join_values(
                 if (end := value_at + entry[value_at - 1]) <= len(entry) - 4:
                     yield LogVersion(raw_key, ts, head_ts, PUT, entry[value_at:end])
                     continue
-            record = parse_write(entry[at:-4])
+            # Most other records have only a type and a start timestamp, as in the transaction's
+            # other rows.
+            stored = entry[at:-4]
+            record = _parse_short(stored) if len(stored) <= _SHORT_RECORD else parse_write(stored)
             value = None
             if record.write_type == PUT:
                 value = record.short_value

@@ -10,6 +10,7 @@ backup as if they were current.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from enum import Enum
@@ -23,6 +24,7 @@ from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
+from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
 from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.pitr.replay.temporary_backup import publish_temporary, write_schemas
@@ -35,6 +37,7 @@ from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.backupmeta.table_meta import TableNotes
+from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader, open_chain
 from bkctl.repository.read.table_key_ranges import keys_of_tables
 from bkctl.repository.read.value_cursor import ChainValues
@@ -67,6 +70,7 @@ class ReplayRequest(Struct, frozen=True):
     - `backup.at`: the TSO to replay to; by default, the log's checkpoint.
     - `select`: returns the keys that the command reads, given the tables at that time.
     - `check`: called regularly, and raises to stop the work.
+    - `jobs`: the most worker processes.
     """
 
     backup: BackupChoice
@@ -74,6 +78,8 @@ class ReplayRequest(Struct, frozen=True):
     indexes: Indexes = Indexes.READ
     work_dir: Path | None = None
     check: Callable[[], None] = lambda: None
+    jobs: int = 1
+    show: ShowProgress = lambda *progress: None
 
 
 class ReplayedBackup(Struct, frozen=True):
@@ -91,6 +97,7 @@ class ReplayedBackup(Struct, frozen=True):
     empty_indexes: frozenset[tuple[int, int]] = frozenset()
     passed_over: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    seconds: float = 0.0
 
 
 def select_keys(
@@ -144,7 +151,7 @@ def _open_replayer(
     choice = request.backup
     at = log.range.end_ts if choice.at is None else choice.at
     log.check_covers(at, at)
-    with open_storage(choice.storage) as storage:
+    with open_storage(choice.storage) as storage, log.spooling(request.work_dir) as spooled:
         base = open_chain(
             storage,
             choice.name,
@@ -152,7 +159,9 @@ def _open_replayer(
             store_id=choice.store_id,
             cipher=choice.cipher,
         )
-        window = LogWindow(log.needed_through(at), check_base(base, log, at), at, request.work_dir)
+        window = LogWindow(
+            spooled.needed_through(at), check_base(base, log, at), at, request.work_dir
+        )
         if f"{NAME_PREFIX}{at}" in storage.list_folders():
             raise UsageError(
                 f"{storage.url}: cannot apply the log, because the repository has a directory "
@@ -207,13 +216,15 @@ class _Replayer:
         self._request, self._base, self._log = request, base, log
         self._is_of_br = base.chain.links[-1].is_of_tables
         br_tables = base.tables() if self._is_of_br else []
+        log.log.prefetch(log.start_ts, log.end_ts, SCHEMA_KEYS)
         self._schemas = schemas_after(base, br_tables, log)
         tables = list(self._schemas.all_tables(keep_unreadable=not self._is_of_br))
         self._finder = GapFinder(
             log, LogBaseChain(storage, base, values, lambda _: tables, br_tables), cluster
         )
         self._in_base = base.coverage.complete_keys
-        self._new = self._finder.new_keys(self._in_base) - self._in_base
+        self._created = self._finder.new_keys(self._in_base)
+        self._new = self._created - self._in_base
         # Only some system tables are in br's backups, and a user does not expect the others.
         self._tables = [
             table
@@ -249,20 +260,18 @@ class _Replayer:
         selected = request.select(self._tables) & scope
         if request.indexes is Indexes.IGNORE:
             selected -= _index_keys(self._tables)
+        # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
+        settings = keys_of_ids(each.id for each in self._tables if each.full_name == "mysql.tidb")
+        needed = selected | ((META_KEYS | settings) & scope)
+        replayed = self._replay(folder, needed & (self._in_base | self._new) & LOGGED_KEYS)
         gaps = [gap for gap in self._gaps(selected) if gap.keys & selected]
         rebuilt = [gap for gap in gaps if gap.index and request.indexes is Indexes.REBUILD]
         gaps = [gap for gap in gaps if not (gap.index and request.indexes is Indexes.REBUILD)]
-        # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
-        settings = keys_of_ids(each.id for each in self._tables if each.full_name == "mysql.tidb")
-        wanted = (selected | ((META_KEYS | settings) & scope)) - _keys_of(gaps)
+        wanted = needed - _keys_of(gaps)
         empty = _keys_of(rebuilt) & wanted
         in_full = (wanted & self._new) | empty
         changed = (wanted & self._in_base) - empty
-        with temp_file_errors(folder.parent):
-            folder.mkdir()
-        files = BackupFiles(folder, self._log.end_ts, request.check)
-        for keys in (((changed | in_full) - empty) & LOGGED_KEYS).ranges:
-            files.write(self._log.newest(keys.start_key, keys.end_key))
+        files = self._complete(folder, replayed, ((changed | in_full) - empty) & LOGGED_KEYS)
         uncertain = changed - base.coverage.through.keys
         if uncertain & selected:
             self._warnings.append(
@@ -286,7 +295,7 @@ class _Replayer:
                 UncoveredKeys(keys, 0, "not selected") for keys in (others - selected).ranges
             )
         with temp_file_errors(folder.parent):
-            self._publish(folder, files.files, covered, uncovered, selected)
+            self._publish(folder, files, covered, uncovered, selected)
         return ReplayedBackup(
             replace(request.backup.storage, overlay=str(folder)),
             folder.name,
@@ -295,6 +304,27 @@ class _Replayer:
             base.passed_over,
             (*self._warnings, *self._finder.warnings),
         )
+
+    def _replay(self, folder: Path, keys: KeySet) -> Replayed:
+        """Replay `keys` in workers, as if the audits of the same pass will find no gap."""
+        request, finder = self._request, self._finder
+        with temp_file_errors(folder.parent):
+            folder.mkdir()
+        base = request.backup.storage, Excerpts(self._base.chain, self._base.cipher)
+        passes = RangePasses(*base, finder.counts, request.jobs, request.check, request.show)
+        return finder.count_ahead(passes, keys, self._created, folder)
+
+    def _complete(self, folder: Path, replayed: Replayed, keys: KeySet) -> list[BackupFile]:
+        """Return the files of exactly `keys`; write those of ranges with a gap or damage now."""
+        kept = [(own, files) for own, files in replayed if all(map(keys.has, own.ranges))]
+        done = [file for _, files in kept for file in files]
+        with temp_file_errors(folder.parent):
+            for name in set(os.listdir(folder)) - {file.name for file in done}:
+                (folder / name).unlink()
+        rest = BackupFiles(folder, self._log.end_ts, self._request.check)
+        for each in (keys - KeySet.of(one for own, _ in kept for one in own.ranges)).ranges:
+            rest.write(self._log.newest(each.start_key, each.end_key))
+        return sorted([*done, *rest.files], key=lambda file: file.start_key)
 
     def _scope(self) -> KeySet:
         if not self._is_of_br:

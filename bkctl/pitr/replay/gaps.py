@@ -15,6 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
+from pathlib import Path
 from typing import TypeVar
 
 from msgspec import Struct
@@ -25,7 +26,9 @@ from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs
-from bkctl.pitr.replay.row_audit import AuditedTable, AuditResult, RowAuditor
+from bkctl.pitr.replay.commit_counts import CommitCounts
+from bkctl.pitr.replay.range_passes import RangePasses, Replayed
+from bkctl.pitr.replay.row_audit import MOST_INDEXES, AuditedTable, AuditResult, Recent, RowAuditor
 from bkctl.pitr.replay.table_events import TableEvents, Tables, TableShape, decode_json
 from bkctl.pitr.replay.task_scope import TaskScope
 from bkctl.pitr.replay.versions import LogWindow
@@ -38,7 +41,7 @@ from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION
 from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, TEMPORARY_SUFFIX, IngestRecord
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Records, TableInfo
 from bkctl.tidb.schema.table_info_header import PUBLIC, read_head
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart, string_key
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart, split_hash_key, string_key
 
 _T = TypeVar("_T")
 _NEXT_ID = string_key(b"NextGlobalID")
@@ -115,14 +118,73 @@ class GapFinder:
     def _tables(self) -> list[TableInfo]:
         return [table for table in self._base.tables(ALL_TABLES) if not table.problem]
 
-    @cached_property
+    @property
     def _jobs(self) -> list[FinishedJob]:
-        """The DDL jobs that finished after the base backup, oldest first.
+        return self.followed_jobs[0]
 
-        Jobs after the selected time count too, because a job takes effect before it finishes.
+    @cached_property
+    def followed_jobs(self) -> tuple[list[FinishedJob], int]:
+        """The DDL jobs that finished after the base backup, oldest first, and up to which time.
+
+        A job takes effect before it finishes, so those that are open at the selected time are
+        followed to their end.
         """
-        log, work_dir = self._log.log, self._log.work_dir
-        return finished_jobs(log, self._log.start_ts, log.range.end_ts, work_dir)
+        log, end_ts = self._log, self._log.log.range.end_ts
+        until = min(end_ts, log.end_ts + _LOOK_AHEAD)
+        jobs = new = finished_jobs(log.log, log.start_ts, until, log.work_dir)
+        awaited = self._last_ddl_steps() if until < end_ts else {}
+        while until < end_ts:
+            for each in new:
+                for id in (each.job.table_id, *each.job.resulting_ids):
+                    if awaited.get(id, MAX_TS) <= each.commit_ts:
+                        del awaited[id]
+            if not awaited:
+                break
+            after, until = until, min(end_ts, until + _LOOK_AHEAD)
+            jobs = jobs + (new := finished_jobs(log.log, after, until, log.work_dir))
+        return jobs, until
+
+    def _last_ddl_steps(self) -> dict[int, int]:
+        """Return, by table ID, when a job that has to finish last changed the definition."""
+        # A restore's table can be older than the base backup, and shows only when it is renamed.
+        steps = {each.id: 0 for each in self._tables if TEMPORARY_SUFFIX.search(each.name)}
+        for version in self._log.newest(SCHEMAS, SCHEMAS_END):
+            kind, _, id = split_hash_key(version.key)[1].partition(b":")
+            if kind == b"Table" and id.isdigit() and version.value is not None:
+                steps[int(id)] = version.commit_ts
+        return steps
+
+    @cached_property
+    def counts(self) -> CommitCounts:
+        """The counts of commits that the audits use, which `count_ahead` fills."""
+        return CommitCounts(self._log.log.index.records)
+
+    def count_ahead(self, passes: RangePasses, keys: KeySet, new: KeySet, folder: Path) -> Replayed:
+        """Replay `keys` into `folder`, and count what their audits are likely to need.
+
+        `new` are the keys of the tables that are newer than the base backup.
+        """
+        rows, entries, of_new = list[TablePart](), list[TablePart](), list[TablePart]()
+        for table in self._tables:
+            ids = [each.id for each in table.partitions] or [table.id]
+            if table.database.is_system or not (keys_of_ids(ids) & keys):
+                continue
+            indexes = _shape(table).complete_indexes[:MOST_INDEXES]
+            own = [TablePart(id, index) for id in ids for index in indexes]
+            is_new = not keys_of_ids(ids) - new
+            if is_new and self._ahead != self._log:  # Its audit looks ahead.
+                of_new += *map(TablePart, ids), *own
+            elif is_new or indexes:
+                rows += map(TablePart, ids)
+                entries += own
+        done = passes.run(self._log, keys, _keys_of([*rows, *entries]) & keys, folder)
+        grown = {
+            id for id in self.counts.with_inserts() if keys.has(_keys_of([TablePart(id)]).span)
+        }
+        others = _keys_of(each for each in entries if each.table_id in grown) - keys
+        passes.run(self._log, others, others)
+        self._looking_ahead(lambda: passes.run(self._ahead, _keys_of(of_new), _keys_of(of_new)))
+        return done
 
     def new_keys(self, in_base: KeySet) -> KeySet:
         """Return the keys of the tables and partitions that were empty at the base backup."""
@@ -275,15 +337,24 @@ class GapFinder:
         """Return the partition IDs that are checked for ingested rows together with this ID."""
         return self._looking_ahead(lambda: self._subject(physical_id, MAX_TS).ids)
 
-    def verdict(self, physical_id: int, known: KeySet, wanted: KeySet = ALL_KEYS) -> AuditResult:
+    def verdict(
+        self,
+        physical_id: int,
+        known: KeySet,
+        wanted: KeySet = ALL_KEYS,
+        recent: Recent | None = None,
+    ) -> AuditResult:
         """Return the evidence that a table or partition has ingested rows, which the log lacks.
 
         `known` has the keys that the base backup covers, and the keys of tables created after it.
-        `wanted` has the keys that the caller reads.
+        `wanted` has the keys that the caller reads. `recent` limits the commits to examine in a
+        table that has never been empty.
         """
-        return self._looking_ahead(lambda: self._verdict(physical_id, known, wanted))
+        return self._looking_ahead(lambda: self._verdict(physical_id, known, wanted, recent))
 
-    def _verdict(self, physical_id: int, known: KeySet, wanted: KeySet) -> AuditResult:
+    def _verdict(
+        self, physical_id: int, known: KeySet, wanted: KeySet, recent: Recent | None
+    ) -> AuditResult:
         if any(each.id == physical_id for each in self._events.system_tables.values()):
             return AuditResult()
         log, ids = self._log, self.audited_with(physical_id)
@@ -302,6 +373,7 @@ class GapFinder:
             base_rows,
             rows & known & wanted if base_rows is None else rows,
             log.end_ts,
+            recent,
         )
         if not (loads := [each for each in loads if each.ts <= log.end_ts]):
             return verdict
@@ -386,7 +458,7 @@ class GapFinder:
 
     @cached_property
     def _auditor(self) -> RowAuditor:
-        return RowAuditor(self._base.chain, self._base.values)
+        return RowAuditor(self._base.chain, self._base.values, self.counts)
 
     @cached_property
     def _witnesses(self) -> list[Witness]:
@@ -496,6 +568,10 @@ def _ingested(table: TableInfo, ids: Iterable[int], loader: str, evidence: str) 
             "ingested rows"
         )
     return LogGap(keys_of_ids({table.id, *ids}), reason)
+
+
+def _keys_of(parts: Iterable[TablePart]) -> KeySet:
+    return KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
 
 
 def _describe(table: TableInfo) -> str:

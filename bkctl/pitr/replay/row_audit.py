@@ -17,18 +17,22 @@ from __future__ import annotations
 import sqlite3
 import weakref
 from bisect import bisect_right
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from itertools import groupby
-from operator import attrgetter, itemgetter
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
 
+import numpy as np
 from msgspec import Struct
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
+from bkctl.codec.strings import I64
 from bkctl.codec.tso import format_ts
-from bkctl.errors import StorageError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.log.part_index import index_errors
+from bkctl.pitr.replay.commit_counts import INSERT, KIND, TS, Census, CommitCounts, Tally
 from bkctl.pitr.replay.table_events import Allocation, Statistics, TableShape
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.read.chain_reader import ChainReader
@@ -38,17 +42,19 @@ from bkctl.tidb.tablecodec import TablePart
 
 # What is counted for each commit. An index's puts are counted under its ID, its deletes under
 # the negated ID.
-_INSERT, _UPDATE, _DELETE, _UNKNOWN_DELETE, _COPY = range(1 << 40, (1 << 40) + 5)
-_MOST_INDEXES = 2
-_MOST_COUNTS = 50_000
+_INSERT, _UPDATE, _DELETE, _UNKNOWN_DELETE, _COPY = _KINDS = range(1 << 40, (1 << 40) + 5)
+MOST_INDEXES = 2
+_MOST_KEYS = 1 << 18
 # The least that TiDB allocates at once, and the same with AUTO_ID_CACHE=1.
 _STEP, _SERVICE_STEP = 30_000, 4_000
 _SCHEMA = """
     PRAGMA journal_mode = OFF;
-    CREATE TABLE counts (ts, kind, count, PRIMARY KEY (ts, kind)) WITHOUT ROWID;
     CREATE TABLE indexed (audit, ts, PRIMARY KEY (audit, ts)) WITHOUT ROWID;
 """
-_ADD = "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT (ts, kind) DO UPDATE SET count = count + ?3"
+
+
+Recent = tuple[int, LogBackup]
+"""A time, and a view of the log that has only the keys that were written after it."""
 
 
 class AuditedTable(Struct, frozen=True):
@@ -85,15 +91,14 @@ class AuditResult(Struct, frozen=True):
 class RowAuditor:
     """Checks tables for signs of ingested rows, which neither the backup `base` nor the log has.
 
-    The write counts of each commit are kept in a temporary file.
+    It uses the finished `counts` that cover a table, and otherwise reads the log itself.
     """
 
-    def __init__(self, base: ChainReader, values: ChainValues) -> None:
-        self._base, self._values = base, values
+    def __init__(self, base: ChainReader, values: ChainValues, counts: CommitCounts) -> None:
+        self._base, self._values, self._counts = base, values, counts
         self._db = sqlite3.connect("", check_same_thread=False)
         weakref.finalize(self, self._db.close)
         self._db.executescript(_SCHEMA)
-        self._pending = Counter[tuple[int, int]]()
         self._audits = 0
 
     def count_base_rows(self, log: LogWindow, ids: Sequence[int]) -> int | None:
@@ -103,100 +108,128 @@ class RowAuditor:
         """
         count = 0
         for part in map(TablePart, ids):
-            deleted = (each.key for each in log.versions(part.prefix, part.end) if not each.value)
-            for number, (key, _) in enumerate(self._base.pairs(part.prefix, part.end)):
-                # The first row usually settles it, without reading the table's entire log.
-                if not number and all(each.value for each in log.versions(key, key + b"\0")):
+            keys, step = (key for key, _ in self._base.pairs(part.prefix, part.end)), 1
+            # The first rows usually settle it, without reading the table's entire log.
+            while some := list(islice(keys, step)):
+                versions = log.versions(some[0], some[-1] + b"\0")
+                if set(some).difference(each.key for each in versions if not each.value):
                     return None
-                if next((each for each in deleted if each >= key), None) != key:
-                    return None
-                count += 1
+                count, step = count + len(some), min(64 * step, _MOST_KEYS)
         return count
 
     def audit(
-        self, log: LogWindow, subject: AuditedTable, base_rows: int | None, keys: KeySet, at: int
+        self,
+        log: LogWindow,
+        subject: AuditedTable,
+        base_rows: int | None,
+        keys: KeySet,
+        at: int,
+        recent: Recent | None = None,
     ) -> AuditResult:
         """Check the logged writes to `keys` for signs that rows were ingested by the time `at`.
 
         `subject` describes the table. `base_rows` is the result of `count_base_rows`; if it is not
-        None, `keys` must cover all of the table's rows.
+        None, `keys` must cover all of the table's rows. Otherwise, `recent` limits the commits.
         """
         indexes = list(dict.fromkeys(i for _, s in subject.shapes for i in s.complete_indexes))
-        del indexes[_MOST_INDEXES:]
+        del indexes[MOST_INDEXES:]
         has_writes = (log.log.has_keys(log.start_ts, log.end_ts, *astuple(k)) for k in keys.ranges)
         if base_rows is None and not (indexes and any(has_writes)):
             return AuditResult()
         self._audits += 1
-        try:
-            self._db.execute("DELETE FROM counts")
-            self._pending.clear()
-            inserts, is_allocating = self._count_rows(log, subject, keys)
-            if inserts:
-                self._count_entries(LogWindow(log.log, *inserts, log.work_dir), subject, indexes)
-            judge = _CommitAudit(subject, indexes, base_rows, at, is_allocating=is_allocating)
-            proven = ((self._audits, ts) for ts, n in self._commits() if judge.add(ts, n))
+        since, rows_log = self._base.end_ts, log
+        if recent is not None and base_rows is None:
+            since, rows_log = max(since, recent[0]), replace(log, log=recent[1])
+        commits = _Commits(self._counts, subject, indexes, (since, log.end_ts))
+        commits.add_rows([self._counted(rows_log, TablePart(id), keys) for id in subject.ids])
+        if commits.inserts is not None:
+            window = LogWindow(log.log, *commits.inserts, log.work_dir)
+            entries = (TablePart(id, index) for index in indexes for id in subject.ids)
+            commits.parts += (self._counted(window, each, ALL_KEYS) for each in entries)
+        judge = _CommitAudit(subject, indexes, base_rows, at, is_allocating=commits.is_allocating)
+        # A replay, which has counted in advance, asks only for evidence.
+        only_odd = base_rows is None and bool(self._counts.finished)
+        found = commits.in_order(only_odd=only_odd)
+        proven = ((self._audits, ts) for ts, counts in found if judge.add(ts, counts))
+        with index_errors():
             self._db.executemany("INSERT INTO indexed VALUES (?, ?)", proven)
-        except sqlite3.OperationalError as e:
-            raise StorageError(
-                f"cannot count the log backup's writes in a temporary file: {e}. Set TMPDIR to a "
-                "writable directory with free space"
-            ) from None
         audit, query = self._audits, "SELECT 1 FROM indexed WHERE audit = ? AND ts = ?"
         return judge.verdict(lambda ts: bool(self._db.execute(query, (audit, ts)).fetchone()))
 
-    def _count_rows(
-        self, log: LogWindow, subject: AuditedTable, keys: KeySet
-    ) -> tuple[tuple[int, int] | None, bool]:
-        """Record how many rows among `keys` each logged commit inserted, updated and deleted.
+    def _counted(self, log: LogWindow, part: TablePart, keys: KeySet) -> tuple[Census, TablePart]:
+        """Return a census that has counted exactly the `keys` of `part`, and that part."""
+        whole = KeyRange(part.prefix, part.end)
+        keys = keys.within(whole)
+        for census in self._counts.finished:
+            has_times = census.after_ts <= log.start_ts and log.end_ts <= census.through_ts
+            if has_times and census.keys.within(whole) == keys:
+                return census, part
+        census, cursor = self._counts.begin(log.start_ts, log.end_ts), self._values.cursor(part.end)
+        save = partial(self._counts.add, census)
+        tally = Tally(keys, self._counts.edges, lambda key: cursor.get(key) is not None, save)
+        for own in keys.ranges:
+            deque(tally.newest(log.versions(own.start_key, own.end_key)), maxlen=0)
+        return census, part
 
-        Return the time range of the inserts (None without any), and whether a transaction that
-        wrote rows was running when the table's ID counter first rose.
-        """
-        first, last, is_allocating = MAX_TS, 0, False
-        allocated_at = subject.allocation.ts if subject.allocation else 0
-        base_ts = self._base.end_ts
-        for part in map(TablePart, subject.ids):
-            settled = (ts for ts, shape in subject.shapes if part.table_id in shape.settled_ids)
-            public_since = max(next(settled, MAX_TS), subject.copied_until)
-            for own in keys.within(KeyRange(part.prefix, part.end)).ranges:
-                cursor = self._values.cursor(own.end_key)
-                found = log.versions(own.start_key, own.end_key)
-                for key, versions in groupby(found, attrgetter("key")):
-                    exists = cursor.get(key) is not None
-                    for each in versions:
-                        ts, existed, exists = each.commit_ts, exists, each.value is not None
-                        if ts <= base_ts:
-                            continue
-                        if not exists:
-                            self._add(ts, _DELETE if existed else _UNKNOWN_DELETE)
-                        elif existed or ts < public_since:
-                            self._add(ts, _UPDATE if existed else _COPY)
-                        else:
-                            self._add(ts, _INSERT)
-                            first, last = min(first, ts), max(last, ts)
-                        is_allocating |= each.start_ts < allocated_at <= ts
-        return ((first - 1, last) if last else None), is_allocating
 
-    def _count_entries(self, log: LogWindow, subject: AuditedTable, indexes: Sequence[int]) -> None:
-        for index in indexes:
-            for part in (TablePart(each, index) for each in subject.ids):
-                for each in log.versions(part.prefix, part.end):
-                    self._add(each.commit_ts, -index if each.value is None else index)
+class _Commits:
+    """Combines the counts of a table's `parts` by commit, within the time range `times`.
 
-    def _add(self, ts: int, kind: int) -> None:
-        self._pending[ts, kind] += 1
-        if len(self._pending) >= _MOST_COUNTS:
-            self._flush()
+    `inserts` is the time range of the inserts, if there are any. `is_allocating` says whether a
+    transaction that wrote rows was running when the table's ID counter first rose.
+    """
 
-    def _flush(self) -> None:
-        self._db.executemany(_ADD, ((*key, count) for key, count in self._pending.items()))
-        self._pending.clear()
+    def __init__(
+        self,
+        counts: CommitCounts,
+        subject: AuditedTable,
+        indexes: Sequence[int],
+        times: tuple[int, int],
+    ) -> None:
+        self._counts, self._subject, self._times = counts, subject, times
+        self._names = [*_KINDS, *(sign * each for each in indexes for sign in (1, -1))]
+        self._settled = {id: ts for ts, s in reversed(subject.shapes) for id in s.settled_ids}
+        self.parts: list[tuple[Census, TablePart]] = []
+        self.inserts: tuple[int, int] | None = None
+        self.is_allocating = False
 
-    def _commits(self) -> Iterator[tuple[int, Counter[int]]]:
-        self._flush()
-        rows = self._db.execute("SELECT ts, kind, count FROM counts ORDER BY ts")
-        for ts, own in groupby(rows, itemgetter(0)):
-            yield ts, Counter({kind: count for _, kind, count in own})
+    def add_rows(self, parts: Sequence[tuple[Census, TablePart]]) -> None:
+        self.parts += parts
+        allocated_at = self._subject.allocation.ts if self._subject.allocation else 0
+        for ts, columns, _, durations in self._slices():
+            self.is_allocating |= bool(
+                ((ts - durations < allocated_at) & (allocated_at <= ts)).any()
+            )
+            if len(inserted := ts[columns == INSERT]):
+                first = self.inserts[0] if self.inserts else int(inserted.min()) - 1
+                self.inserts = first, int(inserted.max())
+
+    def in_order(self, *, only_odd: bool) -> Iterator[tuple[int, Mapping[int, int]]]:
+        """Yield each commit's counts; `only_odd` omits those with an entry for each insert."""
+        for ts, columns, counts, _ in self._slices():
+            times, places = np.unique(ts, return_inverse=True)
+            sums = np.zeros((len(times), len(self._names)), np.int64)
+            np.add.at(sums, (places, columns), counts)
+            if only_odd:
+                is_odd = (sums[:, len(_KINDS) :: 2] < sums[:, [INSERT]]).any(axis=1)
+                times, sums = times[is_odd], sums[is_odd]
+            for at, own in zip(times.tolist(), sums, strict=True):
+                yield at, dict(zip(self._names, own.tolist(), strict=True))
+
+    def _slices(self) -> Iterator[I64]:
+        """Yield the matrix of each slice of time, with positions in `_names` as the kinds."""
+        for found in self._counts.slices(self.parts):
+            yield np.hstack([self._with_columns(*each) for each in found])
+
+    def _with_columns(self, part: TablePart, matrix: I64) -> I64:
+        after, through = self.inserts if part.index_id and self.inserts else self._times
+        matrix = matrix[:, (matrix[TS] > after) & (matrix[TS] <= through)]
+        if part.index_id:
+            matrix[KIND] = self._names.index(part.index_id) + (matrix[KIND] != INSERT)
+        else:
+            since = max(self._settled.get(part.table_id, MAX_TS >> 1), self._subject.copied_until)
+            matrix[KIND, (matrix[KIND] == INSERT) & (matrix[TS] < since)] = _KINDS.index(_COPY)
+        return matrix
 
 
 class _CommitAudit:
@@ -226,7 +259,7 @@ class _CommitAudit:
         self._evidence = self._suspicion = ""
         self._overwritten_until, self._first_ts = 0, MAX_TS
 
-    def add(self, ts: int, counts: Counter[int]) -> bool:
+    def add(self, ts: int, counts: Mapping[int, int]) -> bool:
         """Examine the commit at `ts`, given its `counts` of row writes and index writes.
 
         Return whether index entries prove that its apparent inserts are new rows.
@@ -264,7 +297,7 @@ class _CommitAudit:
                 f"it seemed empty, but the commit at {format_ts(ts)} deleted rows or index entries"
             )
 
-    def _follow_rows(self, ts: int, counts: Counter[int], rows: int) -> None:
+    def _follow_rows(self, ts: int, counts: Mapping[int, int], rows: int) -> None:
         added = counts[_INSERT] + counts[_COPY]
         self._rows = rows = rows + added - counts[_DELETE]
         self._inserts += added

@@ -6,31 +6,39 @@ The files depend only on the versions, so a resumed command finds the same hashe
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from pathlib import Path
 
-from bkctl.codec.memcomparable import encode
+import numpy as np
+
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.mvcc.entries.accounting import Accounting
-from bkctl.mvcc.format.keys import DATA_PREFIX, encode_ts
+from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.format.raw_keys import encode_data_keys
+from bkctl.mvcc.format.version_batch import with_timestamps
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupFile
 from bkctl.sst.write.writer import Compression, SstWriter
 
 _FILE_BYTES = 64 << 20
-_BUFFERED_BYTES = 512 << 10
+_BUFFERED_BYTES, _BUFFERED_RECORDS = 1 << 20, 4096
 _SHORT_VALUE = 255
 _PUT, _DELETE = bytes([PUT]), bytes([DELETE])
+_varint = lru_cache(maxsize=1 << 14)(encode_uvarint)
 
 
 class BackupFiles:
     """Writes pairs of write CF and default CF files into `folder`, and lists them in `files`.
 
-    `check` is called regularly, and raises to stop the work.
+    `check` is called regularly, and raises to stop the work. The files' names start with `prefix`.
     """
 
-    def __init__(self, folder: Path, end_ts: int, check: Callable[[], None]) -> None:
+    def __init__(
+        self, folder: Path, end_ts: int, check: Callable[[], None], prefix: str = ""
+    ) -> None:
+        self._prefix = prefix
         self._folder, self._end_ts, self._check = folder, end_ts, check
         self.files: list[BackupFile] = []
 
@@ -45,7 +53,7 @@ class BackupFiles:
 
         If they are, `versions` may have more items for the next files.
         """
-        number = len(self.files)
+        number = f"{self._prefix}{len(self.files):06d}"
         writes = _FamilyFile(self._folder, number, "write", self._check)
         values = _FamilyFile(self._folder, number, "default", self._check)
         first = last = b""
@@ -53,7 +61,7 @@ class BackupFiles:
         try:
             for version in versions:
                 first, last = first or version.key, version.key
-                key, value, start = encode(last), version.value, encode_uvarint(version.start_ts)
+                key, value, start = last, version.value, _varint(version.start_ts)
                 if value is None:
                     writes.add(key, version.commit_ts, _DELETE + start, b"")
                 elif len(value) <= _SHORT_VALUE:
@@ -62,7 +70,7 @@ class BackupFiles:
                 else:
                     writes.add(key, version.commit_ts, _PUT + start, None)
                     values.add(key, version.start_ts, value, value)
-                size += len(key) + len(value or b"")
+                size += (len(key) // 8 + 1) * 9 + len(value or b"")
                 if size >= _FILE_BYTES:
                     break
             for family in (values, writes):
@@ -76,36 +84,39 @@ class BackupFiles:
 class _FamilyFile:
     """The SST file of one column family, which is created only if it gets records."""
 
-    def __init__(self, folder: Path, number: int, cf: str, check: Callable[[], None]) -> None:
-        self._path, self._cf, self._check = folder / f"{number:06d}_{cf}.sst", cf, check
+    def __init__(self, folder: Path, number: str, cf: str, check: Callable[[], None]) -> None:
+        self._path, self._cf, self._check = folder / f"{number}_{cf}.sst", cf, check
         self._sst: SstWriter | None = None
         self._totals = Accounting()
-        self._records: list[tuple[bytes, bytes]] = []
-        self._counted: list[tuple[bytes, bytes]] = []
+        self._records: list[tuple[bytes, int, bytes, bytes | None]] = []
         self._size = 0
 
     def add(self, key: bytes, ts: int, record: bytes, counted_value: bytes | None) -> None:
-        """Add the value `record` under the encoded `key` and `ts`.
+        """Add the value `record` under the raw user `key` and `ts`.
 
         `counted_value` is the user value for the file's checksum and totals, or None if the other
         column family's file counts it.
         """
-        self._records.append((DATA_PREFIX + key + encode_ts(ts), record))
-        if counted_value is not None:
-            self._counted.append((key, counted_value))
+        self._records.append((key, ts, record, counted_value))
         self._size += len(key) + len(record)
-        if self._size >= _BUFFERED_BYTES:
+        if self._size >= _BUFFERED_BYTES or len(self._records) == _BUFFERED_RECORDS:
             self._flush()
 
     def _flush(self) -> None:
         self._check()
         if self._sst is None:
             # A background thread would outlive this file, and workers are forked later.
+            self._path.unlink(missing_ok=True)  # A lost worker can have left it.
             self._sst = SstWriter(self._path, Compression(), has_free_core=False)
-        self._sst.write_columns(*_columns(self._records))
-        if self._counted:
-            self._totals.add_entries(*_columns(self._counted))
-        self._records, self._counted, self._size = [], [], 0
+        keys, times, records, counted = zip(*self._records, strict=True)
+        encoded = encode_data_keys(ByteStrings.of(keys), 0)
+        self._sst.write_columns(
+            with_timestamps(encoded, np.array(times, np.uint64)), ByteStrings.of(records)
+        )
+        if values := [each for each in counted if each is not None]:
+            own = encoded.take(np.array([each is not None for each in counted]))
+            self._totals.add_entries(own.trimmed(1, TS_SIZE), ByteStrings.of(values))
+        self._records, self._size = [], 0
 
     def finish(self, start_key: bytes, end_key: bytes, end_ts: int) -> list[BackupFile]:
         """Close the file, and return its entry for backupmeta if it has records."""
@@ -132,7 +143,3 @@ class _FamilyFile:
     def abandon(self) -> None:
         if self._sst is not None:
             self._sst.abandon()
-
-
-def _columns(pairs: list[tuple[bytes, bytes]]) -> tuple[ByteStrings, ByteStrings]:
-    return ByteStrings.of([key for key, _ in pairs]), ByteStrings.of([value for _, value in pairs])

@@ -6,6 +6,7 @@ A worker's memory and requests then do not grow with the number of files in the 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -82,12 +83,19 @@ class ChainExcerpt(Struct, frozen=True):
             (layer.open(storage, self.cipher, reads_all=reads_all), layer.usable)
             for layer in self.layers
         ]
-        try:
+        with reporting_damage():
             yield from batches_of_chain(layers, self.keys.start_key, self.keys.end_key)
-        except NotFoundError as e:
-            raise DamagedBackupError(f"a file of the backup is missing: {e}") from e
-        except CorruptionError as e:
-            raise DamagedBackupError(str(e)) from e
+
+
+@contextmanager
+def reporting_damage() -> Iterator[None]:
+    """Report a missing or corrupt file of a backup as DamagedBackupError."""
+    try:
+        yield
+    except NotFoundError as e:
+        raise DamagedBackupError(f"a file of the backup is missing: {e}") from e
+    except CorruptionError as e:
+        raise DamagedBackupError(str(e)) from e
 
 
 class Excerpts:

@@ -57,8 +57,10 @@ class _Index(Struct, frozen=True):
 class FileIndex:
     """Looks up the files of one backup. Its methods raise CorruptionError or StorageError."""
 
-    def __init__(self, storage: Storage, backup: BackupRef) -> None:
+    def __init__(self, storage: Storage, backup: BackupRef, kept_bytes: int = 0) -> None:
+        """Keep up to `kept_bytes` of the blocks that are read, for lookups in any order."""
         self._storage, self.backup = storage, backup
+        self._room, self._kept = kept_bytes, dict[tuple[str, int], bytes]()
         self._index_name, self._files_name = (
             cache.entry_name(backup.name, kind) for kind in ("index", "files")
         )
@@ -129,6 +131,8 @@ class FileIndex:
             offsets = self.index.families[family].offsets
             start, end = offsets[number : number + 2]
             offset, held = self._held.get(family, (0, b""))
+            if kept := self._kept.get((family, number)):
+                offset, held = start, kept
             if not offset <= start < end <= offset + len(held):
                 offset, held = start, b""
                 with suppress(StorageError), self._storage.open(self._files_name) as reader:
@@ -140,6 +144,8 @@ class FileIndex:
             if files := cache.decode_entry(
                 entry, self._block_key(family, number), list[BackupFile]
             ):
+                if not kept and len(entry) <= self._room:
+                    self._kept[family, number], self._room = entry, self._room - len(entry)
                 return files
             self._rebuild()
         raise CorruptionError(f"backup {self.backup.name} lists files that cannot be indexed")
@@ -151,8 +157,8 @@ class FileIndex:
 class ChainFiles:
     """Looks up the files of a chain of `backups`, which are ordered oldest first."""
 
-    def __init__(self, storage: Storage, backups: Sequence[BackupRef]) -> None:
-        self._indexes = [FileIndex(storage, each) for each in backups]
+    def __init__(self, storage: Storage, backups: Sequence[BackupRef], kept_bytes: int = 0) -> None:
+        self._indexes = [FileIndex(storage, each, kept_bytes // len(backups)) for each in backups]
 
     def usable(self, keys: KeySet) -> Iterator[tuple[FileIndex, KeySet]]:
         """Yield each backup with those of `keys` that a restore reads from it, newest first."""

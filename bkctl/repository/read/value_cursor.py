@@ -16,8 +16,9 @@ from bkctl.errors import CorruptionError
 from bkctl.keys import ALL_KEYS
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, encode_ts
 from bkctl.mvcc.format.write import PUT, parse_write
+from bkctl.process import heartbeat
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.read.chain_excerpt import Excerpts
+from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.chain_records import ChainRecords, ChainScan
 from bkctl.storage.base import NotFoundError, Storage
@@ -92,6 +93,30 @@ class ValueCursor:
         return value
 
 
+class ExistingKeys:
+    """Tells which keys of an excerpt exist, without reading values. It must be closed."""
+
+    def __init__(self, storage: Storage, excerpt: ChainExcerpt) -> None:
+        self._records, end = (
+            ChainRecords(storage, "write", is_plain=False, seeks=True),
+            excerpt.keys.end_key,
+        )
+        self._records.select([excerpt])
+        self._seeker = _Seeker(self._records, DATA_PREFIX + encode(end) if end else DATA_END)
+
+    def has(self, raw_key: bytes) -> bool:
+        """Look up a key that is above the earlier ones; raise CorruptionError or StorageError."""
+        if self._seeker.is_at_end:
+            return False
+        data_key = DATA_PREFIX + encode(raw_key)
+        stored = self._seeker.find(data_key, data_key)
+        return stored is not None and stored[:1] == b"P"
+
+    def close(self) -> None:
+        """Close the chain's files."""
+        self._records.close()
+
+
 class _Seeker:
     """Moves forward through the records of one column family."""
 
@@ -100,7 +125,7 @@ class _Seeker:
         self._scan: ChainScan | None = None
         self._keys: list[bytes] = []
         self._values: list[bytes] = []
-        self._last = b""
+        self._last, self.is_at_end = b"", False
 
     def find(self, data_key: bytes, prefix: bytes) -> bytes | None:
         """Return the value of the first record whose key starts with `prefix`, or None.
@@ -117,11 +142,12 @@ class _Seeker:
     def _advance(self, data_key: bytes, prefix: bytes) -> None:
         skipped = 0
         while True:
+            heartbeat.beat()
             if self._scan is None or skipped == _BATCHES_BEFORE_SEEK:
                 self._scan = self._records.scan(data_key, self._upper)
             batch = self._scan.take()
             if batch is None:
-                self._keys, self._values, self._last = [], [], DATA_END
+                self._keys, self._values, self._last, self.is_at_end = [], [], DATA_END, True
                 return
             keys, values = batch
             if len(keys) and (last := keys[len(keys) - 1]) >= prefix:

@@ -133,7 +133,7 @@ def plan_into_cluster(request: ClusterRequest, warn: Warn) -> ClusterResult:
     The repository and the cluster are read but not changed. The same errors are raised as for a
     real restore.
     """
-    started_at = time.monotonic()
+    started_at = request.what.started_at()
     with planning(request.what) as (storage, plan), ExitStack() as stack:
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
@@ -154,7 +154,7 @@ def restore_into_cluster(
     UsageError is raised only before anything is changed. ClusterError is raised if the cluster
     rejects the data. The data ingested so far then stays, and the restore can be resumed.
     """
-    started_at = time.monotonic()
+    started_at = request.what.started_at()
     # Fork the workers before any gRPC channel or thread exists.
     with ExitStack() as stack:
         pool = stack.enter_context(local_pool(request))

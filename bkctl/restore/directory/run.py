@@ -80,7 +80,7 @@ def restore(
     fails. After any failure the target is unchanged. Downloaded files may be kept next to the
     target for the next attempt, and `notify` then receives a message with their location.
     """
-    started_at = time.monotonic()
+    started_at = request.started_at()
     target = check_target(request, _local_root(request.backup.storage))
     with (
         ValidatingStoreBuilder(request.fetching) as builder,

@@ -153,7 +153,7 @@ def put_back(
     An API V2 cluster is an exception even for a small restore: TiDB's keys and the keys in
     keyspaces are written in separate steps, and a failed step does not undo an earlier one.
     """
-    started_at, what = time.monotonic(), request.what
+    started_at, what = request.what.started_at(), request.what
     with ExitStack() as stack:
         storage = stack.enter_context(open_storage(what.backup.storage))
         chain = what.backup.open(storage)

@@ -90,7 +90,7 @@ OPTIONAL_STEP_SECONDS = 60.0
 
 def plan_tables(request: TablesRequest) -> TablesResult:
     """Return the result of a dry run of `restore_tables`, without changing the cluster."""
-    started_at = time.monotonic()
+    started_at = request.into.what.started_at()
     with ExitStack() as stack:
         _, plan = stack.enter_context(planning(request.into.what))
         if plan.findings:
@@ -109,7 +109,7 @@ def restore_tables(
     Raise UsageError with the cluster unchanged, or ClusterError if the cluster rejects the data. In
     that case `warn` receives advice on resuming the restore, or removing the incomplete tables.
     """
-    started_at = time.monotonic()
+    started_at = request.into.what.started_at()
     # Fork the workers before any connection or thread exists.
     with ExitStack() as stack:
         pool = stack.enter_context(local_pool(request.into))

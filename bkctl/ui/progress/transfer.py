@@ -91,6 +91,7 @@ class TransferLine:
             f"{format_count(progress.files)}/{format_count(progress.total_files, 'file')}",
             f"{format_size(progress.size)} of {format_size(progress.total_size)}",
         ]
+        del parts[: bool(progress.total_size and not progress.total_files)]
         if moved > 0 and elapsed >= 1:
             parts.append(f"{format_size(moved / elapsed)}/s")
             # The first files are often those of tiny tables, which say nothing about the speed.

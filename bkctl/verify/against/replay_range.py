@@ -7,6 +7,7 @@ sorter's memory.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from copy import copy
 from itertools import zip_longest
 from pathlib import Path
@@ -21,6 +22,7 @@ from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
 from bkctl.pitr.replay.versions import LogWindow
+from bkctl.process.sqlite_files import sqlite_files_in
 from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
@@ -62,7 +64,11 @@ class ReplayReader:
 
     def __init__(self, spec: ReplaySpec, repository: StorageSpec, log: StorageSpec) -> None:
         self.spec = spec
-        self._storages = storage, log_storage = open_storage(repository), open_storage(log)
+        self._open = ExitStack()
+        self._open.enter_context(sqlite_files_in(spec.work_dir))
+        storage, log_storage = (
+            self._open.enter_context(open_storage(e)) for e in (repository, log)
+        )
         self._base = ChainReader(load_chain(storage, spec.base), spec.cipher)
         self._later = spec.later and ChainReader(load_chain(storage, spec.later), spec.cipher)
         opened = open_log(log_storage, spec.log_keys)
@@ -75,8 +81,7 @@ class ReplayReader:
         return view
 
     def close(self) -> None:
-        for each in self._storages:
-            each.close()
+        self._open.close()
 
     def compare_with_backup(
         self, keys: KeySet, certainty: Certainty, advance: Advance

@@ -42,13 +42,14 @@ class LogWriter:
         self.folder, self._version, self._key, self._master_key = folder, version, key, master_key
         self._parts: dict[tuple, list[tuple[bytes, bytes]]] = defaultdict(list)
         self._flushes = 0
+        self.region_of = lambda raw_key: 0
         meta = backup_pb2.BackupMeta(cluster_id=cluster_id, start_version=start_ts)
         self._write("backupmeta", meta.SerializeToString())
         self._write("backup.lock", b"DO NOT DELETE\n")
 
     def record(self, cf: str, raw_key: bytes, ts: int, value: bytes, *, adds: bool = True) -> None:
         """Add one record as it is to the next flush."""
-        part = raw_key.startswith(b"m"), table_of(raw_key) or 0, cf, adds
+        part = raw_key.startswith(b"m"), table_of(raw_key) or 0, cf, adds, self.region_of(raw_key)
         self._parts[part].append((encode(raw_key) + encode_ts(ts), value))
 
     def put(self, raw_key: bytes, value: bytes, start_ts: int, commit_ts: int) -> None:
@@ -75,7 +76,9 @@ class LogWriter:
         if document is None:
             self.delete(raw_key, commit_ts - 1, commit_ts)
         else:
-            self.put(raw_key, json.dumps(document).encode(), commit_ts - 1, commit_ts)
+            self.put(
+                raw_key, json.dumps(document, separators=",:").encode(), commit_ts - 1, commit_ts
+            )
 
     def job(self, job_id: int, document: dict, commit_ts: int) -> None:
         """Add a finished DDL job to the history."""
@@ -90,7 +93,7 @@ class LogWriter:
         path = f"v1/20260101/00/1/{self._flushes}-0.log"
         group = metadata.file_groups.add(path=path) if self._version > 1 else None
         for number, (part, records) in enumerate(self._parts.items()):
-            info, plain = _describe(*part, records)
+            info, plain = _describe(*part[:4], records)
             if group is None:
                 info.path = f"v1/20260101/00/1/t{info.table_id}/{self._flushes}-{number}.log"
                 self._write(info.path, plain)
