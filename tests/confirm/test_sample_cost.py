@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from bkctl.confirm import places
+from bkctl.confirm import chain
 from bkctl.confirm.sample import Sample
 from bkctl.storage.cloud.reader import Budget, CloudReader
 from bkctl.storage.local import LocalStorage
@@ -39,27 +39,31 @@ def requests(monkeypatch):
     return sizes
 
 
-@pytest.mark.parametrize(
-    ("backups", "regions", "divisor"), [(7, 300, 1), (168, 20, 1)] if IS_SOAK else [(7, 40, 20)]
-)
-def test_the_requests_of_a_long_chain(tmp_path, monkeypatch, requests, backups, regions, divisor):
-    monkeypatch.setattr(places, "_MOST_READS", places._MOST_READS // divisor)
+@pytest.mark.parametrize(("length", "regions"), [(7, 200 if IS_SOAK else 20), (168, 20)])
+def test_the_requests_of_a_long_chain(tmp_path, monkeypatch, requests, length, regions):
+    def repeated(storage, backups, kept, plain=chain.ChainFiles):
+        """Apply the same incremental backup again and again, which gives the same data."""
+        return plain(storage, [backups[0], *[backups[1]] * (length - 2)], kept)
+
+    monkeypatch.setattr("bkctl.confirm.cluster._CORE_SHARE", 0)  # No request waits.
+    monkeypatch.setattr(chain, "ChainFiles", repeated)
     keys, rng = [b"row%06d" % n for n in range(10 * regions)], random.Random(1)
     with Cluster(tmp_path, stores=1, bounds=keys[10::10], has_raft=True) as cluster:
         source = "--db", cluster.store_path(1), "--pd", cluster.pd_address, "--jobs", 1
         monkeypatch.setattr("bkctl.store.snapshot.snapshot.is_open", lambda path: True)
-        for number in range(backups):
+        source += "--priority", "normal"
+        for number in range(3):
             for key in keys[number % 10 :: 10] if number else keys:
                 cluster.commit(
                     key, cluster.now(), cluster.now(), rng.randbytes(300 if number else 9000)
                 )
             write_raft_logs(cluster)
-            skips = ("--confirm", "none") * (number < backups - 1)
+            skips = ("--confirm", "none") * (number < 2)
             done = bkctl(
                 "backup", *source, "--storage", tmp_path / "repo", "--incremental", "--json", *skips
             )
     found = done.document["confirmation"]
     print(len(requests), "requests,", sum(requests), "bytes,", found["sampled_pairs"], "pairs")
     assert (done.code, found["sample_failure"], bool(found["sampled_pairs"])) == (0, "", True)
-    assert len(requests) <= 5000 / divisor
-    assert sum(requests) <= 300e6 / divisor
+    assert len(requests) <= 5000
+    assert sum(requests) <= 300e6

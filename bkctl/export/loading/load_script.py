@@ -251,6 +251,10 @@ def _table_commands(
         )
         sums = value_sums.unpacked(value_sums.added(file.crc64xor for file in files))
         yield _command("compare", *arguments[:2], query, *map(str, sums))
+    if table.model.cache_table_status:
+        remedy = f"ALTER TABLE {quoted(table.database, table.name)} CACHE"
+        warning = _command("warn", f"table {table.shown_name} is no longer cached; run: {remedy}")
+        yield f'{{ [ "$is_tidb" = 0 ] || {warning}; }}'
     if is_csv and table.is_computed:
         yield _command("warn", f"table {table.shown_name} is empty: {_ALL_GENERATED}")
     if files:

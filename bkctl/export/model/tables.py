@@ -235,7 +235,7 @@ def _exported(
         *describe_full_counter(model, quoted(*name)),
     ]
     if info.document.get("cache_table_status"):
-        notes.append(f"it is loaded without its cache; run: ALTER TABLE {quoted(*name)} CACHE")
+        model = replace(model, cache_table_status=1)
     return ExportedTable(*name, model, ids, notes=tuple(notes))
 
 

@@ -238,7 +238,7 @@ def _column(table: Table, column: Column) -> str:
         words.append(f"GENERATED ALWAYS AS ({column.generated_expr_string}) {kind}")
     # With an explicit NOT NULL, TiDB ignores the default '' of a TEXT column in the primary key.
     keeps_default = column.type.kind in (_BLOB, _LONG_BLOB) and _default(column) == "DEFAULT ''"
-    keeps_default |= column.type.kind == _YEAR and column.has(NO_DEFAULT)  # It would get one.
+    keeps_default |= column.type.kind == _YEAR and column.default is None  # It would get 0.
     if column.has(NOT_NULL):
         words.append("" if keeps_default and column.has(PRIMARY) else "NOT NULL")
     elif column.type.kind == _TIMESTAMP:
