@@ -27,7 +27,7 @@ esac
 
 
 def create_schema(directory: Path, setting: str, **more: Any) -> subprocess.CompletedProcess[str]:
-    schemas = SchemaFiles([SHOP], [table("t", **more)])
+    schemas = SchemaFiles([SHOP], [table("t", **({"cache_table_status": 0} | more))])
     script = load_script(ExportRequest(parse_storage(str(directory))), schemas, {})
     for name, text in (schemas.texts | {"load.sh": script, "client.sh": CLIENT}).items():
         (directory / name).write_text(text, "utf-8")
@@ -50,6 +50,11 @@ def test_check_constraints_stop_the_load_only_if_they_can_be_enabled(
     done = create_schema(tmp_path, setting, constraint_info=[CHECK])
     assert (done.returncode, bool(done.stderr)) == (code, bool(message))
     assert message in done.stderr
+
+
+def test_the_load_says_how_to_cache_a_table_again(tmp_path: Path) -> None:
+    done = create_schema(tmp_path, "ON", cache_table_status=1)
+    assert (done.returncode, "ALTER TABLE `shop`.`t` CACHE" in done.stderr) == (0, True)
 
 
 @pytest.mark.parametrize("setting", ["ON", "OFF", ""])
