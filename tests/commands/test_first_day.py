@@ -31,6 +31,9 @@ PD = "--pd 127.0.0.1:1"
         ("restore --storage repo --tidb 127.0.0.1:1 --filter shop.orders", "add --pd"),
         (f"log status {PD}", "Keep using br log"),
         ("debug checksum -s repo", "bkctl verify"),
+        ("backup --topology prod --dry-run", "use bkctl ranges"),
+        ("backup prod --storage repo", "run bkctl backup --topology prod"),
+        ("backup prod", "run bkctl backup --topology prod"),
         ("version", "bkctl --version"),
     ],
 )

@@ -46,7 +46,7 @@ def _headline_table(findings, nights):
             _speed(findings, alone[0], "updated rows"),
         ),
         (
-            "Traffic of a night that changes 1%, besides the confirmation's 50 MB",
+            "Traffic of a night that changes 1%, besides the confirmation's sample",
             f"{max(_traffic(nights[f'{each}-held']) for each in _WORKLOADS):.0%} of a full "
             "backup's, with `--gc-ttl 25h`",
             f"{max(_traffic(nights[f'{each}-default']) for each in _WORKLOADS):.0%}, "

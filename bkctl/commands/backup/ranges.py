@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -54,12 +54,14 @@ if TYPE_CHECKING:
 
 HELP = """\
 Shows the key ranges in order, the skipped Regions with the reason, and keys that no Region covers.
-Apart from TiDB's table schemas, no data is read.
+It takes no backup, and sets no service GC safe point.
 
-With --db, it also reports ranges that conflict with the store's own Region records; these would
-fail in a backup. If --db is repeated, the stores are read as one cluster: each Region comes from
-the store with the newest Raft log, and the reason is shown. With --db and --start-ts, ranges
-without later commits are omitted.
+With --db or --topology, it estimates each range's size, and warns if a backup would be refused: for
+example, if GC has passed --end-ts, or a range conflicts with the store's own Region records. The
+exit code is still 0. The repository and transaction locks are not checked.
+
+If --db is repeated, the stores are read as one cluster: each Region comes from the store with the
+newest Raft log, and the reason is shown. With --start-ts, ranges without later commits are omitted.
 
 If the store has TiDB's table schemas, keys are shown with table names, and --filter selects the
 matching tables plus the other keys that a backup of them needs.
@@ -93,7 +95,7 @@ Pd = Annotated[
     option(
         "--pd",
         metavar="URL",
-        help="PD address, used for --region-map pd and to look up a --keyspace name.",
+        help="PD address, used for the GC safe point, --region-map pd and a --keyspace name.",
     ),
 ]
 
@@ -124,6 +126,7 @@ def ranges(
     """
     if output.json and csv:
         raise UsageError("--json and --csv cannot be used together; specify only one")
+    window.warn_of_future()
     ignored = overridden_options(ctx)
     is_map_typed = region_map not in (None, "store") and not value_origin(ctx, "region_map")
     if is_map_typed and value_origin(ctx, "topology"):
@@ -160,7 +163,14 @@ def ranges(
             request = access.request(opening, scope, store_id, choice, pd, secured)
             request = structs.replace(request, select_keys=choose)
             shows_names = not (output.json or csv)
-            plan = partial(_plan_stores, choose=choose, shows_names=shows_names, read_all=read_all)
+            plan = partial(
+                _plan_stores,
+                choose=choose,
+                shows_names=shows_names,
+                read_all=read_all,
+                pd=pd,
+                tls=secured,
+            )
             plan_output = _read_stores(request, remote, plan)
         else:
             plan_output = _plan_map(
@@ -196,6 +206,8 @@ class _PlanOutput(Struct, frozen=True):
     - `replica_statuses`: the Raft status of the replicas in the stores.
     - `chosen`: for each Region ID, the ID of the store to read it from and why that store was
       chosen. It is None if bkctl did not choose among replicas.
+    - `estimates`: the bytes of each planned range in its store, if stores were opened.
+    - `problems`: the other reasons for which a backup would fail.
     """
 
     plan: Plan
@@ -203,6 +215,8 @@ class _PlanOutput(Struct, frozen=True):
     plain: bool
     replica_statuses: tuple[ReplicaStatus, ...] = ()
     chosen: dict[int, tuple[int, str]] | None = None
+    estimates: Sequence[int] = ()
+    problems: Sequence[str] = ()
 
 
 def _plan_map(
@@ -218,21 +232,36 @@ def _plan_map(
 
 
 def _plan_stores(
-    source: StoreSource, *, choose: Choose | None, shows_names: bool, read_all: bool
+    source: StoreSource,
+    *,
+    choose: Choose | None,
+    shows_names: bool,
+    read_all: bool,
+    pd: str | None,
+    tls: security.Tls | None,
 ) -> _PlanOutput:
-    from bkctl.source.planning import limited_to, may_have_schemas_in, plan_changes
+    from bkctl.backup.dry_run import plan_dry_run
+    from bkctl.source.planning import may_have_schemas_in
 
     scope = source.request.scope.of_version(source.stores.ident.api_version)
     found, plain = source.check(scope), scope.has_plain_keys
-    plan, stores = found.plan, source.stores
+    stores = source.stores
     for note in found.notes:
         log.info("planned", note)
     needs_schemas = choose or (shows_names and not scope.is_raw and may_have_schemas_in(stores))
     if needs_schemas and (keys := _read_tables(source, found, choose)) is not None:
-        plan = limited_to(plan, keys, plain)
-    if scope.start_ts and not scope.is_raw and not read_all:
-        plan = plan_changes(plan, stores, scope.start_ts, scope.end_ts)
-    return _PlanOutput(plan, list(found.refused), plain, stores.replica_statuses, stores.chosen())
+        scope = structs.replace(scope, keys=keys)
+    reading = structs.replace(source.reading(scope), reads_all=read_all)
+    run = plan_dry_run(source, reading, found, pd, tls)
+    return _PlanOutput(
+        run.plan,
+        list(found.refused),
+        plain,
+        stores.replica_statuses,
+        stores.chosen(),
+        run.sizes,
+        run.problems,
+    )
 
 
 def _read_tables(source: StoreSource, found: CheckedPlan, choose: Choose | None) -> KeySet | None:
@@ -258,6 +287,8 @@ def _show(plan_output: _PlanOutput, scope: Scope, as_json: bool, as_csv: bool) -
     from bkctl.ui.reports import plans as tables
     from bkctl.ui.terminal import output
 
+    for problem in plan_output.problems:
+        log.warning("backup_refused", problem)
     for mismatch in plan_output.refused[:_MAX_SHOWN]:
         message = f"region {mismatch.backup_range.region.id}: {mismatch.kind}: {mismatch.message}"
         log.warning("range_refused", message)
@@ -273,7 +304,9 @@ def _show(plan_output: _PlanOutput, scope: Scope, as_json: bool, as_csv: bool) -
         output.print_csv(_columns(plan_output), _rows(plan_output))
     else:
         page = output.Page.of_stdout()
-        tables.print_plan(page, plan_output.plan, plan_output.plain, plan_output.chosen)
+        tables.print_plan(
+            page, plan_output.plan, plan_output.plain, plan_output.chosen, plan_output.estimates
+        )
         page.line(f"window: {_describe_scope(scope)}")
         if plan_output.replica_statuses:
             page.line(tables.summarize_replicas(plan_output.replica_statuses))
@@ -289,13 +322,12 @@ def _describe_scope(scope: Scope) -> str:
 
 
 def _lists(plan_output: _PlanOutput) -> Iterator[tuple[str, OutputRows]]:
-    from bkctl.ui.reports.plans import raw_gaps
+    from bkctl.ui.reports.plans import range_sizes, raw_gaps
 
     plan = plan_output.plan
-    yield (
-        "ranges",
-        OutputRows((*_columns(plan_output), "approximate_bytes"), _with_bytes(_rows(plan_output))),
-    )
+    sizes = range_sizes(plan, plan_output.estimates)
+    rows = ((*row, size) for row, size in zip(_rows(plan_output), sizes, strict=True))
+    yield "ranges", OutputRows((*_columns(plan_output), "approximate_bytes"), rows)
     skipped = ((entry.region_id, entry.reason) for entry in plan.skipped)
     yield "skipped", OutputRows(("region_id", "reason"), skipped)
     gaps = (
@@ -306,19 +338,8 @@ def _lists(plan_output: _PlanOutput) -> Iterator[tuple[str, OutputRows]]:
     if plan_output.refused:
         columns = ("region_id", "start_key", "end_key", "kind", "message")
         yield "failed", OutputRows(columns, map(_failed, plan_output.refused))
-
-
-def _with_bytes(
-    rows: Iterator[tuple[int | str | None, ...]],
-) -> Iterator[tuple[int | str | None, ...]]:
-    """Append a column to each row that `bkctl ranges` prints: the estimated size in bytes.
-
-    It is computed from the `approximate_size` column, which is in MiB.
-    """
-    place = _COLUMNS.index("approximate_size")
-    for row in rows:
-        size = row[place]
-        yield (*row, size << 20 if isinstance(size, int) else None)
+    if plan_output.problems:
+        yield "problems", OutputRows(("message",), ((each,) for each in plan_output.problems))
 
 
 def _failed(mismatch: Mismatch) -> tuple[int | str, ...]:
@@ -337,11 +358,14 @@ def _columns(plan_output: _PlanOutput) -> tuple[str, ...]:
 
 def _rows(plan_output: _PlanOutput) -> Iterator[tuple[int | str | None, ...]]:
     from bkctl.regions.plan import with_raw_keys
+    from bkctl.ui.reports.plans import range_sizes
 
     chosen = plan_output.chosen
     selection: tuple[int | str | None, ...] = ()
     raw_key, text = b"", ""
-    for entry, raw_start_key, raw_end_key in with_raw_keys(plan_output.plan.ranges):
+    plan = plan_output.plan
+    sized = zip(with_raw_keys(plan.ranges), range_sizes(plan, plan_output.estimates), strict=True)
+    for (entry, raw_start_key, raw_end_key), size in sized:
         start = text if raw_start_key is raw_key else raw_start_key.hex().upper()
         raw_key, text = raw_end_key, raw_end_key.hex().upper()
         region = entry.region
@@ -352,7 +376,7 @@ def _rows(plan_output: _PlanOutput) -> Iterator[tuple[int | str | None, ...]]:
             region.epoch.version,
             start,
             text,
-            region.approximate_size,
+            None if size is None else -(-size >> 20),  # MiB, rounded up
             region.approximate_keys,
             *selection,
         )

@@ -1,8 +1,9 @@
-"""Name the right command or option if a refused command line is one of br's."""
+"""Name the right command or option if a refused command line is one of br's, or a common guess."""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Sequence
 
 _BACKUP = "bkctl backup --topology NAME --storage URL"
@@ -66,4 +67,17 @@ def with_br_hint(message: str, words: Sequence[str], option: str = "") -> str:
         hints.append(f"Instead of br {command} {form}, run {_FORMS[command, form]}")
     if is_unknown and option in _OPTIONS and (command in _READERS or option[1] != "-"):
         hints.append(f"Instead of br's {option}, use {_OPTIONS[option]}")
+    if command == "backup" and is_unknown and option == "--dry-run":
+        hints.append("For a dry run, use bkctl ranges with the same stores and time range")
+    if command == "backup" and not hints and (name := _missing_name(message, words)):
+        hints.append(f"If that is a TiUP cluster, run bkctl backup --topology {name}")
     return ". ".join([message.rstrip("."), *hints]) if hints else message
+
+
+def _missing_name(message: str, words: Sequence[str]) -> str:
+    """Return the argument that is no directory, if it could be the name of a cluster."""
+    if found := re.match(r"(.+): no such directory", message):
+        name = found[1] if found[1] in words and "--db" not in words else ""
+    else:
+        name = "".join(words[1:2]) if message.startswith("--storage is missing") else ""
+    return name if re.fullmatch(r"\w[\w.-]*", name) and not os.path.exists(name) else ""

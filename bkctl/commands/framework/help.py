@@ -15,7 +15,8 @@ _MOST_EXAMPLES = 3
 # The options that --help shows. Commands that are not listed here show all their own options.
 _EVERYDAY = {
     "backup": "--topology --db --region-map --storage --incremental --full-every --start-ts "
-    "--end-ts --name --resume --filter --pd --resolve-locks --allow-minority --jobs",
+    "--end-ts --name --resume --filter --pd --allow-minority --jobs --read-limit "
+    "--ssh-accept-new --warnings-only",
     "bench": "--store --rows --runs --codec --jobs --db",
     "changes": "--start-ts --end-ts --txn --filter --format --to --pd --db --topology "
     "--storage --log",

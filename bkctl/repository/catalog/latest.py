@@ -127,7 +127,8 @@ def cluster_warnings(chosen: BackupSummary, oldest_first: Sequence[BackupSummary
     if cluster_id and others:
         yield (
             f"using backup {chosen.name} of cluster {cluster_id}. The repository also has backups "
-            f"of cluster {others[-1].facts.cluster_id}; specify {others[-1].name} to use the newest"
+            f"of cluster {others[-1].facts.cluster_id}; to use the last backup of that cluster, "
+            f"specify {others[-1].name}"
         )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from itertools import zip_longest
 
 from msgspec import Struct
 
@@ -82,23 +83,39 @@ def raw_gaps(gaps: Iterable[KeyRange], is_raw: bool) -> list[KeyRange]:
     ]
 
 
+def range_sizes(plan: Plan, estimates: Sequence[int]) -> list[int | None]:
+    """Return each range's bytes as the Region map has them, or else from `estimates`, if any."""
+    of_map = (each.region.approximate_size for each in plan.ranges)
+    return [own if size is None else size * _MIB for size, own in zip_longest(of_map, estimates)]
+
+
 def print_plan(
-    page: Page, plan: Plan, is_raw: bool, chosen: dict[int, tuple[int, str]] | None = None
+    page: Page,
+    plan: Plan,
+    is_raw: bool,
+    chosen: dict[int, tuple[int, str]] | None = None,
+    estimates: Sequence[int] = (),
 ) -> None:
     """Print a backup plan: its key ranges, their estimated total size, skipped Regions and gaps.
 
     `chosen` maps each Region ID to the ID of the store that it is read from and the reason for that
-    choice.
+    choice. `estimates` has the bytes of each range in its store.
     """
+    sizes = range_sizes(plan, estimates)
+    has_keys = any(each.region.approximate_keys is not None for each in plan.ranges)
     columns: list[TextColumn] = []
     for first in range(0, len(plan.ranges), _BATCH_ROWS):
         batch = plan.ranges[first : first + _BATCH_ROWS]
-        columns = _plan_columns(page, batch, chosen, columns)
+        amounts = [TextColumn("size", list(map(_size, sizes[first : first + _BATCH_ROWS])))]
+        if has_keys:
+            counts = [_count(each.region.approximate_keys) for each in batch]
+            amounts.append(TextColumn("keys", counts))
+        columns = _plan_columns(page, batch, amounts, chosen, columns)
         notes: list[str] = []
         if chosen is not None and page.width < _WIDE:
             notes = [chosen.get(entry.region.id, ("", ""))[1] for entry in batch]
         print_columns(page, columns, notes, has_head=first == 0)
-    page.line(_totals(plan))
+    page.line(_totals(plan, sizes))
     _print_skipped(page, plan.skipped)
     _print_gaps(page, raw_gaps(plan.gaps, is_raw))
 
@@ -106,6 +123,7 @@ def print_plan(
 def _plan_columns(
     page: Page,
     ranges: Sequence[BackupRange],
+    amounts: Sequence[TextColumn],
     chosen: dict[int, tuple[int, str]] | None,
     above: Sequence[TextColumn],
 ) -> list[TextColumn]:
@@ -113,6 +131,7 @@ def _plan_columns(
 
     A long table is printed in several pieces, and this function builds one piece.
       ranges  the key ranges in this piece
+      amounts the columns with their sizes and key counts
       chosen  for each Region ID, the store to read from and why it was selected; pass None
               if the table should not show stores
       above   the columns of the previous piece; the new columns are at least as wide
@@ -122,10 +141,7 @@ def _plan_columns(
         TextColumn("region", [str(region.id) for region in regions]),
         TextColumn("epoch", [str(region.epoch.version) for region in regions]),
     ]
-    after = [
-        TextColumn("size", [_size(region.approximate_size) for region in regions]),
-        TextColumn("keys", [_count(region.approximate_keys) for region in regions]),
-    ]
+    after = list(amounts)
     if chosen is not None:
         selections = [chosen.get(region.id, ("", "")) for region in regions]
         after.append(TextColumn("store", [str(store_id) for store_id, _ in selections]))
@@ -304,22 +320,21 @@ def _print_gaps(page: Page, gaps: Sequence[KeyRange]) -> None:
         page.line(f"  {start} to {end}")
 
 
-def _totals(plan: Plan) -> str:
-    sizes = [entry.region.approximate_size for entry in plan.ranges]
+def _totals(plan: Plan, sizes: Sequence[int | None]) -> str:
     keys = [entry.region.approximate_keys for entry in plan.ranges]
     known_size = sum(size or 0 for size in sizes)
     known_keys = sum(count or 0 for count in keys)
     parts = [format_count(len(plan.ranges), "range")]
     if known_size:
-        parts.append(f"{'over' if None in sizes else 'about'} {format_size(known_size * _MIB)}")
+        parts.append(f"{'over' if None in sizes else 'about'} {format_size(known_size)}")
     if known_keys:
         parts.append(f"{'over' if None in keys else 'about'} {format_count(known_keys, 'key')}")
     return "total: " + ", ".join(parts)
 
 
 @functools.lru_cache(maxsize=1 << 12)
-def _size(mebibytes: int | None) -> str:
-    return "" if mebibytes is None else format_size(mebibytes * _MIB)
+def _size(size: int | None) -> str:
+    return "" if size is None else format_size(size)
 
 
 def _count(count: int | None) -> str:
