@@ -14,7 +14,7 @@ from bkctl.errors import CorruptionError, SourceError, UsageError
 from bkctl.keys import KeySet
 from bkctl.regions.plan import Plan
 from bkctl.security import Tls
-from bkctl.source.gc_check import check_gc
+from bkctl.source.gc_check import check_gc, stored_safe_point
 from bkctl.source.model.context import Reading, ReadPlan
 from bkctl.source.outcome import is_refused
 from bkctl.source.planned import PlannedStores
@@ -41,6 +41,10 @@ def plan_dry_run(
     if pd is not None and not reading.scope.has_plain_keys:
         try:
             point = fetch_gc_safe_point(pd, tls, advice="")
+            if not reading.scope.is_raw:
+                # TiDB records its next safe point minutes before PD has it. From then on, PD
+                # refuses the service GC safe point of an earlier backup.
+                point = max(point, stored_safe_point(reading.stores) or 0)
             reading = replace(reading, request=replace(reading.request, gc_safe_point=point))
         except UsageError as e:
             problems.append(f"a backup would fail: {e}")
