@@ -21,6 +21,8 @@ COMMANDS = [(release, command) for release in PROMISED for command in PROMISED[r
 
 # What is decided by itself since: of a store that no process uses, locks are.
 NO_DEFAULT = {"--resolve-locks"}
+# These numbers were null unless the Region map had them, and are now estimated from the store.
+ESTIMATED = {".ranges[].approximate_size", ".ranges[].approximate_bytes"}
 
 
 @pytest.mark.parametrize(("release", "command"), COMMANDS)
@@ -46,4 +48,5 @@ def test_json_output_keeps_the_fields_of_earlier_releases(release: str, tmp_path
         gone = then["fields"].keys() - now["fields"].keys()
         assert not gone, command
         for field, kinds in then["fields"].items():
-            assert set(now["fields"][field]) & set(kinds), (command, field)
+            wanted = {"int"} if field in ESTIMATED else set(kinds)
+            assert set(now["fields"][field]) & wanted, (command, field)
