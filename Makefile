@@ -9,7 +9,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
 AZURITE := $(CACHE)/azurite
 GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 
-.PHONY: lock gcs-emulator azurite dist corpus sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
+.PHONY: release-check lock gcs-emulator azurite dist corpus sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -166,6 +166,10 @@ rescue: $(RESCUE_VENV)/.installed  ## build dist/bkctl-VERSION-MACHINE, one file
 dist: $(STAMP) rescue  ## build the wheel, the source archive and the single file, and try each
 	$(BIN)/python -m hatchling build
 	sh tests/examples/try_dist.sh "$$($(BIN)/python -m hatchling version)"
+
+# BKCTL_CLUSTER_BIN and OLDEST_BIN name the newest and the oldest cluster programs; TIDB is as for `corpus`.
+release-check: $(STAMP)  ## run all checks of a release (many hours); continues after an interruption
+	$(BIN)/python -m tests.release dist/release
 
 rescue-lock: $(RESCUE_VENV)/.installed  ## pin the newest packages for the single file
 	$(RESCUE_VENV)/bin/python -m examples.rescue.lock

@@ -22,7 +22,14 @@ from examples.tikv_store import TikvStore
 from tests.support.backup_model import History
 from tests.support.forked import started
 from tests.support.generated_stores import generated_stores
-from tests.support.oracles import OracleLine, bench_tool, read_oracle, require_shared, require_tool
+from tests.support.oracles import (
+    OracleLine,
+    bench_tool,
+    independent_stores,
+    read_oracle,
+    require_shared,
+    require_tool,
+)
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup, cut_short, files_of, request
 
@@ -58,7 +65,7 @@ def assert_exact(report: Report, line: OracleLine) -> None:
     some(*USUAL, soak=tuple(each for each in ALL if each not in USUAL)),
 )
 def test_every_oracle_line_is_reproduced(name: str, codec: str, jobs: int, tmp_path: Path) -> None:
-    stores = require_shared() / "stores"
+    stores = independent_stores()
     sstsum = bench_tool("sstsum")
     for line in read_oracle(stores / f"{name}.oracle"):
         repository = tmp_path / f"{line.start_ts}-{line.end_ts}"

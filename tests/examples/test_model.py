@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.examples.stores import history_of
 from tests.support.backup_model import MAX_TS, BlockingLock, History, Version, crc64, parse_version
 from tests.support.histories import histories, windows
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.oracles import independent_stores, read_oracle
 from tests.support.soak import rounds, some
 
 
@@ -146,7 +146,7 @@ def test_raw_pairs_are_counted_by_family() -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", some("mvcc-long", soak=("mvcc-short",)))
 def test_the_model_agrees_with_the_shared_oracles(name: str) -> None:
-    stores: Path = require_shared() / "stores"
+    stores: Path = independent_stores()
     history = history_of(stores / name)
     for line in read_oracle(stores / f"{name}.oracle"):
         expected = history.expected(line.start_ts, line.end_ts)

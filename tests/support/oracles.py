@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import tempfile
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -70,13 +71,13 @@ def require_tool(name: str) -> Path:
 
 
 def bench_tool(name: str) -> Path:
-    """Return the path of refscan or an external native tool, built once for all test processes.
+    """Return the path of refscan, or of a program in `oracle/`, built once for all test processes.
 
     The cache is keyed by the source, so it never returns an old build, and an interrupted build
     leaves nothing in it. Skip the test if the tool cannot be built.
     """
     is_ours = name == "refscan"
-    folder = ROOT / "examples" / "benchmark" if is_ours else require_shared() / "bench"
+    folder = ROOT / "examples" / "benchmark" if is_ours else Path(__file__).with_name("oracle")
     for needed in ("make", "g++"):
         if shutil.which(needed) is None:
             pytest.skip(f"{name} cannot be built here: {needed} is not installed")
@@ -88,9 +89,36 @@ def bench_tool(name: str) -> Path:
         if not (out / name).exists():
             with tempfile.TemporaryDirectory(dir=out) as fresh:
                 tool = Path(fresh) / name
-                where = [ROOT, f"BASELINE={tool}"] if is_ours else [folder, f"OUT={fresh}"]
-                made = subprocess.run(["make", "-C", *where, tool], capture_output=True, text=True)
+                command = [
+                    "g++",
+                    "-O1",
+                    "-std=c++17",
+                    "-o",
+                    tool,
+                    folder / f"{name}.cc",
+                    "-lrocksdb",
+                ]
+                if is_ours:
+                    command = ["make", "-C", ROOT, f"BASELINE={tool}", tool]
+                made = subprocess.run(command, capture_output=True, text=True)
                 if made.returncode != 0:
                     pytest.skip(f"{name} cannot be built here: {made.stderr.strip()[-200:]}")
                 tool.rename(out / name)
     return out / name
+
+
+@cache
+def independent_stores() -> Path:
+    """Return a directory with two stores and their totals, from a program without bkctl's code.
+
+    The layout is that of `generated_stores`. Tests must not change the stores.
+    """
+    generator, folder = bench_tool("tikvgen"), session_folder("independent")
+    for name, rows, value_size, seed, flushes in (
+        ("mvcc-short", 20_000, 100, 1, 3),
+        ("mvcc-long", 4000, 600, 2, 2),
+    ):
+        versions, regions, locks = 4, 8, 5
+        sizes = map(str, (rows, value_size, versions, seed, regions, locks, flushes))
+        subprocess.run([generator, folder / name, *sizes], check=True, capture_output=True)
+    return folder

@@ -17,7 +17,7 @@ from bkctl.store.scan.batch_scan import ColumnScan
 from examples.tikv_store import TikvStore
 from tests.mvcc.scan.test_snapshot_scan import scan
 from tests.support.backup_model import History
-from tests.support.oracles import read_oracle, require_shared
+from tests.support.oracles import independent_stores, read_oracle
 from tests.support.soak import some
 
 
@@ -47,7 +47,7 @@ def test_time_range_scans_are_exact(
     store: str, few: int, answers: list[bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(long_values, "_FEW", few)
-    path = require_shared() / "stores" / store
+    path = independent_stores() / store
     with Source(SourceOptions(path)) as source:
         for line in read_oracle(path.parent / f"{store}.oracle"):
             _, accounting, default_kvs = scan(source, line.start_ts, line.end_ts)

@@ -23,7 +23,7 @@ from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.read.reader import FileReader, SstReader
 from tests.sst.rocks import records, write_sst
 from tests.sst.table_builder import BytesReader, TableBuilder, internal
-from tests.support.oracles import require_shared
+from tests.support.oracles import independent_stores, require_shared
 from tests.support.plain_readers import block_entries
 
 Tune = Callable[[BlockBasedOptions, Options], None]
@@ -329,7 +329,7 @@ def test_a_real_backups_files_are_read() -> None:
 
 
 def test_a_stores_files_are_read() -> None:
-    files = sorted((require_shared() / "stores").glob("*/*.sst"))
+    files = sorted(independent_stores().glob("*/*.sst"))
     assert files
     for path in files:
         assert read_all(path)

@@ -1,0 +1,90 @@
+"""Run the checks of a release in turn, and print one table of their results.
+
+    python -m tests.release DIR
+
+DIR gets each check's output and result. A check that has passed is not repeated, as long as the
+files of `bkctl/` and the check's inputs are the same. The exit code is 0 only if all have passed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from rich.console import Console
+from rich.table import Table
+
+
+class Check(NamedTuple):
+    """A shell command, and the environment variables without which it is skipped."""
+
+    name: str
+    command: str
+    needs: tuple[str, ...] = ()
+
+
+CHECKS = (
+    Check("ci", ".ci/run"),
+    Check("dist", "make dist"),
+    Check("cluster", "make cluster-test", ("BKCTL_CLUSTER_BIN",)),
+    Check("oldest-cluster", 'make cluster-test BKCTL_CLUSTER_BIN="$OLDEST_BIN"', ("OLDEST_BIN",)),
+    Check("corpus", "make corpus CORPUS='--share 0.2'", ("BKCTL_CLUSTER_BIN", "TIDB")),
+    Check("scale", "make scale"),
+    Check("sweep", "make sweep"),
+)
+
+
+def fingerprint(source: Path, check: Check) -> str:
+    """Return a hash of the files below `source`, committed or not, and of the check's inputs."""
+    digest = hashlib.sha256(repr((check, list(map(os.getenv, check.needs)))).encode())
+    for path in sorted(source.rglob("*")):
+        if path.is_file() and "__pycache__" not in path.parts:
+            digest.update(bytes(path.relative_to(source)))
+            digest.update(hashlib.sha256(path.read_bytes()).digest())
+    return digest.hexdigest()
+
+
+def run_checks(checks: Sequence[Check], source: Path, work: Path) -> list[tuple[str, str, str]]:
+    """Run the checks that have not passed yet, and return each one's name, result and details."""
+    work.mkdir(parents=True, exist_ok=True)
+    for check in checks:
+        if _result(check, source, work)[0] in ("passed", "skipped"):
+            continue
+        log, stamp = work / f"{check.name}.log", work / f"{check.name}.passed"
+        before = fingerprint(source, check)
+        stamp.unlink(missing_ok=True)
+        print(f"{check.command} > {log}", flush=True)
+        with log.open("wb") as out:
+            if not subprocess.call(["sh", "-c", check.command], stdout=out, stderr=out):
+                stamp.write_text(before)
+    return [(check.name, *_result(check, source, work)) for check in checks]
+
+
+def _result(check: Check, source: Path, work: Path) -> tuple[str, str]:
+    log, stamp = work / f"{check.name}.log", work / f"{check.name}.passed"
+    if missing := [name for name in check.needs if not os.getenv(name)]:
+        return "skipped", f"Set {' and '.join(missing)}."
+    if not (stamp.exists() and log.exists()):
+        return "failed", f"See {log}."
+    if stamp.read_text() != fingerprint(source, check):
+        return "outdated", "The source has changed since."
+    lines = log.read_text(errors="replace").splitlines()
+    return "passed", "\n".join(line for line in lines if line.startswith("Not run: "))
+
+
+def main() -> int:
+    rows = run_checks(CHECKS, Path("bkctl"), Path(sys.argv[1]))
+    table = Table("Check", "Result", "Details")
+    for row in rows:
+        table.add_row(*row)
+    Console(markup=False).print(table)
+    return int(any(result != "passed" for _, result, _ in rows))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

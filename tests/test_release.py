@@ -1,0 +1,32 @@
+from pathlib import Path
+
+import pytest
+
+from tests.release import Check, run_checks
+
+
+@pytest.fixture
+def results(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("source").mkdir()
+    return lambda *checks: [row[1:] for row in run_checks(checks, Path("source"), Path("work"))]
+
+
+def test_a_passed_check_is_repeated_only_after_a_change(results):
+    checks = Check("a", "printf a >>ran"), Check("b", "printf b >>ran; test -e fixed")
+    assert results(*checks) == [("passed", ""), ("failed", "See work/b.log.")]
+    Path("fixed").touch()
+    assert results(*checks) == [("passed", "")] * 2
+    Path("source/new.py").touch()
+    results(*checks)
+    assert Path("ran").read_text() == "abbab"
+
+
+def test_a_change_during_the_run_outdates_the_results(results):
+    found = results(Check("a", "true"), Check("b", "touch source/new.py"))
+    assert [result for result, _ in found] == ["outdated"] * 2
+
+
+def test_skipped_checks_and_tests_are_named(results):
+    found = results(Check("a", "false", ("ABSENT_INPUT",)), Check("b", "echo 'Not run: 2 tests.'"))
+    assert found == [("skipped", "Set ABSENT_INPUT."), ("passed", "Not run: 2 tests.")]
