@@ -4,22 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.publish.report import require_report_fits
-from bkctl.clients.safe_point import fetch_gc_safe_point
 from bkctl.errors import CorruptionError, SourceError, UsageError
 from bkctl.keys import KeySet
 from bkctl.regions.plan import Plan
-from bkctl.security import Tls
 from bkctl.source.gc_check import check_gc, stored_safe_point
 from bkctl.source.model.context import Reading, ReadPlan
 from bkctl.source.outcome import is_refused
 from bkctl.source.planned import PlannedStores
 from bkctl.source.planning import CheckedPlan, Sizes
 from bkctl.source.stores import StoreSource
+
+if TYPE_CHECKING:
+    from bkctl.security import Tls
 
 # A larger plan is estimated from the files' sizes alone, so that a dry run adds no load to a store.
 _MOST_MEASURED_RANGES = 1000
@@ -39,6 +41,8 @@ def plan_dry_run(
     """Plan `reading` as a backup without a base does. No service GC safe point is set."""
     read, problems = source.plan(reading, found), []
     if pd is not None and not reading.scope.has_plain_keys:
+        from bkctl.clients.safe_point import fetch_gc_safe_point  # It loads TLS.
+
         try:
             point = fetch_gc_safe_point(pd, tls, advice="")
             if not reading.scope.is_raw:

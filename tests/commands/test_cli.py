@@ -95,7 +95,8 @@ def test_ranges_and_backup_import_only_required_modules(
     sample_store: SampleStore, tmp_path: Path
 ) -> None:
     store = ["--db", str(sample_store.path), "--region-map", str(sample_store.region_map)]
-    assert imported(["ranges", *store], (*CLIENTS, "numpy", "rocksdict"), tmp_path) == ""
+    # With a store, the sizes come from SST indexes, which are decoded with NumPy.
+    assert imported(["ranges", *store], (*CLIENTS, "rocksdict"), tmp_path) == ""
     assert imported(["backup", *store, "--storage", "repo"], CLIENTS, tmp_path) == ""
 
 

@@ -15,7 +15,7 @@ _MOST_EXAMPLES = 3
 # The options that --help shows. Commands that are not listed here show all their own options.
 _EVERYDAY = {
     "backup": "--topology --db --region-map --storage --incremental --full-every --start-ts "
-    "--end-ts --name --resume --filter --pd --allow-minority --jobs --read-limit "
+    "--end-ts --resume --filter --pd --allow-minority --jobs --read-limit "
     "--ssh-accept-new --warnings-only",
     "bench": "--store --rows --runs --codec --jobs --db",
     "changes": "--start-ts --end-ts --txn --filter --format --to --pd --db --topology "
