@@ -177,6 +177,9 @@ def test_lost_or_changed_rows_fail_only_the_affected_table(
     next(out.glob("shop.bits.*")).write_bytes(b"")
     next(out.glob("shop.enums.*")).unlink()
     errors = run(recipe(SCRIPT), out, server, code=1)
+    if server.is_tidb:  # Only TiDB can store text that is not valid in its character set.
+        assert server.column("SELECT BINARY v FROM shop.invalid") == [b"a\xffb"]
+        tables.remove("shop.invalid")
     assert set(re.findall(r"^error: .*?table (shop\.\w+)", errors, re.M)) == set(tables[:-1])
     assert "table shop.bits has 0 rows, but the export has 5" in errors
     check_orders(server)
