@@ -146,8 +146,8 @@ class _LogHistory:
         if self._has_cut_audit:
             notes.append(
                 "inserts into busy tables are assumed to be new rows: the log before "
-                f"{format_ts(self.start_ts)} was not searched for signs of an unrecorded import, "
-                "as bkctl undo would do"
+                f"{format_ts(self.start_ts)} was not searched for signs of an unrecorded import. "
+                "bkctl undo searches that part too"
             )
         if recovery_point(self._chain) < self._replay_start:
             notes.append(
