@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 _MARK_SUFFIX = encode(UNDO_MARK.encode())
-# For a listing, the older commits of a table are audited only if they are in fewer parts.
+# For a listing, the older commits of a table are all read only if they are in fewer parts.
 _MOST_AUDITED_PARTS = 100
 _UNPROVEN = (
     "nothing in the log proves that the row is new: its table was empty, so an import may have "
@@ -118,6 +118,9 @@ class _LogHistory:
         self._ingested: dict[int, str] = {}
         self._expected = self._searched = NO_KEYS
         self._audits_all, self._has_cut_audit = True, False
+        # The keys whose parts' bounds need no further check: after `start_ts`, and up to it.
+        self._checked_newer = self._checked_older = NO_KEYS
+        self._assumes_bounds = False
         log.prefetch(self._replay_start, end_ts, SCHEMA_KEYS)
 
     def limit_audits(self) -> None:
@@ -129,9 +132,28 @@ class _LogHistory:
         self._log.prefetch(self.start_ts, self.end_ts, _whole_tables(keys) if ranges[1:] else keys)
         # A damaged table is reported when it is read, after the changes of the tables before it.
         with contextlib.suppress(DamagedLogError):
+            keys = self._check_bounds(keys)
             view = self._only_changed(keys)
             self._searched |= keys
             view.prefetch(self._replay_start, self.end_ts, keys)
+
+    def _check_bounds(self, keys: KeySet) -> KeySet:
+        """Verify the key bounds by which parts are skipped; return the ranges with newer parts.
+
+        A part can have both index entries and rows, so an undo checks whole tables. A listing
+        checks only the older parts of `keys`, and in a busy table it notes its assumption instead.
+        """
+        log, times = self._log, (self.start_ts, self.end_ts)
+        if self._audits_all and (newer := _whole_tables(keys) - self._checked_newer):
+            log.check_bounds(*times, newer)
+            self._checked_newer |= newer
+        keys = KeySet.of(e for e in keys.ranges if log.has_keys(*times, e.start_key, e.end_key))
+        if older := (_whole_tables(keys) if self._audits_all else keys) - self._checked_older:
+            busy = KeySet.of(e for e in older.ranges if table_of(e.start_key) and self._is_cut(e))
+            self._assumes_bounds |= bool(busy)
+            log.check_bounds(self._replay_start, self.start_ts, older - busy)
+            self._checked_older |= older
+        return keys
 
     def _only_changed(self, keys: KeySet) -> LogBackup:
         """Return a view of the log that skips the older parts without a changed key of `keys`."""
@@ -143,6 +165,12 @@ class _LogHistory:
     @property
     def notes(self) -> Sequence[str]:
         notes = [*self._chain.all_warnings, *self._gaps.warnings]
+        if self._assumes_bounds:
+            notes.append(
+                "for the old values in busy tables, the key ranges in the log's metadata are "
+                "assumed to be correct; they have no checksum. bkctl undo and bkctl verify "
+                "--level deep check them"
+            )
         if self._has_cut_audit:
             notes.append(
                 "inserts into busy tables are assumed to be new rows: the log before "
@@ -168,9 +196,9 @@ class _LogHistory:
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         start_ts = self.start_ts
-        if not self._log.has_keys(start_ts, self.end_ts, start, end):
+        if not (keys := self._check_bounds(KeySet.of([KeyRange(start, end)]))):
             return
-        uncovered = KeySet.of([KeyRange(start, end)]) - self._chain.coverage.complete_keys
+        uncovered = keys - self._chain.coverage.complete_keys
         cursor = self._values.cursor(end)
 
         def base_value(key: bytes) -> bytes | None:
@@ -179,7 +207,7 @@ class _LogHistory:
                 return None
             return cursor.get(key)
 
-        log = self._only_changed(KeySet.of([KeyRange(start, end)]))
+        log = self._only_changed(keys)
         found = log.versions(self._replay_start, self.end_ts, start, end, self._work_dir)
         for key, own in itertools.groupby(found, attrgetter("key")):
             before, known_at, size = None, 0, 0

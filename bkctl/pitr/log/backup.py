@@ -111,10 +111,24 @@ class LogBackup:
             view.spool = Spool(self._backup_dir, folder / "parts")
             yield view
 
+    def check_bounds(self, after_ts: int, through_ts: int, keys: KeySet) -> None:
+        """Read the parts of `keys` in a time range, and have `index` ignore wrong key bounds."""
+        if not keys or after_ts >= through_ts:
+            return
+        self.prefetch(after_ts, through_ts, keys)
+        with self._reporting_corruption():
+            for each in keys.ranges:
+                bounds = Bounds(after_ts + 1, through_ts, *encoded_range(*astuple(each)))
+                found = self._records(self.damage_check(), bounds)
+                wrong = {part.extent: part for part, records, _ in found if not part.spans(records)}
+                for part in wrong.values():
+                    self.index.drop_bounds(part)
+
     def only_changed(self, after_ts: int, through_ts: int, keys: KeySet) -> LogBackup:
         """Return a view whose reads omit the keys without a write in (`after_ts`, `through_ts`].
 
         It knows the writes to `keys`, and to those of earlier calls, which must have equal times.
+        Older parts are skipped by their key bounds, which only `check_bounds` verifies.
         """
         reader, check = PartReader(self._backup_dir, self.keys, self.spool), self.damage_check()
         newest, oldest = encode_ts(through_ts), encode_ts(after_ts)
@@ -293,19 +307,26 @@ class LogBackup:
         return chain(recovered, self._parts(check, bounds, is_write=True))
 
     def _entries(self, check: DamageCheck, bounds: Bounds) -> Iterator[list[bytes]]:
+        for part, records, own in self._records(check, bounds):
+            yield sortable(self._needed(part, records), *astuple(own), is_write=part.is_write)
+
+    def _records(
+        self, check: DamageCheck, bounds: Bounds
+    ) -> Iterator[tuple[LogPart, Records, Bounds]]:
+        """Yield the records of both CFs' parts, each time with the bounds of the wanted ones."""
         reader = PartReader(self._backup_dir, self.keys, self.spool)
         # A long value is logged under its start timestamp, which can be before the time range.
         min_start_ts = None
         for part, records in reader.read(self._writes(check, bounds)):
             oldest = oldest_start(records) if part.is_sst else part.info.min_start_ts
             min_start_ts = oldest if min_start_ts is None else min(min_start_ts, oldest)
-            yield sortable(self._needed(part, records), *astuple(bounds), is_write=True)
+            yield part, records, bounds
         if min_start_ts is not None:
             older = replace(
                 bounds, min_ts=self._values_since(min_start_ts, bounds.min_ts, bounds.max_ts)
             )
             for part, records in reader.read(self._parts(check, older, is_write=False)):
-                yield sortable(self._needed(part, records), *astuple(older), is_write=False)
+                yield part, records, older
 
     def _values_since(self, min_start_ts: int, min_ts: int, max_ts: int) -> int:
         """Return the time from which the commits in `[min_ts, max_ts]` can have long values."""

@@ -6,6 +6,7 @@ from one flush. It is a whole data file in metadata version 1, and a byte range 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 
 from msgspec import Struct
@@ -62,6 +63,11 @@ class LogPart(Struct, frozen=True):
     def adds_versions(self) -> bool:
         """Whether the records are puts into their CF, not deletes such as a rollback's cleanup."""
         return self.info.type == _PUT
+
+    def spans(self, records: Sequence[tuple[bytes, bytes]]) -> bool:
+        """Return whether the recorded key bounds, which have no checksum, include `records`."""
+        first, last = self.info.start_key, self.info.end_key
+        return not (records and last) or (first <= min(records)[0] and max(records)[0] <= last)
 
 
 def list_metadata(storage: Storage, backup_dir: BackupDir) -> list[str]:

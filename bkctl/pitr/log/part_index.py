@@ -27,6 +27,7 @@ from bkctl.storage.base import map_concurrently
 _FILES_AT_A_TIME = 8
 # The bytes of an encoded key that hold `t` and the table ID.
 _TABLE_PREFIX = 10
+_UNBOUNDED = b"\xff" * 32
 _SCHEMA = """
     PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -8192;
@@ -164,6 +165,12 @@ class PartIndex:
             "is_all": not changed_after,
         }
 
+    def drop_bounds(self, part: LogPart) -> None:
+        """Select a part for all keys from now on, because its recorded key bounds are wrong."""
+        query = "UPDATE parts SET prefix = x'', first = x'', last = ? WHERE path = ? AND start = ?"
+        with index_errors(), self._db:
+            self._db.execute(query, (_UNBOUNDED, *part.extent[:2]))
+
     def add_changed(self, keys: Iterable[bytes]) -> None:
         """Remember encoded keys without timestamps, whose older versions are needed."""
         with index_errors(), self._db:
@@ -275,7 +282,7 @@ class PartIndex:
 
     def _row(self, part: LogPart) -> tuple[object, ...]:
         info, (path, start, end) = part.info, part.extent
-        first, last = info.start_key, info.end_key or b"\xff" * 32
+        first, last = info.start_key, info.end_key or _UNBOUNDED
         prefix = first[:_TABLE_PREFIX] if first[:_TABLE_PREFIX] == last[:_TABLE_PREFIX] else b""
         if part.is_sst:  # Only its records have the start timestamps, so this is a guess.
             oldest, size = max(0, info.min_ts - _MINUTE), info.length * _SST_RATIO

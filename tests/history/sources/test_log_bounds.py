@@ -1,0 +1,69 @@
+"""Key bounds in a log's metadata that are corrupt, but valid, hide no value unnoticed."""
+
+import pytest
+
+from bkctl.history.sources.log import log_history
+from bkctl.keys import KeyRange
+from bkctl.pitr.log.backup import open_log
+from bkctl.storage.local import LocalStorage
+from bkctl.tidb.tablecodec import TablePart
+from tests.pitr.replay.test_gaps import END_TS, FULL, Scene, entry
+from tests.support.br.log_migrations import all_metadata, compact, migrate, write
+from tests.support.br.table_backups import row_key
+
+ROWS = KeyRange(TablePart(FULL).prefix, TablePart(FULL).end)
+
+
+def write_log(folder, lowest, value):
+    """Update row 2 twice, in parts whose recorded bounds end at the key `lowest`."""
+    log = Scene(folder).log
+    for ts, keys in (20, [lowest]), (60, [entry(FULL, 1)] * (lowest < ROWS.start_key)):
+        log.flush()
+        for key in (*keys, row_key(FULL, 2)):
+            log.put(key, value + b"%d" % ts, ts - 1, ts)
+    for name, metadata in all_metadata(log.finish(END_TS)).items():
+        for part in (part for group in metadata.file_groups for part in group.parts):
+            part.end_key = part.start_key
+        write(log.folder, name, metadata.SerializeToString())
+
+
+def read(folder, *, is_listing=False, expects=False):
+    """Return the old values of the rows that changed after the first update, and the notes."""
+    log = open_log(LocalStorage(folder / "log"))
+    with log_history(LocalStorage(folder / "repo"), log, 50, None) as history:
+        if is_listing:
+            history.limit_audits()
+        if expects:
+            history.expect([ROWS])
+        return [e.before for e in history.changed(ROWS.start_key, ROWS.end_key)], history.notes
+
+
+@pytest.fixture
+def busy(monkeypatch):
+    monkeypatch.setattr("bkctl.history.sources.log._MOST_AUDITED_PARTS", 1)
+
+
+@pytest.mark.parametrize("expects", [False, True])
+@pytest.mark.parametrize("value", [b"v", b"v" * 300], ids=["short", "long"])
+@pytest.mark.parametrize("lowest", [row_key(FULL, 1), entry(FULL, 1)], ids=["row", "index"])
+def test_an_undo_finds_the_old_value(tmp_path, busy, lowest, value, expects):
+    write_log(tmp_path, lowest, value)
+    assert read(tmp_path, expects=expects) == ([value + b"20"], [])
+
+
+def test_an_undo_finds_the_old_value_in_a_compacted_log(tmp_path):
+    write_log(tmp_path, row_key(FULL, 1), b"v")
+    compact(tmp_path / "log", 15, 30)
+    migrate(tmp_path / "log")
+    assert read(tmp_path) == ([b"v20"], [])
+
+
+def test_a_listing_finds_the_old_value_in_a_quiet_table(tmp_path):
+    write_log(tmp_path, row_key(FULL, 1), b"v")
+    assert read(tmp_path, is_listing=True) == ([b"v20"], [])
+
+
+def test_a_listing_of_a_busy_table_states_its_assumption(tmp_path, busy):
+    write_log(tmp_path, row_key(FULL, 1), b"v")
+    (note,) = read(tmp_path, is_listing=True, expects=True)[1]
+    assert "key ranges in the log's metadata are assumed to be correct" in note
