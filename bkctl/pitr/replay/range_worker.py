@@ -10,12 +10,12 @@ from functools import cache
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo
 from bkctl.codec.strings import I64
 from bkctl.errors import BkctlError, CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import KeySet
-from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import LOCK
 from bkctl.pitr.log.backup import encoded_range
 from bkctl.pitr.log.keys import LogKeys
@@ -126,13 +126,16 @@ class RangeJob(Struct, frozen=True):
             assert part.keys is not None
             # A long value is logged under its start timestamp, which can be before the time range.
             times = settings.after_ts + 1 if part.is_write else 0, settings.through_ts
-            for records in decoder.decode(part, Section(spool, place, part.stored_size)):
+            stored = Section(spool, place, part.stored_size)
+            if part.is_sst and part.info.end_key:  # It yields only the keys that are asked for.
+                for outside in (b"", part.info.start_key), (part.info.end_key + b"\0", b"\xff"):
+                    if any(decoder.decode(replace(part, keys=outside), stored)):
+                        raise WrongBoundsError(part.path)
+            for records in decoder.decode(part, stored):
                 check()
                 entries = sortable(records, *times, *part.keys, is_write=part.is_write)
-                if len(entries) < len(records) and not part.is_sst and (last := part.info.end_key):
-                    keys = [key[:-TS_SIZE] for key, _ in records]
-                    if min(keys) < part.info.start_key[:-TS_SIZE] or max(keys) > last:
-                        raise WrongBoundsError(part.path)
+                if len(entries) < len(records) and not part.spans(records):
+                    raise WrongBoundsError(part.path)
                 yield entries
 
 
