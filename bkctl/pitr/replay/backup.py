@@ -129,7 +129,10 @@ def replaying(
     a backup or the log is corrupt.
     """
     with PrivateFolder("bkctl-log-", request.work_dir) as temporary:
-        with _open_replayer(request, log, cluster) as replayer:
+        with (
+            log.spooling(request.work_dir) as spooled,
+            _open_replayer(request, spooled, cluster) as replayer,
+        ):
             replay = replayer.write(temporary)
         yield replay
 
@@ -151,7 +154,7 @@ def _open_replayer(
     choice = request.backup
     at = log.range.end_ts if choice.at is None else choice.at
     log.check_covers(at, at)
-    with open_storage(choice.storage) as storage, log.spooling(request.work_dir) as spooled:
+    with open_storage(choice.storage) as storage:
         base = open_chain(
             storage,
             choice.name,
@@ -159,9 +162,7 @@ def _open_replayer(
             store_id=choice.store_id,
             cipher=choice.cipher,
         )
-        window = LogWindow(
-            spooled.needed_through(at), check_base(base, log, at), at, request.work_dir
-        )
+        window = LogWindow(log.needed_through(at), check_base(base, log, at), at, request.work_dir)
         if f"{NAME_PREFIX}{at}" in storage.list_folders():
             raise UsageError(
                 f"{storage.url}: cannot apply the log, because the repository has a directory "

@@ -12,7 +12,7 @@ from bkctl.history.sources.log import log_history
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
-from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
+from bkctl.pitr.replay.backup import ReplayRequest, find_recorded_gaps, replaying, select_keys
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.storage.local import LocalStorage
@@ -256,3 +256,11 @@ def test_later_damage_does_not_hide_a_filter(tmp_path):
     (tmp_path / "log/v1/backupmeta" / later).write_bytes(b"")
     assert "may lack writes to table `shop`.`plain`" in scene.gaps(50)
     assert "cannot look for signs of ingested rows" in scene.warnings[0]
+
+
+def test_recorded_gaps_need_no_temporary_directory(scene, monkeypatch):
+    scene.create("/*from(br)*/")
+    monkeypatch.setattr("tempfile.tempdir", str(scene.folder / "repo/base/backupmeta"))
+    base = BackupChoice(StorageSpec("local", str(scene.folder / "repo")), "base")
+    (gap,) = find_recorded_gaps(base, open_log(LocalStorage(scene.log.finish(END_TS))))
+    assert "br restore loaded" in gap.reason
