@@ -3,7 +3,7 @@
 A sample finds the faults that repeat, also those that cancel in a checksum and those that leave the
 recorded totals right. Its power depends on the number of places, so its cost need not grow with the
 data: 200 places miss a fault in 5% of the rows once in 28,000 backups. A long chain gets fewer
-places, and no run starts after the budget of requests or bytes is spent.
+places. Once the budget of requests or bytes is spent, only the first run of each kind starts.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ _RUN_BYTES, _RUN_REQUESTS = 32 << 10, 8
 _RUN_PURGED = 2
 # A file that is opened takes two or three requests. The validations may exceed the runs' bytes.
 _MOST_OPENED, _MOST_BYTES, _MORE_BYTES = 1600, 180 << 20, 90 << 20
+# All changes can be in the piece whose turn comes last, so the other runs leave them this share.
+_FOR_CHANGES = 0.25
 _FILES, _FILE_BYTES = 4, 128 << 20
 _THREADS = 8
 
@@ -68,6 +70,14 @@ class _Run(Struct):
         is_long = self.size >= _RUN_BYTES or self.requests >= _RUN_REQUESTS
         is_long |= self.purged >= self.most_purged
         return not self.keys or (self.is_short and is_long)
+
+
+class _Turns(Struct):
+    """The kinds of the places that are `done` or `skipped`, and the budget of each kind."""
+
+    budgets: dict[bool, Sequence[float]]
+    done: list[bool] = []
+    skipped: list[bool] = []
 
 
 class Sample:
@@ -124,11 +134,14 @@ class Sample:
         for key, is_change in sorted(found):
             piece = places.piece_from(key)
             by_piece[piece].append((max(key, piece.keys.span.start_key), is_change))
-        done: list[bool] = []
-        self._run_all([partial(self._runs, places, *each, done) for each in by_piece.items()], rng)
+        share, now = _FOR_CHANGES if changed else 0, self._spent()
+        lower = [most - share * (most - used) for most, used in zip(self._budget, now, strict=True)]
+        turns = _Turns({False: lower, True: self._budget})
+        self._run_all([partial(self._runs, places, *each, turns) for each in by_piece.items()], rng)
         validations = self._files_to_validate(keys, rng)
         self._run_all([partial(self._validate_drawn, places, e) for e in validations], rng)
-        if any(2 * done.count(kind) < total for kind, total in wanted.items()):
+        wanted.subtract(turns.skipped)
+        if any(2 * turns.done.count(kind) < total for kind, total in wanted.items()):
             self.failure = self._error
 
     def examine(self, piece: Piece) -> bool:
@@ -173,13 +186,17 @@ class Sample:
             found += [(key, is_changed) for key in keys]
 
     def _runs(
-        self, places: Places, piece: Piece, starts: Iterable[tuple[bytes, bool]], done: list[bool]
+        self, places: Places, piece: Piece, starts: Iterable[tuple[bytes, bool]], turns: _Turns
     ) -> None:
         """Compare the runs of one piece in key order, and note the kind of each finished place."""
         left = piece.keys
         for start, is_changed in starts:
             is_new = left and start >= left.ranges[0].start_key
-            if piece not in self.unequal and is_new and self._may_read():
+            if piece not in self.unequal and is_new:
+                is_spent = not all(map(lt, self._spent(), turns.budgets[is_changed]))
+                if is_spent and is_changed in turns.done:
+                    turns.skipped.append(is_changed)
+                    continue
                 is_compared = False
                 with self._noting(piece, start):
                     self._check()
@@ -189,10 +206,7 @@ class Sample:
                     is_compared = True
                 if not (is_compared or piece in self.unequal):
                     continue
-            done.append(is_changed)
-
-    def _may_read(self) -> bool:
-        return not self._pairs or all(map(lt, self._spent(), self._budget))
+            turns.done.append(is_changed)
 
     def _run(
         self,

@@ -214,3 +214,22 @@ def test_no_further_file_is_validated_after_enough_bytes(large):
     files = [replace(chain._file(n), size=60 << 20) for n in range(large.count)]
     chain.new_files = lambda keys: files
     assert len(list(Sample(chain, None, None, None)._files_to_validate(None, Random(1)))) == 2
+
+
+def test_a_spent_budget_leaves_places_for_the_changes(large, monkeypatch):
+    large.back_up()
+    monkeypatch.setattr(
+        "bkctl.confirm.run._Run.bytes_read", property(lambda _: len(large.scanned) << 22)
+    )
+    for piece in range(5):
+        large.changed = {piece}
+        large.back_up()
+        assert large.scanned.count(piece) >= 10
+
+
+def test_a_spent_budget_does_not_hide_that_most_places_failed(large, monkeypatch):
+    monkeypatch.setattr(
+        "bkctl.confirm.run._Run.bytes_read", property(lambda _: len(large.scanned) << 25)
+    )
+    large.busy = {piece for piece in range(large.count) if piece % 10}
+    assert large.back_up().sample_failure == "the store is busy"
