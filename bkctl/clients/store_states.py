@@ -9,6 +9,7 @@ A store is Disconnected after 20 seconds without a heartbeat, and Down after max
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Collection
 from contextlib import closing
 
@@ -21,6 +22,7 @@ from bkctl.errors import UsageError
 from bkctl.security import Tls
 
 _ANSWER_SECONDS = 2.0
+_DISCONNECTED_NS = 20 * 10**9
 
 
 class _Label(Struct):
@@ -35,6 +37,7 @@ class _Store(Struct):
     status_address: str = ""
     labels: tuple[_Label, ...] = ()
     start_timestamp: int = 0
+    last_heartbeat: int = 0
 
 
 class _Status(Struct):
@@ -59,7 +62,7 @@ class StoreStates(Struct, frozen=True):
     - `leaderless`: the IDs of the stores that send no heartbeats and lead no Region.
     - `are_all_stopped`: whether no TiKV store sends heartbeats.
     - `draining`: the addresses of the stores that are being scaled in and still have replicas.
-    - `doubtful`: the addresses of the stores that PD does not report as up, by ID.
+    - `doubtful`: the addresses of the stores from which PD has no recent heartbeat, by ID.
     - `started_at`: when each store was last started, by ID.
 
     `draining` and `started_at` are None if PD does not answer.
@@ -157,6 +160,10 @@ def read_store_states(document: object) -> StoreStates:
     """Interpret PD's list of stores; raise ValueError if `document` is something else."""
     tikv = [each for each in _entries(document) if not any(map(_is_tiflash, each.store.labels))]
     silent = [each for each in tikv if each.store.state_name in ("Disconnected", "Down")]
+    # A store that is being scaled in is "Offline" whether or not it runs.
+    beats = (each.store.last_heartbeat for each in tikv if each.store.state_name == "Up")
+    recent = (max(beats, default=0) or time.time_ns()) - _DISCONNECTED_NS
+    left = [e for e in tikv if e.store.state_name == "Offline" and e.store.last_heartbeat < recent]
     return StoreStates(
         frozenset(
             each.store.id
@@ -169,7 +176,7 @@ def read_store_states(document: object) -> StoreStates:
             for each in tikv
             if each.store.state_name == "Offline" and each.status.region_count
         ),
-        doubtful={e.store.id: e.store.address for e in tikv if e.store.state_name != "Up"},
+        doubtful={each.store.id: each.store.address for each in (*silent, *left)},
         started_at={each.store.id: each.store.start_timestamp for each in tikv},
     )
 

@@ -14,11 +14,12 @@ from bkctl.doctor import stopping
 from bkctl.doctor.diagnosis import Diagnosis, Rescue
 from bkctl.doctor.trial import Trial
 from bkctl.keys import ALL_KEYS
-from bkctl.source.locks import Timeout
+from bkctl.source.locks import OnlineCluster, Timeout
 from bkctl.source.scan.remedies import _LockWait
 from examples.make_store import make_store
 from examples.real_cluster import REAL, extract
 from tests.support.console import bkctl, process
+from tests.support.fake_cluster import web
 from tests.support.fake_cluster.cluster import Cluster
 
 
@@ -108,3 +109,21 @@ def test_an_outage_shortens_only_the_default_wait_for_locks(is_chosen):
     rescan.reading.request.wait_locks = Timeout(600, is_chosen=is_chosen)
     locked = SimpleNamespace(lock=SimpleNamespace(key=b"k", primary=b"p"))
     assert _LockWait(rescan)._lasting_outage([locked]) == (None if is_chosen else outage)
+
+
+@pytest.mark.parametrize(("silence", "is_stopped"), [(9, False), (60, True)])
+@pytest.mark.parametrize(("offline", "clock_lag"), [((1, 2), 3600), ((1, 2, 3), 0)])
+def test_a_scale_in_behind_a_firewall_is_no_outage(
+    tmp_path, monkeypatch, offline, clock_lag, silence, is_stopped
+):
+    def with_heartbeat(state, store, listed=web._store):
+        found, age = listed(state, store), clock_lag + silence * (store.id in offline)
+        found["store"]["last_heartbeat"] = time.time_ns() - age * 10**9
+        return found
+
+    monkeypatch.setattr(web, "_store", with_heartbeat)
+    with Cluster(tmp_path, stores=3) as cluster:
+        for each in offline:
+            cluster.state.stores[each].state_name = "Offline"
+            cluster.stop_store(each)
+        assert OnlineCluster(cluster.pd_address).is_stopped() == is_stopped
