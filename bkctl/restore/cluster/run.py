@@ -231,9 +231,11 @@ class _ClusterRestore:
 
     @cached_property
     def _is_in_use(self) -> bool:
-        return self._request.into_nonempty or has_other_data(
-            self._stores, self._layout, self._windows
-        )
+        return self._request.into_nonempty or self._has_other_data
+
+    @cached_property
+    def _has_other_data(self) -> bool:
+        return has_other_data(self._stores, self._layout, self._windows)
 
     def _is_in_cluster(self, keys: KeyRange) -> bool:
         pairs = Reader(self._layout, self._pd, self._pd.tso()).pairs(keys.start_key, keys.end_key)
@@ -344,7 +346,8 @@ class _ClusterRestore:
             self._checkpoint.begin(self._ingested)
         try:
             self._mark_as_restored()
-            if self._is_whole:
+            # A running RawKV application would see the mark among its own keys.
+            if self._is_whole and not (self._layout.has_plain_keys and self._is_in_use):
                 self._set_unfinished(b"1")
             settings = self.restore_settings(dry_run=False)
             with self._prepare_regions():
@@ -378,10 +381,8 @@ class _ClusterRestore:
         """Whether the cluster gets all of its data, and not some tables or keys beside others."""
         what, scope = self._request.what, self._plan.chain[-1].facts.scope
         is_selected = what.tables is not None or what.keys != ALL_KEYS.span
-        if self._layout.has_plain_keys and self._is_in_use:
-            return False  # A running application would see the mark among its own keys.
         has_all = scope.is_unlimited or (self._layout.is_raw and scope.key_range == _RAW_KEYSPACES)
-        return not is_selected and (has_all or not self._is_in_use)
+        return not is_selected and (has_all or not self._has_other_data)
 
     @property
     def _mark(self) -> KeyRange:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
+    from bkctl.store.open_store import Source
 
 _Request = TypeVar("_Request", bound="SourceRequest")
 
@@ -96,13 +97,34 @@ def check_restore_finished(request: _Request, stores: Stores, scope: Scope) -> _
 
 
 def _has_mark(stores: Stores, scope: Scope, key: bytes, ts: int) -> bool:
-    if not scope.is_raw:
-        return any(latest_pairs(stores.sources, key, key + b"\0", ts))
-    bounds = [DATA_PREFIX + (e if scope.has_plain_keys else encode(e)) for e in (key, key + b"\0")]
-    read = from_each_store(lambda source: list(source.records("default", *bounds)), stores.sources)
-    records = sorted(each for own in read for each in own)
-    values = (v for k, v in records if scope.has_plain_keys or split_versioned(k)[1] <= ts)
-    return next(values, b"").startswith(b"1")  # A delete of API V2 has only a flag.
+    start, end = (e if scope.has_plain_keys else encode(e) for e in (key, key + b"\0"))
+
+    def read(source: OpenStore) -> list[tuple[bytes, bytes]]:
+        family = "default" if scope.is_raw else "write"
+        return list(source.records(family, DATA_PREFIX + start, DATA_PREFIX + end))
+
+    if scope.is_raw:
+        records = sorted(each for own in from_each_store(read, stores.sources) for each in own)
+        values = (v for k, v in records if scope.has_plain_keys or split_versioned(k)[1] <= ts)
+        is_set = next(values, b"").startswith(b"1")  # A delete of API V2 has only a flag.
+    else:
+        is_set = any(latest_pairs(stores.sources, key, key + b"\0", ts))
+    # A store that stopped during the restore keeps the mark after GC has removed it elsewhere.
+    return is_set and all(from_each_store(read, _current_stores(stores, start, end)))
+
+
+def _current_stores(stores: Stores, start: bytes, end: bytes) -> list[OpenStore]:
+    """Return the intact stores whose replicas of the encoded keys were selected by a quorum."""
+    if (regions := stores.regions) is None:
+        return []
+    ids = {each.id for each in regions.region_map.within(start, end)}
+    ids -= {*regions.refused, *regions.minority}
+    selected = (stores.sources[regions.numbers[each]] for each in ids)
+    return [each for each in selected if each.run_on_host(_is_intact)]
+
+
+def _is_intact(source: Source) -> bool:
+    return not source.lost
 
 
 def _restored_ends(path: Path) -> list[int]:

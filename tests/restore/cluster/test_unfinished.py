@@ -10,7 +10,9 @@ from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster import run
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL, API_V2
+from bkctl.tidb.schema.restore_marks import unfinished_mark
 from tests.support.console import bkctl
+from tests.support.crashed_stores import Log, collected, made, write
 from tests.support.fake_cluster.cluster import Cluster
 from tests.tidb.made import number, row_key, row_v2
 from tests.tidb.stores import opened
@@ -110,3 +112,46 @@ def test_a_rawkv_restore_is_marked_too(tmp_path, api_version, abandons):
         done = site.restore(*(advice if abandons else ("--resume", "--verify")))
         assert done.code == 0, done.stderr
         assert site.backup(*raw, "--json").document["total_kvs"] == 1
+
+
+def test_into_nonempty_completes_the_restore_of_a_filtered_backup(site):
+    words = "--db", site.folder / "old", "--region-map", "none", "--end-ts", site.cluster.now()
+    words += "--storage", site.folder / "repo", "--name", "some", "--filter", "shop.a"
+    assert bkctl("backup", *words).code == 0
+    site.interrupt_restore("some")
+    assert site.backup().code == 2
+    assert site.restore("some", "--into-nonempty").code == 0
+    assert site.backup().code == 0
+    # Beside other data, it does not complete the restore of another backup.
+    site.cluster.commit(b"x", site.cluster.now(), site.cluster.now(), b"v")
+    whole = min(each.name for each in (site.folder / "repo").glob("*full*"))
+    site.interrupt_restore(whole, "--into-nonempty")
+    assert site.restore("some", "--into-nonempty").code == 0
+    assert site.backup().code == 2
+
+
+def test_a_rawkv_restore_removes_its_mark_after_the_application_has_started(tmp_path):
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    with Cluster(tmp_path / "old", stores=1, is_raw=True) as old:
+        old.put_raw(b"k", b"v")
+        assert Site(tmp_path, old).backup("--raw").code == 0
+    (tmp_path / "nightly").rename(tmp_path / "repo")
+    with Cluster(tmp_path / "new", stores=1, is_raw=True) as new:
+        (site := Site(tmp_path, new)).interrupt_restore()
+        new.put_raw(b"x", b"v")
+        assert site.restore("--resume", "--into-nonempty").code == 0
+        done = site.backup("--raw", "--json")
+    assert (done.code, done.document.get("total_kvs")) == (0, 2), done.stderr
+
+
+@pytest.mark.parametrize(("applied", "code"), [(2, 2), (5, 0)])
+def test_a_store_that_stopped_during_the_restore_does_not_decide(tmp_path, applied, code):
+    key = unfinished_mark(is_raw_v2=False).start_key
+    commands = [write(key, 1, b"1"), write(b"row", 0, b"v"), write(key, 2, None)]
+    commands += collected(key, 1), collected(key, 2)
+    for n, count in enumerate((1, applied, applied), 1):
+        made(tmp_path / f"tikv{n}", Log(commands[:count], count), number=n)
+    words = "--db", tmp_path / "tikv*", "--storage", tmp_path / "repo", "--priority", "normal"
+    done = bkctl("backup", *words)
+    assert (done.code, "has not finished" in done.stderr) == (code, bool(code)), done.stderr
