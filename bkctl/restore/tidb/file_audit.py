@@ -27,8 +27,8 @@ from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import LoadedChain
-from bkctl.repository.read.backup_reader import BackupSnapshot, Encoding, VersionReader
-from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer
+from bkctl.repository.read.backup_reader import BackupSnapshot, Encoding, VersionReader, merge_chain
+from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer, reporting_damage
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.repository.read.repaired_chain import RepairedChain, RepairedDir
 from bkctl.restore.cluster.host_worker import HostContext
@@ -72,12 +72,16 @@ def audited(source: ChainExcerpt, storage: Storage, reading: Reading) -> Iterato
                 pairs.pop(key, None)
         return pairs
 
-    for batch in replace(source, layers=tuple(layers)).batches(storage):
-        keys = batch.keys.tolist()
-        pairs = newest_before(keys[-1] + b"\0")
-        is_equal = len(pairs) == len(keys) and [*map(pairs.get, keys)] == batch.values.tolist()
-        reading.is_merged &= is_equal
-        yield batch
+    readers = [(each.open(storage, source.cipher), each.usable) for each in layers]
+    with reporting_damage():
+        # Batches of deletes count too, or the versions of purged rows would pile up.
+        for merged in merge_chain(readers, source.keys.start_key, source.keys.end_key):
+            pairs = newest_before(merged.keys[len(merged) - 1] + b"\0")
+            batch = merged.without(merged.is_deleted)
+            values = [*map(pairs.get, batch.keys.tolist())]
+            reading.is_merged &= len(pairs) == len(batch) and values == batch.values.tolist()
+            if len(batch):
+                yield batch
     reading.is_merged &= not newest_before(source.keys.end_key)
 
 

@@ -1,18 +1,23 @@
 """`restore --tidb --verify` exits with 5 for bugs in selecting and reading the backup's files."""
 
+import tracemalloc
+
 import pytest
 from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.keys import NO_KEYS
+from bkctl.keys import NO_KEYS, KeyRange
 from bkctl.repository.catalog import loaded_chain
 from bkctl.repository.read import backup_reader
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore import plan
-from bkctl.restore.tidb.file_audit import FileCheck
+from bkctl.restore.tidb.file_audit import FileCheck, Reading, audited
+from bkctl.storage.local import LocalStorage
+from examples.tikv_store import TikvStore
 from tests.restore.test_planted_bugs import plant
 from tests.restore.tidb.test_run import Made, in_use, restore
+from tests.support.handmade_backups import write_record
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
 from tests.tidb.made import number, row_key, row_v2
@@ -97,3 +102,28 @@ def test_files_that_were_loaded_whole_are_not_read_again(made, tmp_path, monkeyp
     monkeypatch.delattr(FileCheck, "run")
     with in_use(made, tmp_path) as (cluster, _, sql):
         assert restore(made, cluster, sql, "full", "--verify").code == 0
+
+
+def test_purged_rows_are_not_kept_in_memory(tmp_path, monkeypatch):
+    with TikvStore(tmp_path / "store") as store, store.batched():
+        for key in (row_key(9, number(n)) for n in range(20_000)):
+            store.write_record(key, 11, write_record(b"P", 10, bytes(250)))
+            store.write_record(key, 21, write_record(b"D", 20))
+    backup(tmp_path / "store", tmp_path / "repo", end_ts=15, name="full")
+    backup(tmp_path / "store", tmp_path / "repo", start_ts=15, end_ts=25, name="night")
+    monkeypatch.setattr(backup_reader, "_BATCH_BYTES", 64 << 10)
+
+    def peak(batches):
+        tracemalloc.start()
+        try:
+            assert not list(batches)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    with LocalStorage(tmp_path / "repo") as storage:
+        chain, reading = loaded_chain.load_chain(storage, ["full", "night"]), Reading()
+        source = Excerpts(chain, None).of(KeyRange(b"t", b"u"))
+        assert peak(audited(source, storage, reading)) < peak(source.batches(storage)) + (4 << 20)
+    assert reading.is_merged
+    assert sum(each.kvs for each in reading.sums.values()) == 40_000
