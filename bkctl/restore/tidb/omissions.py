@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.errors import CorruptionError
 from bkctl.process.events import Routine
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.storage.base import DeniedError, UnreadableFileError
 from bkctl.tidb.row.decode import text_in_row
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.schema.table_info_header import read_name
@@ -35,7 +36,7 @@ def describe_settings(
     """Return one note on the backup's settings that the restore leaves out, or "" without any."""
     try:
         found = [(kind, sorted(set(names))) for kind, names in _settings(chain, schemas, chosen)]
-    except (CorruptionError, DamagedBackupError) as e:
+    except (CorruptionError, DeniedError, UnreadableFileError) as e:
         return (
             "--tidb leaves out bindings, resource groups, placement policies, attributes and "
             f"CACHE, and cannot read which of them the backup has: {e}"
