@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.publish.report import require_report_fits
-from bkctl.errors import CorruptionError, SourceError, UsageError
+from bkctl.errors import AccessError, CorruptionError, SourceError, StoreReadError, UsageError
 from bkctl.keys import KeySet
 from bkctl.regions.plan import Plan
 from bkctl.source.gc_check import check_gc, stored_safe_point
@@ -39,7 +39,20 @@ def plan_dry_run(
     source: StoreSource, reading: Reading, found: CheckedPlan, pd: str | None, tls: Tls | None
 ) -> DryRun:
     """Plan `reading` as a backup without a base does. No service GC safe point is set."""
-    read, problems = source.plan(reading, found), []
+    read, problems = source.plan(reading, found), list[str]()
+    ranges = read.plan.ranges
+    try:
+        problems += _refusals(reading, read, pd, tls)
+        if len(ranges) <= _MOST_MEASURED_RANGES:
+            with closing(PlannedStores(reading, read)) as stores:
+                return DryRun(read.plan, list(map(stores.size_of, ranges)), problems)
+    except (CorruptionError, SourceError, StoreReadError, AccessError) as e:
+        problems.append(f"a store cannot be read completely: {e}")
+    by_files = [Sizes(each.files, each.blobs) for each in read.reads]
+    return DryRun(read.plan, [by_files[each.store_index].of(each) for each in ranges], problems)
+
+
+def _refusals(reading: Reading, read: ReadPlan, pd: str | None, tls: Tls | None) -> Iterator[str]:
     if pd is not None and not reading.scope.has_plain_keys:
         from bkctl.clients.safe_point import fetch_gc_safe_point  # It loads TLS.
 
@@ -51,20 +64,7 @@ def plan_dry_run(
                 point = max(point, stored_safe_point(reading.stores) or 0)
             reading = replace(reading, request=replace(reading.request, gc_safe_point=point))
         except UsageError as e:
-            problems.append(f"a backup would fail: {e}")
-    problems += _refusals(reading, read)
-    ranges = read.plan.ranges
-    if len(ranges) <= _MOST_MEASURED_RANGES:
-        try:
-            with closing(PlannedStores(reading, read)) as stores:
-                return DryRun(read.plan, list(map(stores.size_of, ranges)), problems)
-        except (CorruptionError, SourceError) as e:
-            problems.append(f"a store cannot be read completely: {e}")
-    by_files = [Sizes(each.files, each.blobs) for each in read.reads]
-    return DryRun(read.plan, [by_files[each.store_index].of(each) for each in ranges], problems)
-
-
-def _refusals(reading: Reading, read: ReadPlan) -> Iterator[str]:
+            yield f"a backup would fail: {e}"
     request, scope, stores = reading.request, reading.scope, reading.stores
     if is_refused(reading, read):
         first = read.cover.uncovered[0]

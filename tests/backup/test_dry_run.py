@@ -2,6 +2,8 @@
 
 import pytest
 
+from bkctl.errors import StoreReadError
+from bkctl.store.snapshot.probe_process import SnapshotInspector
 from examples.tikv_store import TikvStore
 from tests.export.sources.test_from_stores import REGIONS
 from tests.support.console import bkctl
@@ -60,3 +62,22 @@ def test_a_safe_point_that_pd_does_not_have_yet_is_named(collected, monkeypatch)
     early = "--end-ts", "2025-12-31T00:00:00Z"
     done = bkctl("ranges", "--db", collected, "--pd", "127.0.0.1:1", *early)
     assert (done.code, "is later than --end-ts" in done.stderr) == (0, True), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("read", "options"), [("size", ()), ("records", ()), ("records", ("--pd", "127.0.0.1:1"))]
+)
+def test_a_failing_disk_does_not_cost_the_plan(collected, monkeypatch, read, options):
+    plain = getattr(SnapshotInspector, read)
+
+    def failing(self, family, *bounds):
+        if family == "write":
+            raise StoreReadError("Input/output error")
+        return plain(self, family, *bounds)
+
+    monkeypatch.setattr("bkctl.clients.safe_point.fetch_gc_safe_point", lambda *_, advice: 1)
+    monkeypatch.setattr(SnapshotInspector, read, failing)
+    done = bkctl("ranges", "--db", collected, "--json", *options)
+    assert done.code == 0, done.stderr
+    assert done.document["ranges"]
+    assert "Input/output error" in done.document["problems"][0]["message"]
