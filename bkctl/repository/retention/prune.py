@@ -24,7 +24,7 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.errors import CorruptionError, OutageError, ReadError, StorageError, UsageError
 from bkctl.process import interrupts
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.schema_entries import schema_entries
@@ -140,7 +140,9 @@ def _with_schema_check(storage: Storage, backup: BackupSummary) -> BackupSummary
         deque(schema_entries(backup_dir), maxlen=0)
     except CorruptionError as e:
         return replace(backup, state=BackupState.DAMAGED, remark=str(e))
-    except DeniedError as e:
+    except OutageError:
+        raise
+    except (DeniedError, ReadError) as e:
         return replace(backup, state=BackupState.UNREADABLE, remark=str(e))
     return backup
 

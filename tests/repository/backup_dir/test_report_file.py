@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.backup.publish.br_schemas import describe_tables
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, ReadError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report_replica import ReplicaNote
 from bkctl.repository.backupmeta.meta import BackupMeta
@@ -94,3 +94,21 @@ def test_prune_checks_the_metadata_of_every_backup_that_it_keeps(tmp_path, monke
     done = bkctl("prune", "--storage", repository, "--keep-last", 2)
     assert (repository / "first/backupmeta").exists(), done.stdout
     assert done.code in (0, 5), done.stderr
+
+
+def test_an_unreadable_schema_file_does_not_stop_prune(tmp_path, monkeypatch):
+    def failing(self, name, plain=LocalStorage.open):
+        if name.startswith("third/backupmeta.schema."):
+            raise ReadError(f"{name}: Input/output error")
+        return plain(self, name)
+
+    monkeypatch.setitem(describe_tables.__kwdefaults__, "limit", 100)
+    monkeypatch.setattr("bkctl.repository.catalog.cache._MIN_METADATA_BYTES", 0)
+    stored, repository = Stored(RELEASES[0], tmp_path), tmp_path / "repo"
+    for name in ("first", "second", "third"):
+        assert stored.backup(repository, name, name).code == 0
+    monkeypatch.setattr(LocalStorage, "open", failing)
+    done = bkctl("prune", "--storage", repository, "--keep-last", 1)
+    kept = {path.parent.name for path in repository.glob("*/backupmeta")}
+    assert kept == {"second", "third"}, done.stdout + done.stderr
+    assert "Input/output error" in done.stderr
