@@ -34,6 +34,7 @@ _IDLE_CLASS = 3
 _LOWEST_BEST_EFFORT = 2 << _CLASS_SHIFT | 7
 
 # A starved process has waited for a core this long, and this many times as long as it has run.
+# Some waiting is normal at a low priority, so only a worker that mostly waits is reported.
 _STARVED_NANOSECONDS, _STARVED_RATIO = 10**10, 4
 
 _may_lower = False

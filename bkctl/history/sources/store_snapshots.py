@@ -21,6 +21,7 @@ from bkctl.source.planning import Sizes, plan_changes
 from bkctl.source.results import RunResult
 from bkctl.source.stores import StoreSource
 
+# These limit the temporary files that wait to be read.
 _PORTION_BYTES, _PORTION_RANGES = 1 << 30, 4096
 _QUORUM_ADVICE = (
     "include the missing stores with --topology (their hosts must be up) or with more --db, or "

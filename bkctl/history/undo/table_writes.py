@@ -41,6 +41,7 @@ _TABLES = (
     *("writes", "moves", "uncertain", "unrelated", "assumed", "hidden_changes"),
     *("tenants", "by_identity", "reverted_keys"),
 )
+# This many recent commits indicate a running application, and not a few manual corrections.
 _BUSY_TRANSACTIONS, _BUSY_TIME = 10, compose(60_000)
 _TENANT = """coalesce((
     SELECT identity FROM tenants WHERE tenants.key = w.key AND tenants.ts {} w.ts

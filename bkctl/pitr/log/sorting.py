@@ -22,6 +22,7 @@ from bkctl.process import heartbeat
 from bkctl.process.files.reads import retried_pread
 from bkctl.process.folders import temp_file_errors
 
+# This limits a sorter's memory. More data goes to its temporary file.
 RUN_BYTES = 40 << 20
 MAX_RUNS = 128
 _BLOCK_BYTES = 64 << 10

@@ -35,6 +35,7 @@ _HEAD_END = re.compile(rb'  "head_sha256":"([0-9a-f]{64})",\n')
 _END = re.compile(rb'  "sha256":"([0-9a-f]{64})"\n}\n')
 _END_BYTES = 80
 _NEVER_IN_HEAD = ("replicas", "contents", "lineages", "skipped", "decided_locks", "pace", "notes")
+# Longer lists follow the head, so that the head stays cheap to read.
 _MOST_HEAD_ENTRIES = 1000
 _HEAD_STEP, _MAX_HEAD = 4 << 10, 1 << 20
 # The time to find a flipped bit grows with the square of the size, and is seconds at this one.

@@ -23,6 +23,7 @@ from bkctl.store.snapshot.removed_files import affected_keys
 if TYPE_CHECKING:
     from bkctl.raft.replayed_store import RaftSource
 
+# Each sampled key costs a lookup in the store, so only a few blocks of a file are read.
 _SAMPLED_BLOCKS = 16
 _DELETIONS = (0x00, 0x07)
 

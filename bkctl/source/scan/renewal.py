@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.context import Reading
 
+# Each stall splits the ranges. If a 64th of a range cannot finish, more snapshots rarely help.
 _MOST_STALLS = 4
 _PIECES_PER_STALL = 4
 _UNVERSIONED = (
