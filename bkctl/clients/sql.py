@@ -23,9 +23,11 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 4000
 _CLIENT_ERRORS = range(2000, 3000)
-# TiDB is shutting down, the statement or its DDL job was cancelled, the schema is out of date, or
-# PD, TiKV or a Region is busy or cannot be reached.
-_CLUSTER_STATES = frozenset({1053, 1317, 8027, 8028, 8214, *range(9001, 9006), 9010, 9011})
+# TiDB is shutting down, the statement or its DDL job was cancelled, the schema is out of date, GC
+# has passed the transaction, or PD, TiKV, TiFlash or a Region is busy or cannot be reached.
+_CLUSTER_STATES = frozenset(
+    {1053, 1317, 8027, 8028, 8120, 8214, 8251, *range(9001, 9007), 9008, *range(9010, 9014)}
+)
 _SETTINGS = (
     f"SET SESSION sql_mode = '{DDL_MODE}', time_zone = '+00:00', foreign_key_checks = 0, "
     "max_execution_time = 0"

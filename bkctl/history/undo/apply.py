@@ -11,6 +11,7 @@ may free the value.
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -44,8 +45,16 @@ _PATIENCE_SECONDS, _LEAST_LOSS_SECONDS = 250.0, 0.25
 _DUPLICATE = 1062
 # Lock wait timeout, deadlock, NOWAIT, schema change, retryable error, write conflict.
 _TRANSIENT = frozenset({1205, 1213, 3572, 8022, 8028, 9007})
-# Access is denied, the cluster is read-only, or a resource group throttles the session.
-_FORBIDDEN = frozenset({1044, 1142, 1143, 1227, 1290, 1836, 8121, 8252, 8253, 8254})
+# Access is denied, the cluster is read-only, TiDB is out of memory, the transaction's locks have
+# expired, or the session's resource group is missing or throttles it.
+_SESSION_STATES = frozenset(
+    {1044, 1142, 1143, 1227, 1290, 1836, 8121, 8176, 8229, 8249, 8252, 8253, 8254}
+)
+# TiDB has no error numbers for these failures of its requests to TiKV and PD.
+_UNKNOWN_ERROR = 1105
+_FAILED_REQUEST = re.compile(
+    "disk full|no available connections|rpc error|context (canceled|deadline exceeded)", re.I
+)
 # The transaction exceeds txn-total-size-limit or tidb_mem_quota_query.
 _TOO_LARGE = frozenset({8004, 8175})
 # An index entry is not the one that TiDB computes from its row.
@@ -352,7 +361,9 @@ class UndoApplier:
 
 def _stops_all_rows(error: StatementRejectedError) -> bool:
     """Return whether an error ends the undo. Any other, known or not, concerns only its rows."""
-    return error.is_about_cluster or error.code in _FORBIDDEN or "disk full" in str(error).lower()
+    if error.code == _UNKNOWN_ERROR:
+        return bool(_FAILED_REQUEST.search(str(error)))
+    return error.is_about_cluster or error.code in _SESSION_STATES
 
 
 def _describe(error: StatementRejectedError) -> str:

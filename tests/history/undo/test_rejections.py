@@ -14,11 +14,22 @@ def world():
     world.close()
 
 
-@pytest.mark.parametrize(("code", "ends"), [(1411, False), (1105, False), (9005, True)])
-def test_only_an_error_of_the_cluster_ends_the_undo(world, monkeypatch, code, ends):
+@pytest.mark.parametrize(
+    ("code", "text", "ends"),
+    [
+        (1411, "Incorrect string value: 'disk full' for function inet_aton", False),
+        (1105, "rejected", False),
+        (1105, "tikv disk full: store_id:1", True),
+        (1105, "no available connections", True),
+        (1105, "rpc error: code = Unavailable desc = not leader", True),
+        *((code, "", True) for code in (8120, 8176, 8229, 8249, 8251)),
+        *((code, "", True) for code in (9005, 9006, 9008, 9012, 9013)),
+    ],
+)
+def test_only_an_error_of_the_cluster_ends_the_undo(world, monkeypatch, code, text, ends):
     def run(self, statement, plain=fake._Transaction.run):
         if statement.startswith("INSERT") and "666" in statement:
-            raise StatementRejectedError("rejected", code)
+            raise StatementRejectedError(text, code)
         return plain(self, statement)
 
     txn = world.commit("DELETE FROM t", "DELETE FROM u")
