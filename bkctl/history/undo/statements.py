@@ -252,8 +252,10 @@ class TableStatements:
         if time_zone != UTC:
             step = replace(step, settings=[f"time_zone = {string_literal(time_zone)}"])
         written = None if action is Action.DELETE else wanted
+        # No check would notice that a lenient mode has cut a generated value that is unknown.
+        is_known = not written or UNKNOWN_VALUE not in written
         if (
-            self.expressions.has_row_expressions
+            (self.expressions.has_row_expressions and is_known)
             or any(one and _is_odd_date(one[n]) for n in self._dates for one in (row, written))
             or any(written and written[n] == INVALID_ENUM and n in columns for n in self._enums)
         ):
@@ -269,7 +271,7 @@ class TableStatements:
             and (step.action is Action.INSERT or not {*columns, *self.automatic}.isdisjoint(inputs))
         ]
         if self._lenient in step.settings:
-            doubtful += self._checked(columns)
+            doubtful += columns if step.action is Action.INSERT else self._checked(columns)
         if not doubtful:
             return step
         condition = self._having(step.row, wanted, doubtful)

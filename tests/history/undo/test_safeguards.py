@@ -18,7 +18,7 @@ from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.rewrite.write_rules import LENIENT_MODE
 from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
-from bkctl.tidb.schema.table_info import AUTO_INCREMENT, PRIMARY
+from bkctl.tidb.schema.table_info import AUTO_INCREMENT, ON_UPDATE_NOW, PRIMARY
 from bkctl.tidb.values import decode_column as kinds
 from tests.history.undo.world import MARK_KEY, MemoryHistory
 from tests.tidb import made
@@ -83,10 +83,18 @@ def test_stored_generated_column_is_checked_unless_its_inputs_are_mixed():
     plan = planned(info, {1: changed, 2: changed | {20: row(5, 3, 8)}})
     assert [each.check.partition(" AND ")[2] for each in plan.steps()] == [
         "`g` <=> 2 AND `a` <=> 1",
-        "`a` <=> 1",
+        "",
     ]
+    assert [[*each.settings] for each in plan.steps()] == [[f"sql_mode = '{LENIENT_MODE}'"], []]
     assert plan.is_exact
-    assert sum("ROLLBACK" in each for each in script(plan, is_atomic=False)) == 2
+    assert sum("ROLLBACK" in each for each in script(plan, is_atomic=False)) == 1
+
+
+def test_a_lenient_insert_checks_on_update_columns_too():
+    automatic = column(2, "b", flags=ON_UPDATE_NOW)
+    info = table(column(1, "a"), automatic, column(3, "g", expression="`a`"))
+    (step,) = planned(info, {1: {1: row(1, 7, 1), TXN: None}}).steps()
+    assert "`b` <=> 7" in step.check
 
 
 def test_an_invalid_enum_value_is_written_without_strict_mode():
