@@ -81,16 +81,6 @@ class OfStores(Protocol):
     def cluster_id(self) -> int: ...
 
 
-def cluster_creation(history: History) -> int:
-    """Return the TSO at which the cluster was created, if that is within the time range, or 0.
-
-    PD puts the Unix time into the upper half of a new cluster ID. pd-recover accepts any ID, so a
-    time outside the range says nothing.
-    """
-    ts = (history.cluster_id >> 32) * 1000 << 18 if isinstance(history, OfStores) else 0
-    return ts if history.start_ts < ts <= history.end_ts else 0
-
-
 @runtime_checkable
 class HasGaps(Protocol):
     """A history that does not see all writes to some tables or partitions."""

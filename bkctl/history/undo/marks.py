@@ -26,14 +26,19 @@ MARK_SETTINGS = (
 MARK = "EXECUTE bkctl_mark"
 
 
+def mysql_tidb_ids(history: History) -> list[int]:
+    """Return the ID of the table mysql.tidb, or none if it does not exist at the start."""
+    needed = Needed(
+        lambda database: database.name == "mysql", lambda _, table, __: table.name == "tidb"
+    )
+    return [each.id for each in history.schemas(needed)[1] if each.full_name == "mysql.tidb"]
+
+
 def marked_transactions(history: History) -> set[int]:
     """Return the IDs of the transactions of earlier undos."""
     if history.is_net:
         return set()
-    needed = Needed(
-        lambda database: database.name == "mysql", lambda _, table, __: table.name == "tidb"
-    )
-    ids = [each.id for each in history.schemas(needed)[1] if each.full_name == "mysql.tidb"]
+    ids = mysql_tidb_ids(history)
     # The primary key is clustered in some clusters.
     parts = (TablePart(id, index_id) for id in ids for index_id in (_PRIMARY_INDEX_ID, None))
     keys = (each.prefix + _BYTES_FLAG + encode(UNDO_MARK.encode()) for each in parts)

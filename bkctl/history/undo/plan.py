@@ -19,7 +19,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from bkctl.history.changes import read_changes, select_tables
-from bkctl.history.model import History, Version, cluster_creation
+from bkctl.history.model import History, OfStores, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.scratch import require_scratch_space
 from bkctl.history.undo import column_history, evidence, moves, table_writes
@@ -42,17 +42,12 @@ from bkctl.history.undo.index_entries import ChangedIndexEntries
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.marks import marked_transactions
 from bkctl.history.undo.parent_locks import ParentLocks
+from bkctl.history.undo.restored import NOT_RESTORED, describe_older_commits, restored_until
 from bkctl.history.undo.row_ids import has_substitutes
 from bkctl.history.undo.safeguards import CandidateRow, Safeguards
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
 from bkctl.history.undo.steps import Action, Assumption, Conflict, LaterWrite, Step, UndoPlan
-from bkctl.history.undo.survey import (
-    UndoRequest,
-    by_name,
-    describe_older_commits,
-    references,
-    survey,
-)
+from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
 from bkctl.history.undo.table_writes import RowWrite, TableWrites
 from bkctl.history.undo.whereabouts import Whereabouts
 from bkctl.tidb.table_filter import TableFilter
@@ -92,9 +87,9 @@ def plan_undo(
     tables = physical_tables(history, wanted, with_foreign_keys=True)
     changed, surveyed = {}, by_name(select_tables(history, tables, wanted))
     names = {each.definitions[-1].info.full_name.lower() for each in tables if each.until is None}
-    space = 0
+    space, restored_ts = 0, restored_until(history)
     for name, parts in surveyed.items():
-        found = survey(history, parts, request, live, names)
+        found = survey(history, parts, request, live, names, restored_ts)
         plan.found_txns |= found.txns
         if found.obstacle:
             plan.left_out[name] = found.obstacle
@@ -105,8 +100,8 @@ def plan_undo(
             if reload := RELOADS.get(name.lower()):
                 plan.reloads[name] = reload
                 plan.notes.append(f"table {name}: the undo ends with {reload}, which TiDB requires")
-    if (created := cluster_creation(history)) and not plan.left_out:
-        plan.notes.append(describe_older_commits(created))  # A restore has no trace of a DELETE.
+    if restored_ts and not plan.left_out:  # A restore has no trace of a DELETE.
+        plan.notes.append(describe_older_commits(restored_ts))
     if changed:
         require_scratch_space(plan.database, space)
         children = {name.lower() for name in changed}
@@ -172,6 +167,8 @@ class _Planner:
         labels = {"update": "updated", "insert": "inserted again"}
         if kinds := " or ".join(label for kind, label in labels.items() if plan.counts[name][kind]):
             plan.add_remark(Assumption(name, None, _NOT_REPEATED.format(kinds)))
+        if plan.counts[name]["delete"] and isinstance(self._history, OfStores):
+            plan.add_remark(Assumption(name, None, NOT_RESTORED))
         if plan.counts[name]["insert"] and (added := sql.column_history.added):
             plan.notes.append(
                 f"table {name}: deleted rows are restored with the default in the columns that "

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Sequence, Set
 
 from msgspec import Struct
 
-from bkctl.codec.tso import format_ts
 from bkctl.history.changes import changed_rows
-from bkctl.history.model import HasGaps, History, Version, cluster_creation
+from bkctl.history.model import HasGaps, History, Version
 from bkctl.history.schemas import Definition, PhysicalTable
 from bkctl.history.undo.aftereffects import describe_successor
 from bkctl.history.undo.constraints import Reference
 from bkctl.history.undo.live_table import LiveTables
+from bkctl.history.undo.restored import describe_older_commits
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import read_foreign_keys
 
@@ -84,14 +84,16 @@ def survey(
     request: UndoRequest,
     live: LiveTables | None,
     names: Set[str],
+    restored_ts: int,
 ) -> Survey:
     """Determine whether the requested commits changed a table, and whether it can be reverted.
 
     Rows move between the partitions `parts`, so an obstacle in one partition applies to all.
 
-    `names` are the names of the tables that exist at the end, in lowercase.
+    `names` are the names of the tables that exist at the end, in lowercase. The commits before
+    `restored_ts` come from a restore.
     """
-    found, created = Survey(), cluster_creation(history)
+    found = Survey()
     for part in parts:
         if isinstance(history, HasGaps):
             found.obstacle = found.obstacle or history.unobserved(part.id)
@@ -108,13 +110,13 @@ def survey(
                     is_copy |= version.commit_ts < part.definitions[0].since
                     lacks_history |= version.commit_ts <= part.loaded_until
                     size = size or _plan_bytes(len(value or b""), len(version.value or b""))
-                    is_restored |= version.commit_ts < created
+                    is_restored |= version.commit_ts < restored_ts
                     found.txns.update(request.txns & {version.start_ts})
                 value = version.value
             found.plan_bytes += size
         found.is_changed |= bool(definitions)
         if is_restored:
-            found.obstacle = found.obstacle or describe_older_commits(created)
+            found.obstacle = found.obstacle or describe_older_commits(restored_ts)
         if lacks_history:
             found.obstacle = found.obstacle or part.describe_restore()
         found.obstacle = found.obstacle or _find_obstacle(
@@ -129,15 +131,6 @@ def survey(
 def _plan_bytes(before: int, after: int) -> int:
     """Estimate a row's space: its values are stored as writes, as a decision and as statements."""
     return 600 + 3 * (before + after) + 4 * max(before, after)
-
-
-def describe_older_commits(created: int) -> str:
-    """Return why the commits before the cluster's creation at `created` are not reverted."""
-    return (
-        f"commits before {format_ts(created)} are older than the cluster's ID, so they are assumed "
-        "to come from a restore, which keeps no history and makes an UPDATE look like an INSERT; "
-        "select later commits, or read the original cluster's backups with --storage or --log"
-    )
 
 
 def _find_obstacle(

@@ -3,7 +3,9 @@
 import pytest
 
 from bkctl.clients.sql import StatementRejectedError
+from bkctl.history.model import Version
 from tests.history.undo import world as fake
+from tests.tidb import made
 
 
 @pytest.fixture
@@ -50,3 +52,20 @@ def test_commits_before_the_clusters_creation(world, monkeypatch, seconds, is_re
     monkeypatch.setattr(fake.MemoryHistory, "cluster_id", cluster_id, raising=False)
     plan = world.plan(txn)
     assert (plan.size, plan.is_exact) == (3 * is_reverted, is_reverted)
+
+
+@pytest.mark.parametrize(
+    ("leases", "is_reverted"), [([9], False), ([9, 20], False), ([-9, 9], True)]
+)
+def test_a_restore_into_an_older_cluster_is_noticed_or_assumed_not_to_have_happened(
+    world, monkeypatch, leases, is_reverted
+):
+    txn = world.commit("INSERT INTO t VALUES (4, 4)")
+    world._clock = iter([txn + 99])
+    lease = made.row_v2({3: b"Current GC worker leader lease. (DO NOT EDIT)"})
+    key = made.row_key(fake.MYSQL_TIDB.id, made.number(7))
+    world._versions[key] = [Version(txn + each + 1, txn + each, lease) for each in leases]
+    monkeypatch.setattr(fake.MemoryHistory, "cluster_id", 12345, raising=False)
+    plan = world.plan(txn)
+    assert (plan.size, plan.is_exact) == (is_reverted, is_reverted)
+    assert any("br has restored" in each.text for each in plan.assumptions()) == is_reverted
