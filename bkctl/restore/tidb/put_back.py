@@ -48,13 +48,23 @@ _ROW_ID = "_tidb_rowid"
 class PutBack:
     """Plans the statements for `copy`, which is now called `name`. `notes` are for the user."""
 
-    def __init__(self, sql: RestoreSession, copy: ChosenTable, name: str, live: Table) -> None:
+    def __init__(
+        self,
+        sql: RestoreSession,
+        copy: ChosenTable,
+        name: str,
+        live: Table,
+        *,
+        is_same_cluster: bool,
+    ) -> None:
         self._sql, self._copy, self._name, self._live = sql, copy, name, live
         self._source, self._target = quoted(*copy.new_name), quoted(*copy.old_name)
         self._old, self._rules = Expressions(copy.table), WriteRules(live)
         self._zone = sql.server_zone if self._rules.needs_zone else UTC
-        # A table that was created again has unrelated column IDs and row IDs.
-        self._is_same = not {*physical_ids(copy.table)}.isdisjoint(physical_ids(live))
+        # A table that was created again has unrelated column IDs and row IDs. In another cluster,
+        # it can get the same table or partition IDs by chance.
+        shares_id = not {*physical_ids(copy.table)}.isdisjoint(physical_ids(live))
+        self._is_same = is_same_cluster and shares_id
         self.notes: list[str] = []
         self._matches = dict(self._match_columns())
 
@@ -72,6 +82,7 @@ class PutBack:
         is_lenient = all(_type(old) == _type(new) for old, new in pairs)
         values = dict(self._values())
         is_lenient &= len(values) == len(self._rules.written)
+        is_lenient &= all(each in _generated(self._copy.table) for each in _generated(self._live))
         mode = self._rules.lenient_mode if is_lenient else STRICT_MODE
         yield (
             f"SET SESSION autocommit = 1, time_zone = '{UTC}', {TIDB_SETTINGS}, sql_mode = '{mode}'"
@@ -137,7 +148,8 @@ class PutBack:
     @property
     def _surviving(self) -> dict[int, str]:
         """The live partitions, by ID, in which only row IDs tell the old rows that are left."""
-        found = () if self._has_key or self._copy.table.is_clustered else self._live.partitions
+        has_row_ids = self._is_same and not self._copy.table.is_clustered
+        found = self._live.partitions if has_row_ids and not self._has_key else ()
         return {e.id: quoted(e.name.text) for e in found if e.id in self._copy.partition_ids}
 
     def _sources(self) -> Iterator[str]:
@@ -149,7 +161,7 @@ class PutBack:
         if not self._has_key:
             note = "without a unique key on NOT NULL columns, a second run inserts the rows twice"
             if len(surviving) < len(restored):
-                note += ". The first does too if the rows were moved, and not dropped or truncated"
+                note += ". The first does too for the rows that the live table still has"
             self.notes.append(note)
         if not surviving:
             yield source
@@ -259,6 +271,10 @@ class PutBack:
 def _type(column: Column) -> FieldType:
     kind = column.type
     return replace(kind, flags=kind.flags & (NOT_NULL | UNSIGNED), elements=kind.elements or None)
+
+
+def _generated(table: Table) -> list[tuple[str, FieldType]]:
+    return [(e.generated_expr_string, _type(e)) for e in table.columns if e.generated_stored]
 
 
 def _value_of_older_rows(column: Column) -> str:

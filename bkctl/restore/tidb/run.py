@@ -574,11 +574,14 @@ class _TableRestore:
             if e.partition_ids and e.new_name not in self._problems
         ]
         live = read_tables(self._pd, (each.old_name for each in copies)) if copies else {}
+        is_same_cluster = self._plan.chain[-1].facts.cluster_id == self._pd.cluster_id
         for each in copies:
             if each.old_name in live:
                 name = quoted(*self._tables.temporary_name(each))
                 with sql_phase(f"TiDB is examining the rows of {each.display_name}"):
-                    put_back = PutBack(self._sql, each, name, live[each.old_name])
+                    put_back = PutBack(
+                        self._sql, each, name, live[each.old_name], is_same_cluster=is_same_cluster
+                    )
                     self._statements += put_back.statements()
                 self._tables.notes[each.new_name] += put_back.notes
 

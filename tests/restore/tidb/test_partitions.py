@@ -10,13 +10,13 @@ from bkctl.restore.tidb.put_back import PutBack
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.schema.ddl import RANGE
-from bkctl.tidb.schema.table_info import Name, Partition, PartitionDefinition, Table
+from bkctl.tidb.schema.table_info import Name, Partition, PartitionDefinition, Table, read_model
 from tests.restore.tidb.test_run import Made, in_use, restore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
-from tests.tidb.made import number, partitioned, row_key, row_v2
+from tests.tidb.made import column, number, partitioned, row_key, row_v2, table_info
 from tests.tidb.stores import opened
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once", "one_process")]
@@ -102,8 +102,30 @@ def ranged(*bounds):
 )
 def test_a_dropped_partition_is_added_only_if_no_other_has_its_values(live, expected):
     copy = ChosenTable(("a", "t"), ("a", "u"), {}, ranged(9, 20, 100), partition_ids=(20,))
-    changes = "".join(PutBack(None, copy, "", ranged(*live))._missing_partitions())
+    put_back = PutBack(None, copy, "", ranged(*live), is_same_cluster=True)
+    changes = "".join(put_back._missing_partitions())
     assert re.findall(r"^\w+|(?<=THAN \()\d+", changes) == expected
+
+
+def put_back_sql(*columns, is_same_cluster=False):
+    """Return the SQL for a copy and a live table that have the same IDs, and these columns."""
+    more = {"index_info": [], "pk_is_handle": False, "partition": partitioned([101, 102])}
+    old, live = (read_model(table_info(100, "t", cols=each, **more), "t") for each in columns)
+    copy = ChosenTable(("d", "t"), ("d", "u"), {}, old, partition_ids=(102,))
+    return "; ".join(PutBack(None, copy, "", live, is_same_cluster=is_same_cluster).statements())
+
+
+def test_equal_ids_in_another_cluster_match_neither_columns_nor_rows():
+    old, live = [column(2, "a"), column(1, "b")], [column(1, "a"), column(2, "b")]
+    assert "(`a`, `b`) SELECT `a`, `b` FROM `d`.`u` ON DUPLICATE" in put_back_sql(old, live)
+    renamed = put_back_sql(old, live, is_same_cluster=True)
+    assert "SELECT `d`.`u`.`b`, `d`.`u`.`a` FROM `d`.`u` PARTITION (`P1`) LEFT JOIN" in renamed
+
+
+def test_a_new_stored_generated_column_is_computed_in_strict_mode():
+    stored = column(2, "g") | {"generated_expr_string": "`a`", "generated_stored": True}
+    live = [column(1, "a"), stored]
+    assert ["STRICT" in put_back_sql(old, live) for old in (live[:1], live)] == [True, False]
 
 
 @pytest.mark.parametrize(
