@@ -22,6 +22,8 @@ SESSION_SETTINGS = (
     "SET NAMES utf8mb4",
     f"SET SESSION {_USUAL}, foreign_key_checks = 0, {TIDB_SETTINGS}, "
     "tidb_opt_write_row_id = 1, transaction_isolation = 'REPEATABLE-READ', "
+    # Otherwise a rejected statement ends its transaction, and the next ones commit themselves.
+    "tidb_constraint_check_in_place_pessimistic = 1, "
     # A commit then fails if it deletes an index entry that does not exist.
     "tidb_txn_assertion_level = 'STRICT'",
     *MARK_SETTINGS,

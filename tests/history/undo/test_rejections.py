@@ -2,8 +2,10 @@
 
 import pytest
 
-from bkctl.clients.sql import StatementRejectedError
+from bkctl.clients.sql import SqlClient, SqlServer, StatementRejectedError
 from bkctl.history.model import Version
+from bkctl.history.undo.steps import SESSION_SETTINGS
+from tests.export.tidb_server import running_tidb
 from tests.history.undo import world as fake
 from tests.tidb import made
 
@@ -69,3 +71,15 @@ def test_a_restore_into_an_older_cluster_is_noticed_or_assumed_not_to_have_happe
     plan = world.plan(txn)
     assert (plan.size, plan.is_exact) == (is_reverted, is_reverted)
     assert any("br has restored" in each.text for each in plan.assumptions()) == is_reverted
+
+
+@pytest.mark.thorough
+def test_a_rejected_row_does_not_end_the_transaction_if_tidb_defers_unique_checks():
+    settings = "SET tidb_constraint_check_in_place_pessimistic = 0", *SESSION_SETTINGS
+    with running_tidb() as server, SqlClient(SqlServer("127.0.0.1", server.port), settings) as sql:
+        sql.rows("CREATE TABLE test.t (a TINYINT)")
+        with sql.transaction() as transaction:
+            with pytest.raises(StatementRejectedError):
+                transaction.run("INSERT INTO test.t VALUES (666)")
+            transaction.run("INSERT INTO test.t VALUES (1)")
+        assert not sql.rows("SELECT * FROM test.t")
