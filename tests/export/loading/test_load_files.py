@@ -228,10 +228,16 @@ def test_tidb_8_tables_load_with_the_same_rows(
 ) -> None:
     source, moment = tidb85
     export(tmp_path / "out", "--db", source, "--at", moment["ts"], "--format", kind)
+    tables = dict(moment["tables"])
+    if server.is_tidb and not has_non_unique_global_indexes(server):  # The manual's remedy.
+        schema, index = tmp_path / "out/shop.globals-schema.sql", r"(KEY `ky` \(`y`\)) /\*.*?\*/"
+        schema.write_text(re.sub(index, r"\1", schema.read_text("utf-8")), "utf-8")
+        table = tables["shop.globals"]
+        tables["shop.globals"] = table | {"create": re.sub(index, r"\1", table["create"])}
     errors = run(recipe(heading), tmp_path / "out", server, code=0 if server.is_tidb else 1)
     refused = set(re.findall(r"^error: cannot create (\S+) from", errors, re.M))
     assert refused == (set() if server.is_tidb else NOT_IN_MARIADB)
-    tables = {name: table for name, table in moment["tables"].items() if name not in refused}
+    tables = {name: table for name, table in tables.items() if name not in refused}
     assert compare_rows(server, tables) > 2300
     assert server.column("SELECT NEXTVAL(shop.sq_down)") == [b"496"]
     assert server.column("SELECT NEXTVAL(shop.sq)") == [b"160"]
@@ -241,6 +247,12 @@ def test_tidb_8_tables_load_with_the_same_rows(
         for name, table in tables.items():
             loaded = definition(server, quoted(table["db"], table["name"]))
             assert features(loaded) == features(table["create"]), name
+
+
+def has_non_unique_global_indexes(server: Server) -> bool:
+    """Return whether TiDB is newer than 8.5.3, which accepts only unique global indexes."""
+    found = re.search(rb"TiDB-v(\d+)\.(\d+)\.(\d+)", server.column("SELECT VERSION()")[0] or b"")
+    return found is None or tuple(map(int, found.groups())) > (8, 5, 3)
 
 
 def check_orders(server: Server) -> None:
