@@ -292,7 +292,7 @@ class UndoApplier:
         Record nothing if the statement will be retried in the next pass.
         """
         step, error = failure.step, failure.error
-        columns = "".join(f", CAST({quoted(each.column)} AS BINARY)" for each in step.values)
+        columns = "".join(f", BINARY {quoted(each.column)}" for each in step.values)
         query = f"SELECT {step.reverted or 'FALSE'}{columns} FROM {step.source} WHERE {step.row}"
         try:
             with self._sql.transaction() as transaction, running(transaction, step):

@@ -131,10 +131,11 @@ def _typed(column: Column, expression: str) -> str:
     type, digits = column.type, max(column.type.decimals, 0)
     if type.kind in kinds.TEXTS and type.charset != "binary":
         return f"(CONVERT({expression} USING {type.charset}) COLLATE {quoted(type.collation)})"
+    if type.kind in kinds.TEXTS:
+        return f"(BINARY ({expression}))"
     targets = {
         **dict.fromkeys(kinds.INTEGER_TYPES, "UNSIGNED" if column.has(UNSIGNED) else "SIGNED"),
         **dict.fromkeys((kinds.DATETIME, kinds.TIMESTAMP), f"DATETIME({digits})"),
-        **dict.fromkeys(kinds.TEXTS, "BINARY"),
         kinds.YEAR: "YEAR",
         kinds.DATE: "DATE",
         kinds.TIME: f"TIME({digits})",

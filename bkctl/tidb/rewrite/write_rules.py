@@ -222,4 +222,5 @@ def exact_value(column: Column, expression: str = "") -> str:
         return name
     if column.type.charset in _CONVERTED_CHARSETS:
         name = f"CONVERT({name} USING utf8mb4)"
-    return f"CAST({name} AS BINARY)"
+    # In TiDB 8.5.3, CAST(... AS BINARY) cuts a VARCHAR(N) to N bytes. The operator does not.
+    return f"BINARY {name}"

@@ -27,7 +27,7 @@ def test_plan_keeps_later_writes(shop):
     name = f"`{shop.column}`"
     assert plan["statements"][0]["sql"] == (
         f"UPDATE `shop`.`renamed` SET {name} = 'it''s \\\\ 100%s\\n-- é' "
-        f"WHERE `id` = 3 AND CAST({name} AS BINARY) <=> 'bad'"
+        f"WHERE `id` = 3 AND BINARY {name} <=> 'bad'"
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import sqlite3
 from collections import defaultdict
 from itertools import count
@@ -180,8 +181,8 @@ class World:
     def rows(self, statement):
         for words in (" FOR UPDATE", " NOWAIT", " FROM DUAL"):
             statement = statement.replace(words, "")
-        found = self._db.execute(statement.replace("<=>", "IS").replace("AS BINARY", "AS BLOB"))
-        return found.fetchall()
+        statement = re.sub(r"BINARY (`\w+`)", r"CAST(\1 AS BLOB)", statement)
+        return self._db.execute(statement.replace("<=>", "IS")).fetchall()
 
     @contextlib.contextmanager
     def transaction(self):
