@@ -100,7 +100,7 @@ class Audits(Protocol):
     """A history that reads all commits since its base backup to find signs of ingested rows."""
 
     def limit_audits(self) -> None:
-        """Allow it to examine only its own time range in a busy table, and to note that."""
+        """Allow it to skip older parts of a busy table's log, and to note what it assumes."""
 
 
 @runtime_checkable
