@@ -28,11 +28,14 @@ class Check(NamedTuple):
     needs: tuple[str, ...] = ()
 
 
+# The hosts run the single file that `make dist` has built. The TiUP tests need it.
+_CLUSTER = 'make cluster-test BKCTL_CLUSTER_HOST_FILE="$(ls -t dist/bkctl-*-$(uname -m) | sed 1q)"'
+_OLDEST = 'BKCTL_CLUSTER_BIN="$OLDEST_BIN" BKCTL_CLUSTER_NEWER_BIN="$BKCTL_CLUSTER_BIN"'
 CHECKS = (
     Check("ci", ".ci/run"),
     Check("dist", "make dist"),
-    Check("cluster", "make cluster-test", ("BKCTL_CLUSTER_BIN",)),
-    Check("oldest-cluster", 'make cluster-test BKCTL_CLUSTER_BIN="$OLDEST_BIN"', ("OLDEST_BIN",)),
+    Check("cluster", _CLUSTER, ("BKCTL_CLUSTER_BIN",)),
+    Check("oldest-cluster", f"{_CLUSTER} {_OLDEST}", ("OLDEST_BIN",)),
     Check("corpus", "make corpus CORPUS='--share 0.2'", ("BKCTL_CLUSTER_BIN", "TIDB")),
     Check("scale", "make scale"),
     Check("sweep", "make sweep"),
