@@ -25,10 +25,20 @@ from tests.support.fake_cluster.certificates import make_certificates
 
 _PATIENCE = 600
 _POLL_INTERVAL = 0.2
-_PANIC = re.compile(rb"(?m)^(?:panic: |fatal error: |.*\[(?:FATAL|PANIC)\]|.* panicked at ).*")
+PANIC = re.compile(rb"(?m)^(?:panic: |fatal error: |.*\[(?:FATAL|PANIC)\]|.* panicked at ).*")
 PANICS = "panic-when-unexpected-key-or-data = true"
 RUNNING: list[Cluster] = []
 """The clusters whose `with` block is open. Every test ends with a check of their servers."""
+
+
+def wait_for(what: str, ask: Callable[[], object], check: Callable[[], None], logs: Path):
+    """Poll `ask` until its answer is true, and return it. `check` runs between the attempts."""
+    deadline = time.monotonic() + _PATIENCE
+    while not (answer := ask()):
+        check()
+        assert time.monotonic() < deadline, f"timed out on {what}; see the logs in {logs}"
+        time.sleep(_POLL_INTERVAL)
+    return answer
 
 
 @dataclass(frozen=True)
@@ -97,7 +107,7 @@ class Cluster:
                 log.seek(self._checked.get(name, 0))
                 text = log.read()
             self._checked[name] = self._checked.get(name, 0) + text.rfind(b"\n") + 1
-            if panic := _PANIC.search(text):
+            if panic := PANIC.search(text):
                 raise AssertionError(f"{name} panicked: {panic[0][:1500]!r}; see {path}")
             if has_exited and self._processes.get(name) is process:
                 raise AssertionError(f"{name} exited with {process.returncode}; see {path}")
@@ -237,11 +247,7 @@ class Cluster:
 
     def wait_for(self, what: str, is_ready: Callable[[], object]) -> None:
         """Poll a condition, and fail if a server exits meanwhile."""
-        deadline = time.monotonic() + _PATIENCE
-        while not is_ready():
-            self.assert_healthy()
-            assert time.monotonic() < deadline, f"timed out on {what}; see the logs in {self.home}"
-            time.sleep(_POLL_INTERVAL)
+        wait_for(what, is_ready, self.assert_healthy, self.home)
 
     def _is_replicated(self) -> bool:
         regions = (self.ask_pd("regions") or {}).get("regions")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from dataclasses import dataclass
+from pathlib import Path
 
 import pymysql
 
@@ -34,10 +35,11 @@ class Truth:
 class Session:
     """A connection in UTC that returns every value as the bytes that TiDB sends."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port_or_socket: int | Path) -> None:
+        is_socket = isinstance(port_or_socket, Path)
         self._connection = pymysql.connect(
             host="127.0.0.1",
-            port=port,
+            **{"unix_socket": str(port_or_socket)} if is_socket else {"port": port_or_socket},
             user="root",
             autocommit=True,
             use_unicode=False,

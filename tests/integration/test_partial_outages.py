@@ -70,17 +70,6 @@ def stop_as_tiup(cluster, command, running, unreachable):
     cluster.kill(names & running)
 
 
-def assert_has_transfers(storage, acknowledged):
-    tables = exported_rows("--storage", storage)
-    ledger = [tuple(map(int, row)) for row in tables["ledger"].elements()]
-    assert {row[0] for row in ledger} >= set(acknowledged)
-    balances = dict.fromkeys(range(workload.ACCOUNTS), workload.OPENING_BALANCE)
-    for _, payer, payee, amount in ledger:
-        balances[payer] -= amount
-        balances[payee] += amount
-    assert {int(row[0]): int(row[2]) for row in tables["accounts"]} == balances
-
-
 @pytest.mark.parametrize(("states", "pd"), OUTAGES)
 def test_the_advice_saves_every_acknowledged_transaction(cluster, tmp_path, states, pd):
     def stores(*wanted):
@@ -116,7 +105,7 @@ def test_the_advice_saves_every_acknowledged_transaction(cluster, tmp_path, stat
     has_quorum = len(stores("u", "h")) < 2
     assert advice["expected_exit_code"] == (0 if has_quorum else 7), done.stdout
     if has_quorum:
-        assert_has_transfers(tmp_path, acknowledged)
+        workload.assert_has_transfers(exported_rows("--storage", tmp_path), acknowledged)
 
 
 def test_the_backup_that_stops_nothing_omits_only_the_locked_keys(release, tmp_path):

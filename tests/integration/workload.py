@@ -14,7 +14,7 @@ from itertools import count
 import pymysql
 
 from tests.integration.cluster import Cluster
-from tests.integration.sql import Session
+from tests.integration.sql import Row, Session
 
 ACCOUNTS = 1000
 OPENING_BALANCE = 1000
@@ -209,3 +209,14 @@ class Transfers:
         sql.insert("shop.ledger", [(id, payer, payee, amount)])
         sql.run("COMMIT")
         self.acknowledged.append(id)
+
+
+def assert_has_transfers(tables: dict[str, Counter[Row]], acknowledged: list[int]) -> None:
+    """Assert that the tables have each acknowledged transfer, and no transfer in part."""
+    ledger = [tuple(map(int, row)) for row in tables["ledger"].elements()]
+    assert {row[0] for row in ledger} >= set(acknowledged)
+    balances = dict.fromkeys(range(ACCOUNTS), OPENING_BALANCE)
+    for _, payer, payee, amount in ledger:
+        balances[payer] -= amount
+        balances[payee] += amount
+    assert {int(row[0]): int(row[2]) for row in tables["accounts"]} == balances
