@@ -3,7 +3,8 @@
 A sample finds the faults that repeat, also those that cancel in a checksum and those that leave the
 recorded totals right. Its power depends on the number of places, so its cost need not grow with the
 data: 200 places miss a fault in 5% of the rows once in 28,000 backups. A long chain gets fewer
-places. Once the budget of requests or bytes is spent, only the first run of each kind starts.
+places. Once the budget of requests or bytes is spent, only a kind without a finished run gets
+a few more attempts.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ _RUN_PURGED = 2
 _MOST_OPENED, _MOST_BYTES, _MORE_BYTES = 1600, 180 << 20, 90 << 20
 # All changes can be in the piece whose turn comes last, so the other runs leave them this share.
 _FOR_CHANGES = 0.25
+_LATE_ATTEMPTS = 3
 _FILES, _FILE_BYTES = 4, 128 << 20
 _THREADS = 8
 
@@ -73,11 +75,15 @@ class _Run(Struct):
 
 
 class _Turns(Struct):
-    """The kinds of the places that are `done` or `skipped`, and the budget of each kind."""
+    """The budget of each kind of place, and the kinds of the places so far.
+
+    A place is `late` if it was tried after its budget was spent.
+    """
 
     budgets: dict[bool, Sequence[float]]
     done: list[bool] = []
     skipped: list[bool] = []
+    late: list[bool] = []
 
 
 class Sample:
@@ -193,10 +199,11 @@ class Sample:
         for start, is_changed in starts:
             is_new = left and start >= left.ranges[0].start_key
             if piece not in self.unequal and is_new:
-                is_spent = not all(map(lt, self._spent(), turns.budgets[is_changed]))
-                if is_spent and is_changed in turns.done:
-                    turns.skipped.append(is_changed)
-                    continue
+                if not all(map(lt, self._spent(), turns.budgets[is_changed])):
+                    if is_changed in turns.done or turns.late.count(is_changed) >= _LATE_ATTEMPTS:
+                        turns.skipped.append(is_changed)
+                        continue
+                    turns.late.append(is_changed)
                 is_compared = False
                 with self._noting(piece, start):
                     self._check()

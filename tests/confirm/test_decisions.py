@@ -233,3 +233,18 @@ def test_a_spent_budget_does_not_hide_that_most_places_failed(large, monkeypatch
     )
     large.busy = {piece for piece in range(large.count) if piece % 10}
     assert large.back_up().sample_failure == "the store is busy"
+
+
+def test_the_budget_holds_if_every_place_fails(large, monkeypatch):
+    attempts = []
+
+    def fail(*arguments, **named):
+        attempts.append(arguments)
+        raise ClusterError("the store is busy")
+
+    monkeypatch.setattr(Sample, "_run", fail)
+    monkeypatch.setattr(
+        "bkctl.confirm.run._Run.bytes_read", property(lambda _: len(attempts) << 25)
+    )
+    assert large.back_up().sample_failure == "the store is busy"
+    assert 6 <= len(attempts) <= 20
