@@ -108,7 +108,7 @@ class Checkpoint(Generic[_State]):
         lock: RepositoryLock | None,
         on_failure: Callable[[StorageError], None] | None = None,
     ) -> None:
-        self._storage, self._name, self._subject, self._lock = storage, name, subject, lock
+        self._storage, self.name, self._subject, self._lock = storage, name, subject, lock
         self._on_failure = on_failure
         self._pause = _LOCAL_SECONDS if storage.url.startswith("local:") else _CLOUD_SECONDS
         self._threads = threading.RLock()
@@ -123,7 +123,7 @@ class Checkpoint(Generic[_State]):
         """Load `state`, of type `kind`, if it is stored; return False if it cannot be parsed."""
         content = b""
         with self._storing(), suppress(NotFoundError):
-            content = self._storage.read(self._name, _MAX_BYTES)
+            content = self._storage.read(self.name, _MAX_BYTES)
         try:
             if content:
                 stored = _unpack(content)
@@ -166,7 +166,7 @@ class Checkpoint(Generic[_State]):
             started_at = time.monotonic()
             with self._storing():
                 self._lock.check()
-                self._storage.write(self._name, _pack(self._subject, self.state, self.lease))
+                self._storage.write(self.name, _pack(self._subject, self.state, self.lease))
             now = time.monotonic()
             self._next_save = now + max(self._pause, _PATIENCE * (now - started_at))
             self._is_changed = False
@@ -191,7 +191,7 @@ class Checkpoint(Generic[_State]):
         """Delete the checkpoint, because there is nothing left to resume."""
         with self._threads:
             with self._storing():
-                self._storage.delete(self._name)
+                self._storage.delete(self.name)
             self.state, self._is_changed = None, False
 
     def missing_error(self) -> UsageError:
@@ -207,7 +207,7 @@ class Checkpoint(Generic[_State]):
         )
         return UsageError(
             "cannot resume: no unfinished restore of this backup into this cluster is recorded in "
-            f"{self._storage.url} (checkpoint {self._name}). {advice}"
+            f"{self._storage.url} (checkpoint {self.name}). {advice}"
         )
 
     def _others(self) -> Iterator[str]:

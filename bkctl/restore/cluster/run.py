@@ -26,6 +26,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.clients.locks import LockResolver
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_config import PdConfig
 from bkctl.clients.raw_writes import RawChange, write_raw
@@ -348,12 +349,12 @@ class _ClusterRestore:
             self._mark_as_restored()
             # A running RawKV application would see the mark among its own keys.
             if self._is_whole and not (self._layout.has_plain_keys and self._is_in_use):
-                self._set_unfinished(b"1")
+                self._set_unfinished(self._mark_value)
             settings = self.restore_settings(dry_run=False)
             with self._prepare_regions():
                 findings = self._load(workers, advance)
             self._checkpoint.flush()
-            if not findings and (self._is_whole or request.what.keys == self._mark):
+            if not findings and self._removes_mark():
                 self._set_unfinished(None)
         except BaseException as e:
             warn_of_stopped_stores(request.pd, request.tls, self._warn, e)
@@ -376,17 +377,38 @@ class _ClusterRestore:
         else:
             write_rollback(self._stores, key)
 
+    @property
+    def _is_selected(self) -> bool:
+        return self._request.what.tables is not None or self._request.what.keys != ALL_KEYS.span
+
     @cached_property
     def _is_whole(self) -> bool:
         """Whether the cluster gets all of its data, and not some tables or keys beside others."""
-        what, scope = self._request.what, self._plan.chain[-1].facts.scope
-        is_selected = what.tables is not None or what.keys != ALL_KEYS.span
+        scope = self._plan.chain[-1].facts.scope
         has_all = scope.is_unlimited or (self._layout.is_raw and scope.key_range == _RAW_KEYSPACES)
-        return not is_selected and (has_all or not self._has_other_data)
+        return not self._is_selected and (has_all or not self._has_other_data)
 
     @property
     def _mark(self) -> KeyRange:
         return unfinished_mark(is_raw_v2=self._layout.is_raw and not self._layout.has_plain_keys)
+
+    @property
+    def _mark_value(self) -> bytes:
+        """The mark's value. Readers need only its first byte, and the rest names this restore."""
+        return f"1 {self._checkpoint.name}".encode()
+
+    def _removes_mark(self) -> bool:
+        """Return whether the restore completes the cluster, or abandons an unfinished restore."""
+        if self._is_whole or self._request.what.keys == self._mark:
+            return True
+        if self._is_selected or self._layout.api_version == API_V2:
+            return False
+        # An earlier run of this restore may have set the mark before the other data was written.
+        start, end, now = self._mark.start_key, self._mark.end_key, self._pd.tso()
+        if not self._layout.is_raw:
+            LockResolver(self._stores).resolve(start, end, now)
+        reader = Reader(replace(self._layout, family="default"), self._pd, now)
+        return any(value == self._mark_value for _, value in reader.pairs(start, end))
 
     def _set_unfinished(self, value: bytes | None) -> None:
         """Put or delete the mark that keeps a backup from taking the cluster for complete."""

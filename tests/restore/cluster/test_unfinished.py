@@ -130,6 +130,18 @@ def test_into_nonempty_completes_the_restore_of_a_filtered_backup(site):
     assert site.backup().code == 2
 
 
+@pytest.mark.parametrize("option", ["--resume", "--into-nonempty"])
+def test_a_filtered_restore_removes_its_mark_after_other_data_was_written(site, option):
+    words = "--db", site.folder / "old", "--region-map", "none", "--end-ts", site.cluster.now()
+    words += "--storage", site.folder / "repo", "--name", "some", "--filter", "shop.a"
+    assert bkctl("backup", *words).code == 0
+    site.interrupt_restore("some")
+    site.cluster.commit(b"x", site.cluster.now(), site.cluster.now(), b"v")
+    assert site.backup().code == 2
+    assert site.restore("some", option).code == 0
+    assert site.backup().code == 0
+
+
 def test_a_rawkv_restore_removes_its_mark_after_the_application_has_started(tmp_path):
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
