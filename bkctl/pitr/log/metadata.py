@@ -2,6 +2,7 @@
 
 A `.meta` file lists parts. A part holds the records of one Region, table, column family and type
 from one flush. It is a whole data file in metadata version 1, and a byte range of one in version 2.
+Readers skip parts by this file, which has no checksum, so its fields must agree with each other.
 """
 
 from __future__ import annotations
@@ -9,17 +10,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 
+from google.protobuf.unknown_fields import UnknownFieldSet
 from msgspec import Struct
 
-from bkctl.codec.proto.log_backup_pb2 import DataFileInfo, Metadata
+from bkctl.codec.proto.log_backup_pb2 import DataFileGroup, DataFileInfo, Metadata
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.proto_fields import parsed
 from bkctl.repository.catalog.log_backup import METADATA_FOLDER, list_log_files
 from bkctl.storage.base import Storage
 
-_PUT = 1
+_PUT, _VARINT = 1, 0
 
 
 class LogPart(Struct, frozen=True):
@@ -95,9 +98,28 @@ def read_parts(backup_dir: BackupDir, name: str) -> list[LogPart]:
     # TiKV writes the version last, so a file that is cut between two fields lacks it.
     if not data or (not metadata.meta_version and not metadata.files):
         raise CorruptionError(f"{where}: the file is truncated")
-    if not all(map(is_valid, parts)):
+    are_valid = all(is_valid(part) and _is_consistent(part) for part in parts)
+    if not are_valid or any(map(_has_lost_part, metadata.file_groups)):
         raise CorruptionError(f"{where}: the file is corrupt: it describes an invalid data file")
     return parts
+
+
+def _is_consistent(part: LogPart) -> bool:
+    """Return whether a part's times agree with its keys, CF and type, and it has a size."""
+    info = part.info
+    for key in (info.start_key, info.end_key):
+        if len(key) >= TS_SIZE and not info.min_ts <= decode_ts(key[-TS_SIZE:]) <= info.max_ts:
+            return False
+    # Only a write record's value has a start timestamp that is earlier than the key's.
+    if 0 < info.min_start_ts < info.min_ts and info.cf != "default":
+        return part.is_write and part.adds_versions
+    return bool(info.length or not info.number_of_entries)
+
+
+def _has_lost_part(group: DataFileGroup) -> bool:
+    """Return whether a corrupt tag has made a part an unknown field. br removes parts entirely."""
+    has_gap = sum(each.range_length or each.length for each in group.parts) < group.length
+    return has_gap and any(each.wire_type != _VARINT for each in UnknownFieldSet(group))
 
 
 @lru_cache(maxsize=64)
