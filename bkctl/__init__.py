@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__version__ = "0.22.1"
+__version__ = "0.22.2"
 
 
 def build_commit() -> str:

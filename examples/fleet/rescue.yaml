@@ -24,7 +24,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: bkctl
-      image: registry.example.com/bkctl:0.22.1
+      image: registry.example.com/bkctl:0.22.2
       command: [sleep, infinity]
       workingDir: /work
       env:
