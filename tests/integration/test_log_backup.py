@@ -61,12 +61,9 @@ def _run_all(sql: Session, statements: tuple[str, ...]) -> None:
         sql.run(statement)
 
 
-def _import_rows(sql: Session, home: Path) -> bool:
-    if b"-v6." in sql.run("SELECT VERSION()")[0][0]:
-        return False
+def _import_rows(sql: Session, home: Path) -> None:
     (home / "rows.csv").write_text("1\n2\n")
     sql.run(f"IMPORT INTO other.imported FROM '{home}/rows.csv' WITH disable_precheck")
-    return True
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +91,9 @@ def history(release, tmp_path_factory):
                 late = sql.tso()
                 transfers.wait_for_commits()
             sql.run("UPDATE shop.accounts SET balance = 0")
-            has_import = _import_rows(sql, home)
+            # An older TiDB has no way to import while a log backup runs.
+            if has_import := release.version >= (8, 0):
+                _import_rows(sql, home)
             end = sql.tso()
             truths = sql.truth(early), sql.truth(late)
         source.wait_for("the log's checkpoint", lambda: log_checkpoint(home / "log") > end)
@@ -133,11 +132,12 @@ def test_a_base_of_one_database_lacks_the_rows_that_came_from_another(history, t
 
 
 @pytest.mark.parametrize("base", ["bkctl", "br"])
-def test_ingested_data_is_refused_by_name(history, tmp_path, base):
-    if not history.has_import:
+def test_ingested_data_is_refused_by_name(release, history, tmp_path, base):
+    if release.version < (7, 0):
         pytest.skip("this version ingests nothing while a log task runs")
-    done = run_bkctl("export", *history.source(base), "--to", tmp_path / "rows", exit_code=2)
-    assert "IMPORT INTO loaded table `other`.`imported`" in done.stderr
+    if history.has_import:
+        done = run_bkctl("export", *history.source(base), "--to", tmp_path / "rows", exit_code=2)
+        assert "IMPORT INTO loaded table `other`.`imported`" in done.stderr
     options = ("--at", history.late.ts, "--to", tmp_path / "db")
     done = run_bkctl("restore", *history.source(base), *options, exit_code=2)
     assert "of table `shop`.`tickets` was ingested by ADD INDEX" in done.stderr
