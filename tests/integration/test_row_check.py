@@ -61,6 +61,8 @@ def error_of(cluster, statement):
 
 @pytest.mark.parametrize("tool", ["bkctl", "br"])
 def test_the_statement_for_a_stale_counter_lets_inserts_continue(cluster, tool):
+    if tool == "br" and cluster.release.version < (8, 5):
+        pytest.skip("an older br does not support this backup of TiDB 8.5")
     storage = require_shared() / "br85" / "full"
     if tool == "bkctl":
         assert restore(cluster, storage, "--filter", "shop.moved_one") == 0
