@@ -42,6 +42,9 @@ FINAL_CODES = frozenset({"UNIMPLEMENTED", "INVALID_ARGUMENT", "PERMISSION_DENIED
 _Request = TypeVar("_Request", bound=Any)
 _Response = TypeVar("_Response", bound=Any)
 _MOST = 1 << 16
+# With API V2, TiKV rejects a transactional scan that ends where the next key mode starts. These
+# bounds are within their modes, and follow every key that TiKV's default `max-key-size` allows.
+_MODE_ENDS = {bytes([mode + 1]): bytes([mode]) + b"\xff" * 8192 for mode in b"mtx"}
 
 
 class Services(Struct, frozen=True):
@@ -181,6 +184,8 @@ class StoreClient:
         peer = region.leader or _first_to_ask(region)
         request.context.CopyFrom(context_of(region, peer, self._api_version))
         request.context.resolved_locks.extend(tuple(self.bypassed))
+        if isinstance(request, kvrpcpb_pb2.ScanRequest):
+            request.end_key = _MODE_ENDS.get(request.end_key, request.end_key)
         if self._is_background:
             request.context.priority, request.context.not_fill_cache = kvrpcpb_pb2.Low, True
         services = self.services_of(peer.store_id)

@@ -19,7 +19,9 @@ def problem_with(
         )
     allowed = b"mt" if asked == V1 else b"r" if is_raw else b"x"
     mode = start[:1]
-    if mode and mode in allowed and end <= bytes([mode[0] + 1]):
+    # A transactional scan's bounds are checked after encoding, so the next mode's byte is no end.
+    is_within = end[:1] == mode if command == "scan" else end <= bytes([sum(mode) + 1])
+    if mode and mode in allowed and is_within:
         return None
     return (
         f"Error(InvalidKeyMode {{ cmd: {command}, storage_api_version: V2, "
