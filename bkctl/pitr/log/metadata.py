@@ -118,8 +118,10 @@ def _is_consistent(part: LogPart) -> bool:
 
 def _has_lost_part(group: DataFileGroup) -> bool:
     """Return whether a corrupt tag has made a part an unknown field. br removes parts entirely."""
-    has_gap = sum(each.range_length or each.length for each in group.parts) < group.length
-    return has_gap and any(each.wire_type != _VARINT for each in UnknownFieldSet(group))
+    if sum(each.range_length or each.length for each in group.parts) >= group.length:
+        return False
+    unknown = UnknownFieldSet(group)
+    return any(unknown[at].wire_type != _VARINT for at in range(len(unknown)))
 
 
 @lru_cache(maxsize=64)
