@@ -65,9 +65,10 @@ collect: $(STAMP)
 soak: $(STAMP)  ## run all tests with every combination and more random rounds (hours)
 	BKCTL_SOAK=1 $(BIN)/pytest -m "not cluster"
 
+# A sweep in SWEEP_DIR continues where the last one in that directory stopped.
 sweep: $(STAMP) gcs-emulator  ## fail each file call and request in turn (hours); options go in SWEEP
-	rm -rf dist/sweep
-	$(BIN)/python -m tests.sweep dist/sweep $(SWEEP)
+	$(if $(SWEEP_DIR),,rm -rf dist/sweep)
+	$(BIN)/python -m tests.sweep "$(or $(SWEEP_DIR),dist/sweep)" $(SWEEP)
 
 REGIONS ?= 100000
 SST_FILES ?= 40000

@@ -36,6 +36,7 @@ from tests.support.br.rules import problems_of
 from tests.support.br.table_rules import TablesArchive
 from tests.support.inline_execution import one_process
 from tests.support.oracles import SESSION_DIR
+from tests.support.passed_tests import PassedTests
 from tests.support.scheduling import pytest_xdist_make_scheduler
 from tests.support.skip_summary import SkipSummary
 from tests.support.soak import rounds
@@ -68,6 +69,8 @@ cli._command = cache(cli._command)
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(SkipSummary())
+    if passed := os.environ.get("BKCTL_CLUSTER_PASSED"):
+        config.pluginmanager.register(PassedTests(passed))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -3,7 +3,9 @@
     python -m tests.release DIR
 
 DIR gets each check's output and result. A check that has passed is not repeated, as long as the
-files of `bkctl/` and the check's inputs are the same. The exit code is 0 only if all have passed.
+files of `bkctl/` and the check's inputs are the same. The cluster tests and the sweep also continue
+where they stopped, because they keep their progress in `$PROGRESS`, a directory for those inputs.
+The exit code is 0 only if all have passed.
 """
 
 from __future__ import annotations
@@ -29,7 +31,10 @@ class Check(NamedTuple):
 
 
 # The hosts run the single file that `make dist` has built. The TiUP tests need it.
-_CLUSTER = 'make cluster-test BKCTL_CLUSTER_HOST_FILE="$(ls -t dist/bkctl-*-$(uname -m) | sed 1q)"'
+_CLUSTER = (
+    'make cluster-test BKCTL_CLUSTER_PASSED="$PROGRESS/passed" '
+    'BKCTL_CLUSTER_HOST_FILE="$(ls -t dist/bkctl-*-$(uname -m) | sed 1q)"'
+)
 _OLDEST = 'BKCTL_CLUSTER_BIN="$OLDEST_BIN" BKCTL_CLUSTER_NEWER_BIN="$BKCTL_CLUSTER_BIN"'
 CHECKS = (
     Check("ci", ".ci/run"),
@@ -38,7 +43,7 @@ CHECKS = (
     Check("oldest-cluster", f"{_CLUSTER} {_OLDEST}", ("OLDEST_BIN",)),
     Check("corpus", "make corpus CORPUS='--share 0.2'", ("BKCTL_CLUSTER_BIN", "TIDB")),
     Check("scale", "make scale"),
-    Check("sweep", "make sweep"),
+    Check("sweep", 'make sweep SWEEP_DIR="$PROGRESS"'),
 )
 
 
@@ -62,8 +67,11 @@ def run_checks(checks: Sequence[Check], source: Path, work: Path) -> list[tuple[
         before = fingerprint(source, check)
         stamp.unlink(missing_ok=True)
         print(f"{check.command} > {log}", flush=True)
+        progress = work.absolute() / f"{check.name}-{before[:12]}"
+        progress.mkdir(exist_ok=True)
+        env = os.environ | {"PROGRESS": str(progress)}
         with log.open("wb") as out:
-            if not subprocess.call(["sh", "-c", check.command], stdout=out, stderr=out):
+            if not subprocess.call(["sh", "-c", check.command], stdout=out, stderr=out, env=env):
                 stamp.write_text(before)
     return [(check.name, *_result(check, source, work)) for check in checks]
 

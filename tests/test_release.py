@@ -22,6 +22,13 @@ def test_a_passed_check_is_repeated_only_after_a_change(results):
     assert Path("ran").read_text() == "abbab"
 
 
+def test_an_unfinished_check_keeps_its_progress_until_a_change(results):
+    check = Check("a", 'printf x >>"$PROGRESS/steps"; test "$(cat "$PROGRESS/steps")" = xx')
+    assert results(check)[0][0] == "failed"
+    Path("source/new.py").touch()
+    assert [results(check)[0][0] for _ in range(2)] == ["failed", "passed"]
+
+
 def test_a_change_during_the_run_outdates_the_results(results):
     found = results(Check("a", "true"), Check("b", "touch source/new.py"))
     assert [result for result, _ in found] == ["outdated"] * 2

@@ -3,7 +3,7 @@
 A fault must not cause a wrong result with exit code 0, a change outside the target, a false
 finding, a traceback or a hang, and the next run must succeed. If a call never returns, a scheduled
 command must end, run its hook and stop holding GC. WORK_DIR/results.jsonl gets the details, and a
-later run skips the faults that are listed there. This needs Linux, a C compiler, and CPython 3.12
+later run skips the faults that have passed there. This needs Linux, a C compiler, and CPython 3.12
 or older.
 """
 
@@ -65,14 +65,17 @@ def main():
 
 
 def _results(work_dir):
+    """Return the latest result of each fault."""
     with (work_dir / "results.jsonl").open("a+") as results:
         results.seek(0)
-        return [json.loads(line) for line in results]
+        latest = {(row["scenario"], row["name"]): row for row in map(json.loads, results)}
+    return latest.values()
 
 
 def sweep(name, options):
     scenario, folder, started_at = SCENARIOS[name], options.work_dir / name, time.monotonic()
-    done = {e["name"] for e in _results(options.work_dir) if e["scenario"] == name}
+    own = (each for each in _results(options.work_dir) if each["scenario"] == name)
+    done = {each["name"] for each in own if not each["verdict"].isupper()}
     preload(with_clients=scenario.service is not None)
     shutil.rmtree(folder, ignore_errors=True)
     command, verdicts = set_up(folder, scenario), Counter()
