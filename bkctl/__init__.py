@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__version__ = "0.22.2"
+__version__ = "0.22.3"
 
 
 def build_commit() -> str:

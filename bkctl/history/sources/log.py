@@ -33,7 +33,7 @@ from bkctl.history.model import (
 )
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import LOCK
-from bkctl.pitr.log.backup import LogBackup, encoded_range
+from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import open_base, recovery_point, replay_start
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
@@ -277,19 +277,14 @@ class _LogHistory:
             self._has_cut_audit = True
             return self.start_ts, self._only_changed(keys)
         expected, self._expected = self._expected.ranges, NO_KEYS
-        changed = (e for e in expected if self._has_parts(self.start_ts, self.end_ts, e, 1))
+        changed = (e for e in expected if self._log.has_parts(self.start_ts, self.end_ts, e, 1))
         if len(tables := [each for each in changed if not self._is_cut(each)]) > 1:
             self._log.prefetch(self._replay_start, self.end_ts, _whole_tables(KeySet.of(tables)))
         return None
 
     def _is_cut(self, keys: KeyRange) -> bool:
         times = self._replay_start, self.start_ts
-        return not self._audits_all and self._has_parts(*times, keys, _MOST_AUDITED_PARTS)
-
-    def _has_parts(self, after_ts: int, through_ts: int, keys: KeyRange, count: int) -> bool:
-        bounds = after_ts + 1, through_ts, *encoded_range(keys.start_key, keys.end_key)
-        parts = self._log.index.select(*bounds, is_write=True, in_order=False)
-        return after_ts < through_ts and any(itertools.islice(parts, count - 1, count))
+        return not self._audits_all and self._log.has_parts(*times, keys, _MOST_AUDITED_PARTS)
 
     def _is_overwritten(self, physical_id: int) -> bool:
         if physical_id not in self._overwritten:

@@ -223,6 +223,12 @@ class LogBackup:
         except CorruptionError as e:
             raise DamagedBackupError(str(e)) from None
 
+    def has_parts(self, after_ts: int, through_ts: int, keys: KeyRange, count: int) -> bool:
+        """Return whether at least `count` parts may have commits to `keys` in a time range."""
+        bounds = after_ts + 1, through_ts, *encoded_range(keys.start_key, keys.end_key)
+        parts = self.index.select(*bounds, is_write=True, in_order=False)
+        return after_ts < through_ts and any(islice(parts, count - 1, count))
+
     def versions(
         self,
         after_ts: int,

@@ -167,9 +167,14 @@ class PartIndex:
 
     def drop_bounds(self, part: LogPart) -> None:
         """Select a part for all keys from now on, because its recorded key bounds are wrong."""
-        query = "UPDATE parts SET prefix = x'', first = x'', last = ? WHERE path = ? AND start = ?"
+        info = DataFileInfo.FromString(part.info.SerializeToString())
+        info.start_key = info.end_key = b""
+        query = """
+            UPDATE parts SET prefix = x'', first = x'', last = ?, info = ?
+            WHERE path = ? AND start = ?
+        """
         with index_errors(), self._db:
-            self._db.execute(query, (_UNBOUNDED, *part.extent[:2]))
+            self._db.execute(query, (_UNBOUNDED, info.SerializeToString(), *part.extent[:2]))
 
     def add_changed(self, keys: Iterable[bytes]) -> None:
         """Remember encoded keys without timestamps, whose older versions are needed."""

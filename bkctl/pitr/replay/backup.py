@@ -23,6 +23,7 @@ from bkctl.codec.tso import describe_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.replay.cut_tables import check_cut_tables
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
@@ -259,6 +260,7 @@ class _Replayer:
         folder = parent / f"{NAME_PREFIX}{self._log.end_ts}"
         scope = self._scope()
         selected = request.select(self._tables) & scope
+        self._warnings += check_cut_tables(self._log, selected)
         if request.indexes is Indexes.IGNORE:
             selected -= _index_keys(self._tables)
         # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
