@@ -40,6 +40,8 @@ _CHECK_DISK = "check the disk or the mount, and the kernel log"
 _UNFIT_ERRNOS = frozenset(
     {errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EINVAL, errno.ENAMETOOLONG}
 )
+# RocksDB concludes these from a failed stat() or open() in the snapshot's directory.
+_OF_THE_SNAPSHOT = "exists but is not a directory|Direct I/O is not supported|wal_dir not found"
 _UNSUPPORTED = {
     "more levels than options.num_levels": "it has more than 7 levels (num-levels)",
     "compressed block contents: (zlib|bzip2)|unsupported compression": (
@@ -102,8 +104,7 @@ def rocksdb_host_failure(text: str, source: Path, snapshot: Path) -> BkctlError 
             name = named[1] if named else ""
             error = OSError(number, os.strerror(number), str(snapshot / name))
             return read_failure(f"{source / name}:", error)
-    # RocksDB concludes these from a failed stat() or open() in the snapshot's directory.
-    if "exists but is not a directory" in text or "Direct I/O is not supported" in text:
+    if re.search(_OF_THE_SNAPSHOT, text):
         return unusable_work_dir(snapshot, OSError(errno.EIO, text))
     for pattern, reason in _UNSUPPORTED.items():
         if re.search(pattern, text, re.IGNORECASE):

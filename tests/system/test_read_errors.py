@@ -113,6 +113,7 @@ def test_only_another_replica_makes_up_for_an_unreadable_safe_point(stores, unre
     [
         ("IO error: While pread offset 0 len 9: {}/1.sst: Input/output error", StoreReadError),
         ("Corruption: IO error: While fsync: {}/2.sst: Input/output error", TempSpaceError),
+        ("Invalid argument: wal_dir not found: {}", TempSpaceError),
         ("Corruption: Corrupted compressed block contents: Zlib", UnsupportedStoreError),
         ("Invalid argument: db has more levels than options.num_levels", UnsupportedStoreError),
         ("Corruption: block checksum mismatch in {}/1.sst", type(None)),
