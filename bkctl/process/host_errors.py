@@ -41,7 +41,10 @@ _UNFIT_ERRNOS = frozenset(
     {errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EINVAL, errno.ENAMETOOLONG}
 )
 # RocksDB concludes these from a failed stat() or open() in the snapshot's directory.
-_OF_THE_SNAPSHOT = "exists but is not a directory|Direct I/O is not supported|wal_dir not found"
+_OF_THE_SNAPSHOT = (
+    "exists but is not a directory|Direct I/O is not supported|wal_dir not found|"
+    "CURRENT: does not exist"
+)
 _UNSUPPORTED = {
     "more levels than options.num_levels": "it has more than 7 levels (num-levels)",
     "compressed block contents: (zlib|bzip2)|unsupported compression": (

@@ -9,6 +9,7 @@ import math
 import os
 
 import pytest
+from rocksdict import Options, Rdict
 
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.settings import find_round_settings
@@ -22,11 +23,13 @@ from bkctl.errors import (
 )
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.host_errors import rocksdb_host_failure
+from bkctl.raft.raft_apply.rocks_kv import RocksKv
 from bkctl.source.gc_check import latest_pairs
 from bkctl.storage.local import LocalStorage
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.open_and_link import is_open
 from bkctl.store.format.wal_files import HeldLogs, matching_files
+from bkctl.store.snapshot.wal_replay import flush_logs_in_process
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
 from tests.system import test_repository_health
@@ -175,3 +178,28 @@ def test_an_unreadable_old_backup_stops_neither_a_copy_nor_a_round(site, tmp_pat
     (tmp_path / "copy/old/backupmeta").unlink()
     with pytest.raises(ReadError):
         find_round_settings(folder)
+
+
+@pytest.mark.parametrize("open_snapshot", [RocksKv, flush_logs_in_process])
+def test_a_failed_lookup_does_not_make_a_snapshot_an_empty_store(
+    tmp_path, monkeypatch, open_snapshot
+):
+    class Failing:
+        """Opens a database whose CURRENT cannot be found, as RocksDB also concludes from EACCES."""
+
+        list_cf = Rdict.list_cf
+
+        def __new__(cls, path, *options, **named):
+            os.rename(f"{path}/CURRENT", tmp_path / "CURRENT")
+            return Rdict(path, *options, **named)
+
+    with PrivateFolder("bkctl-x-", tmp_path) as snapshot:
+        db = Rdict(str(snapshot), Options(raw_mode=True))
+        db[b"key"] = b"value"
+        db.close()
+        for wal in snapshot.glob("*.log"):
+            wal.unlink()
+        monkeypatch.setattr("rocksdict.Rdict", Failing)
+        monkeypatch.setattr("bkctl.raft.raft_apply.rocks_kv.Rdict", Failing)
+        with pytest.raises(TempSpaceError, match="CURRENT"):
+            open_snapshot(snapshot, tmp_path)

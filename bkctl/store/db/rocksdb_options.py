@@ -14,6 +14,8 @@ def rocksdb_options(*, is_direct: bool = False) -> Options:
     With `is_direct`, SST files are read with O_DIRECT, which bypasses the page cache.
     """
     options = Options(raw_mode=True)
+    # RocksDB takes a failed lookup of CURRENT for its absence, and would open an empty store.
+    options.create_if_missing(False)
     options.set_use_direct_reads(is_direct)
     table = BlockBasedOptions()
     table.set_block_cache(Cache(_BLOCK_CACHE))
