@@ -97,7 +97,7 @@ class Trial:
         if run.code == 0:
             return self._judge_success(run, found)
         wrong = _differences(found, self._before, self._wanted)
-        if fault.get("errno") == errno.EACCES and re.fullmatch(r"repo/.*\.sst", fault["path"]):
+        if _denies_data_file(run, fault):
             wrong.pop("repo:denials", None)  # This finding is true, and the next run must clear it.
         # These outputs are unfinished after a failure, and the next run must complete them.
         if wrong := {k: v for k, v in wrong.items() if not k.startswith(("cluster", "export"))}:
@@ -137,6 +137,15 @@ class Trial:
 
 def _deserves(blame, clean):
     return clean.code == 5 or blame in clean.said or "corrupt" in clean.said
+
+
+def _denies_data_file(run, fault):
+    """Return whether the access to a backup's data file, or to a directory above it, was denied."""
+    if fault.get("errno") != errno.EACCES:
+        return False
+    if re.fullmatch(r"repo(/\w+)?", fault["path"]):
+        return ".sst: cannot be looked up (Permission denied)" in run.said
+    return bool(re.fullmatch(r"repo/.*\.sst", fault["path"]))
 
 
 def _is_bad_sector(run, fault):
