@@ -16,7 +16,8 @@ from bkctl.tidb.tablecodec import table_of, table_prefix
 MOST_CHECKED_PARTS = 100
 _ASSUMED = (
     "only a part of a table is read, so the key ranges in the log's metadata are assumed to be "
-    "correct; they have no checksum. bkctl verify --level deep checks them"
+    "correct; they have no checksum. To check them, run bkctl verify --level deep with the same "
+    "--storage and --log"
 )
 
 
