@@ -77,4 +77,5 @@ def plain_bytes_in(folder: Path, secrets: list[bytes]) -> list[str]:
 
 
 def secrets_of(records: Records) -> list[bytes]:
-    return [b"z00", b"z0029", b"vvvvvvvv", SECRET, *(key for key, _ in records["write"][::500])]
+    """Return a part of every key and value. Ciphertext would contain shorter parts by chance."""
+    return [b"vvvvvvvv", SECRET, *{key[:6] for key, _ in records["write"]}]
