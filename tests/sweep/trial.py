@@ -5,6 +5,7 @@ import json
 import os
 import re
 import shutil
+import signal
 from pathlib import Path
 
 from tests.sweep.faults import kind_of
@@ -79,7 +80,7 @@ class Trial:
     def _judge(self, run, fault):
         if run.code == HANG:
             return "HANG", ""
-        is_signalled = run.code == -fault.get("signal", 0)
+        is_signalled = run.code == -fault.get("signal", 0) or _is_aborted_by_library(run)
         if (run.code < 0 and not is_signalled) or re.search("Traceback|internal error", run.said):
             return "CRASH", ""
         if fault.get("hang") and run.code and HOOK_RAN not in run.said:
@@ -133,6 +134,12 @@ class Trial:
             if not any("checkpoint" in path for path in left):
                 self._continued.add(left)
         return "refused", ""
+
+
+def _is_aborted_by_library(run):
+    """Return whether a library's own thread aborted for lack of memory, as gRPC's threads do."""
+    call, _, _, python_stack = run.calls[0]
+    return run.code == -signal.SIGABRT and call == "alloc" and not python_stack
 
 
 def _deserves(blame, clean):
