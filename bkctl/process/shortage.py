@@ -69,6 +69,12 @@ def shortage_from_error(error: BaseException) -> MemoryError | OSError | None:
     return MemoryError() if any(each in message for each in _OUT_OF_MEMORY) else None
 
 
+def raise_if_out_of_memory(error: BaseException) -> None:
+    """Raise MemoryError if a decoder has failed for lack of memory, so its input may be intact."""
+    if isinstance(shortage_from_error(error), MemoryError):
+        raise MemoryError from None
+
+
 def describe_failure(error: OSError | MemoryError | RecursionError) -> str:
     """Return a one-line message for an operating system or out-of-memory error.
 

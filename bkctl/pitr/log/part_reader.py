@@ -27,6 +27,7 @@ from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.pitr.log.keys import LogKeys
 from bkctl.pitr.log.metadata import LogPart
 from bkctl.pitr.log.spool import Section, Spool, joined
+from bkctl.process.shortage import raise_if_out_of_memory
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import NotFoundError, RandomReader, map_concurrently
@@ -83,6 +84,7 @@ class PartDecoder:
         try:
             yield from _checked_records(part, read)
         except (CorruptionError, zstandard.ZstdError) as e:
+            raise_if_out_of_memory(e)
             if cipher is None or not info.encryption.checksum:
                 raise CorruptionError(str(e)) from None
             _check_stored(part, read_at)

@@ -34,6 +34,7 @@ from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.pitr.log.metadata import LogPart
 from bkctl.pitr.log.part_index import PartIndex
 from bkctl.pitr.log.part_reader import split_records
+from bkctl.process.shortage import raise_if_out_of_memory
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.storage.base import NotFoundError, RandomReader, Storage
@@ -205,7 +206,8 @@ class UnlistedFiles:
                         parts.append(LogPart(file.path, file.size, info))
         except NotFoundError:
             return None  # A truncation has removed it.
-        except (CorruptionError, zstandard.ZstdError):
+        except (CorruptionError, zstandard.ZstdError) as e:
+            raise_if_out_of_memory(e)
             return UnlistedFile(file, tuple(parts), is_readable=False)
         return UnlistedFile(file, tuple(parts), is_readable=True)
 

@@ -29,7 +29,7 @@ import zstandard
 from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.process.shortage import shortage_from_error
+from bkctl.process.shortage import raise_if_out_of_memory
 from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
 
 NONE = 0
@@ -147,8 +147,7 @@ class Decompressor:
                 )
             plain = self._run(codec, body, limit if size is None else size)
         except _FAILURES as e:
-            if shortage_from_error(e):
-                raise MemoryError from None  # the block itself may be valid
+            raise_if_out_of_memory(e)
             raise CorruptionError(
                 f"the file is corrupt: {codec_name} cannot decompress the block: {_one_line(e)}"
             ) from None

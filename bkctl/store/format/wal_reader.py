@@ -32,7 +32,7 @@ from bkctl.codec.log import (
     read_part,
 )
 from bkctl.errors import CorruptionError
-from bkctl.process.shortage import shortage_from_error
+from bkctl.process.shortage import raise_if_out_of_memory
 from bkctl.sst.format.file_reader import FileReader, SstSource
 
 _BATCH = struct.Struct("<QI")
@@ -154,8 +154,7 @@ def decompress(record: bytes, record_start: int) -> bytes:
     try:
         plain = zstandard.ZstdDecompressor().stream_reader(record).read(_MAX_BATCH + 1)
     except zstandard.ZstdError as e:
-        if shortage_from_error(e):
-            raise MemoryError from None
+        raise_if_out_of_memory(e)
         raise BrokenLogError(record_start, f"a WAL record cannot be decompressed ({e})") from None
     if len(plain) > _MAX_BATCH:
         raise BrokenLogError(record_start, "a WAL record decompresses to more than 1 GiB")

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import zstandard
 
 from bkctl.codec.proto.log_backup_pb2 import Metadata
 from bkctl.codec.tso import compose, to_datetime
@@ -157,6 +158,25 @@ def test_damage_after_the_needed_time_is_passed_over(tmp_path, lost):
     assert found == [T + 2, T + 6][: 2 - lost]
     with pytest.raises(DamagedBackupError):
         list(log.needed_through(T + 6).versions(T, T + 9))
+
+
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_a_lack_of_memory_is_no_damage(tmp_path, monkeypatch, is_listed):
+    log = LogWriter(tmp_path, T)
+    log.put(A, b"1", T + 1, T + 2)
+    meta, _ = flush(log)
+    log.finish(T + 9)
+    if not is_listed:
+        meta.unlink()
+
+    def fail(_):
+        raise zstandard.ZstdError("zstd decompress error: Allocation error : not enough memory")
+
+    stream = SimpleNamespace(read=fail, decompress=fail)
+    zstd = SimpleNamespace(stream_reader=lambda *_, **__: stream, decompressobj=lambda: stream)
+    monkeypatch.setattr(zstandard, "ZstdDecompressor", lambda: zstd)
+    with pytest.raises(MemoryError):
+        salvaged(tmp_path)
 
 
 def test_a_lost_flush_of_long_values_alone(tmp_path):
