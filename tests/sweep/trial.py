@@ -16,6 +16,7 @@ NOT_REACHED, OUTSIDE = "not reached", "OUTSIDE THE TARGET"
 _KEPT = "store", "live"
 _OF_A_BASE = {"base", "start_ts", "covered", "total_kvs", "crc64xor", "schemas"}
 _SKIPPED = re.compile(r"warning: .*(was skipped|are unknown): .*Permission denied")
+_DEAD_DISK = re.compile(r"store (store/tikv\d) is left out: \1/.*\(Input/output error\)")
 _BLAME = re.compile(r"\bcorruption:|(is|are) corrupt(?!,)|--skip-damaged|cannot write the output")
 
 
@@ -90,7 +91,7 @@ class Trial:
             return OUTSIDE, changed
         if _is_bad_sector(run, fault):
             found["repo:findings"] = self._wanted["repo:findings"]
-        elif (blame := _BLAME.search(run.said)) and not _deserves(blame[0], self.clean):
+        elif (blame := _BLAME.search(run.said)) and not _deserves(blame[0], run, self.clean):
             return "BLAME", blame[0]
         # By the manual, a backup or a finding that the user may not read is skipped with a warning.
         if run.code == 0 and fault.get("errno") == errno.EACCES and _SKIPPED.search(run.said):
@@ -142,7 +143,9 @@ def _is_aborted_by_library(run):
     return run.code == -signal.SIGABRT and call == "alloc" and not python_stack
 
 
-def _deserves(blame, clean):
+def _deserves(blame, run, clean):
+    if len(_DEAD_DISK.findall(run.said)) > 1:
+        return True  # Two of three stores keep returning I/O errors, so only a salvage can help.
     return clean.code == 5 or blame in clean.said or "corrupt" in clean.said
 
 

@@ -24,7 +24,9 @@ _SALVAGE_HINT = (
     "the store is corrupt. Add --db for the cluster's other stores to read the damaged keys from "
     "their replicas, or use --skip-damaged to back up the readable data"
 )
-_NO_REPLICA_HINT = "the stores are corrupt. Use --skip-damaged to back up the readable data"
+_NO_REPLICA_HINT = (
+    "the stores are corrupt or unreadable. Use --skip-damaged to back up the readable data"
+)
 _EMPTY = (
     "the backup is empty: the store has no transactional data as of --end-ts; if it holds RawKV "
     "data, add --raw"

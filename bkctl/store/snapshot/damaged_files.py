@@ -18,7 +18,7 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import CorruptionError, StorageError, StoreReadError
 from bkctl.process.temp_space import require_temp_space
 from bkctl.sst.format.file_reader import FileReader, SstSource
 from bkctl.sst.format.footer import is_magic
@@ -104,7 +104,7 @@ def _heal_blob(snapshot: StoreSnapshot, blob: BlobFileMeta) -> Iterator[LostKeys
 
     name = f"{FOLDER}/{blob.name}"
     display_path = str(snapshot.source / name)
-    with snapshot.open_copy(snapshot.db_dir / name) as reader:
+    with _open(snapshot, name) as reader:
         tolerant, why = TolerantReader(reader, blob.size), ""
         try:
             if reader.size != blob.size:
@@ -121,6 +121,15 @@ def _heal_blob(snapshot: StoreSnapshot, blob: BlobFileMeta) -> Iterator[LostKeys
         yield from lost_values({blob: why})
     elif why:
         snapshot.damage.repairs.append(f"{why}; its valid records are used")
+
+
+def _open(snapshot: StoreSnapshot, name: str) -> FileReader:
+    """Open a file of the snapshot. An I/O error names the store's file, and not the link to it."""
+    path = snapshot.db_dir / name
+    try:
+        return snapshot.open_copy(path)
+    except StoreReadError as e:
+        raise StoreReadError(str(e).replace(str(path), str(snapshot.source / name))) from None
 
 
 def _readable(reader: FileReader, offset: int, length: int) -> bytes:
@@ -185,7 +194,7 @@ def _heal_file(
         raise CorruptionError(snapshot.lost[file.name])
     display_path = str(snapshot.source / file.name)
     path = snapshot.db_dir / file.name
-    with snapshot.open_copy(path) as reader:
+    with _open(snapshot, file.name) as reader:
         why = ""
         if reader.size != file.size:
             why = describe_size(display_path, reader.size, file.size)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from bkctl.codec.crc32c import crc32c
-from bkctl.errors import StorageError
+from bkctl.errors import StorageError, StoreReadError
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.damaged_files import heal
@@ -65,6 +66,21 @@ def test_unreadable_pages_of_a_blob_file_become_zeros(
     start = bad // 4096 * 4096
     found = view.path.read_bytes()
     assert found == content[:start] + bytes(4096) + content[start + 4096 :]
+
+
+@pytest.mark.parametrize("kind", ["sst", "blob"])
+def test_an_io_error_names_the_file_of_the_store(kind, tmp_path):
+    view = OneBlob(tmp_path, blob_file(b"value"))
+    view.source, view.lost = Path("/tikv/db"), {}
+    if kind == "sst":
+        view.live_files = lambda: [SimpleNamespace(name=f"000008.{kind}")]
+
+    def bad_disk(path):
+        raise StoreReadError(f"{path}: cannot be read (Input/output error)")
+
+    view.open_copy = bad_disk
+    with pytest.raises(StoreReadError, match=rf"^/tikv/db/\S+\.{kind}: cannot be read"):
+        heal(view)
 
 
 def test_a_readable_blob_file_is_unchanged(tmp_path: Path) -> None:
