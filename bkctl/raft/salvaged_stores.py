@@ -27,6 +27,7 @@ from bkctl.store.datadir.damage import UncertainKeys
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
+from bkctl.store.snapshot.probe_process import StoreCrashError
 
 Check = Callable[[RaftSource], None]
 """Raises CorruptionError if an open store must not be read."""
@@ -184,11 +185,16 @@ def salvage_stores(salvager: Salvager, unread: Sequence[LeftOut] = ()) -> Salvag
     paths = salvager.paths
     electable = list(range(len(paths)))
     rejected: list[tuple[int, Exception]] = []
+    crashed: set[int] = set()
     while True:
         try:
             chosen = salvager.elect(electable)
             break
         except UnelectableError as e:
+            # RocksDB also crashes if one allocation fails. A corrupt file crashes it again.
+            if isinstance(e.error, StoreCrashError) and electable[e.number] not in crashed:
+                crashed.add(electable[e.number])
+                continue
             # The other stores may have applied entries on the strength of this store's vote.
             rejected.append((electable.pop(e.number), e.error))
     with ExitStack() as stack:
