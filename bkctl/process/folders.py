@@ -265,7 +265,8 @@ def _take_over(folder: OwnedFolder, opened: contextlib.ExitStack) -> int:
 
 def _lock_owner_file(folder: OwnedFolder, opened: contextlib.ExitStack, flags: int = 0) -> int:
     """Lock the file `owner`, and return its descriptor, which `opened` closes."""
-    owner = os.open(OWNER, _OPEN_OWNER | flags, 0o600, dir_fd=folder.descriptor)
+    with _naming(folder.path / OWNER):
+        owner = os.open(OWNER, _OPEN_OWNER | flags, 0o600, dir_fd=folder.descriptor)
     opened.callback(close_descriptor, owner)
     if not stat.S_ISREG(os.fstat(owner).st_mode):
         raise not_owned(folder.path)
@@ -278,8 +279,21 @@ def remove_temporary(path: Path) -> None:
     parent = Path(os.path.realpath(path.parent))
     if work_dir_of(parent) is None:
         raise not_owned(path)
-    with OwnedFolder(parent) as folder:
+    with _naming(path), OwnedFolder(parent) as folder:
         folder.remove_entries(path.name)
+
+
+@contextlib.contextmanager
+def _naming(path: Path) -> Iterator[None]:
+    """Make an OSError in the block name `path`.
+
+    A call on an open directory reports a bare name, which would be taken for a file of a store.
+    """
+    try:
+        yield
+    except OSError as e:
+        e.filename = str(path)
+        raise
 
 
 def state_directory() -> Path:

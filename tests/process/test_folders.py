@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import subprocess
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import TempSpaceError
-from bkctl.process.folders import PrivateFolder
+from bkctl.process.folders import PrivateFolder, remove_temporary, temp_file_errors
 
 _KILLED = """
 import os, signal, sys
@@ -198,3 +199,26 @@ def test_pattern_characters_in_a_prefix_are_literal(tmp_path: Path) -> None:
     with PrivateFolder("mine[*]-", tmp_path):
         assert not (tmp_path / "mine[*]-abcdefgh").exists()
         assert (tmp_path / "mine*-abcdefgh").exists()
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EACCES])
+@pytest.mark.parametrize("call", ["open", "rmdir"])
+def test_a_failure_below_an_open_directory_names_the_work_directory(
+    call, number, tmp_path, monkeypatch
+):
+    usual = getattr(os, call)
+
+    def failing(name, *arguments, dir_fd=None):
+        if dir_fd is not None:
+            raise OSError(number, os.strerror(number), name)
+        return usual(name, *arguments)
+
+    def create_and_remove():
+        with PrivateFolder("bkctl-view-", tmp_path) as folder, temp_file_errors(folder / "db"):
+            (folder / "db").mkdir()
+            remove_temporary(folder / "db")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, failing)
+        with pytest.raises(TempSpaceError, match=f"temporary files in {tmp_path}/"):
+            create_and_remove()
