@@ -190,6 +190,12 @@ class EmptyCluster(_FakeCluster):
         Path("live").mkdir()
         self.start()
 
+    def begin(self, command, fault):
+        # bkctl waits up to 25 s for a lock to expire, but the sweep shortens its waits.
+        if self.cluster.locks():
+            self.cluster.advance(20)
+        return super().begin(command, fault)
+
     def state(self):
         # A failed commit of the restore's mark leaves a lock, which the next run must resolve.
         found = sorted(self.cluster.locks()) or self.cluster.contents()

@@ -106,7 +106,7 @@ class Trial:
             return "DAMAGE", wrong
         if found == self._wanted or _is_bad_sector(run, fault):
             return "refused", ""
-        return self._judge_next_run()
+        return self._judge_next_run(found.get("cluster", ""))
 
     def _judge_success(self, run, found):
         if self._scenario.code:
@@ -122,10 +122,10 @@ class Trial:
             return "kept more", ""
         return "DIFFERENT", wrong
 
-    def _judge_next_run(self):
+    def _judge_next_run(self, cluster):
         tops = (each for each in Path().iterdir() if each.name not in (*_KEPT, "tmp"))
         left = tuple(sorted(kind_of(str(path)) for top in tops for path in top.rglob("*")))
-        if left not in self._continued:
+        if (left, cluster) not in self._continued:
             again = self._run({})
             if again.code and "--resume" in again.said:
                 again = self._run({}, " --resume")
@@ -133,7 +133,7 @@ class Trial:
             if wrong or again.code != self._scenario.code:
                 return "NEXT RUN", (again.code, again.said[-400:], wrong)
             if not any("checkpoint" in path for path in left):
-                self._continued.add(left)
+                self._continued.add((left, cluster))
         return "refused", ""
 
 
