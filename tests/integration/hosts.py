@@ -15,14 +15,15 @@ from tests.support.ssh_hosts import SshHosts
 
 @contextmanager
 def hosts_of(
-    cluster: Cluster, *, names_pd: bool = False
+    cluster: Cluster, *, names_pd: bool = False, from_source: bool = False
 ) -> Iterator[tuple[SshHosts, list[object]]]:
     """Yield the hosts, and the options with which a command uses them.
 
-    The hosts run the single file if `BKCTL_CLUSTER_HOST_FILE` names it.
+    The hosts run the single file if `BKCTL_CLUSTER_HOST_FILE` names it. That file ignores
+    `PYTHONPATH`, so a test that changes the hosts' code needs `from_source`.
     """
     with SshHosts(Path(tempfile.mkdtemp(prefix="hosts", dir=cluster.home))) as hosts:
-        if single_file := os.environ.get("BKCTL_CLUSTER_HOST_FILE"):
+        if not from_source and (single_file := os.environ.get("BKCTL_CLUSTER_HOST_FILE")):
             program = shlex.quote(str(Path(single_file).resolve()))
             hosts.program.write_text(f'#!/bin/sh\nexec {program} "$@"\n')
         if names_pd:

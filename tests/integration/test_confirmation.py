@@ -74,7 +74,7 @@ def test_the_cron_line_notices_a_planted_bug(cluster, tmp_path, monkeypatch, bug
     repository = tmp_path / "repo"
     line = "--storage", repository, "--incremental", "--full-every", "7d", "--warnings-only"
     monkeypatch.setenv("PYTHONPATH", path := plant(bug, tmp_path / "bug")["PYTHONPATH"])
-    with hosts_of(cluster) as (hosts, topology):
+    with hosts_of(cluster, from_source=True) as (hosts, topology):
         script = hosts.program.read_text()
         hosts.program.write_text(script.replace("\n", f"\nPYTHONPATH={path}:$PYTHONPATH\n", 1))
         words = "backup", *topology, *cluster.pd_options, *line
