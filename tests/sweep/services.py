@@ -198,7 +198,8 @@ class EmptyCluster(_FakeCluster):
 
     def state(self):
         # A failed commit of the restore's mark leaves a lock, which the next run must resolve.
-        found = sorted(self.cluster.locks()) or self.cluster.contents()
+        locks = self.cluster.locks()
+        found = sorted(locks), self.cluster.contents(ignored=[e.start_ts for e in locks.values()])
         return super().state() | {"cluster": digest(repr(found).encode())}
 
 
