@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from bkctl.process.single_file import UNPACK_DIR_VARIABLE
 from tests.integration.cluster import Cluster
 from tests.support.ssh_hosts import SshHosts
 
@@ -25,7 +26,9 @@ def hosts_of(
     with SshHosts(Path(tempfile.mkdtemp(prefix="hosts", dir=cluster.home))) as hosts:
         if not from_source and (single_file := os.environ.get("BKCTL_CLUSTER_HOST_FILE")):
             program = shlex.quote(str(Path(single_file).resolve()))
-            hosts.program.write_text(f'#!/bin/sh\nexec {program} "$@"\n')
+            # The file unpacks itself once per cluster, because that takes ten CPU seconds.
+            setting = f"{UNPACK_DIR_VARIABLE}={shlex.quote(str(cluster.home / 'unpacked'))}"
+            hosts.program.write_text(f'#!/bin/sh\n{setting} exec {program} "$@"\n')
         if names_pd:
             hosts.pd_ports = [int(each.rpartition(":")[2]) for each in cluster.pd.split(",")]
         for name, store in zip(cluster.store_names, cluster.stores, strict=True):
