@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from tests.rehearsal.busy_log import rehearse_log
-from tests.rehearsal.steps import HEADING, Rehearsal
+from tests.rehearsal.steps import FEWEST_BACKUPS, HEADING, Rehearsal
 
 if __name__ == "__main__":
     folder, regions, files = Path(sys.argv[1]).resolve(), int(sys.argv[2]), int(sys.argv[3])
@@ -18,5 +18,5 @@ if __name__ == "__main__":
     rehearsal.schedule(regions, 100, compares=True)
     # A bug has all keys examined and scanned again, which takes three times as long.
     print("With a fiftieth of the Regions:")
-    smaller.schedule(max(100, regions // 250 * 5), 21, plants_bug=True)
+    smaller.schedule(max(100, regions // 250 * 5), FEWEST_BACKUPS, plants_bug=True)
     sys.exit(bool(rehearsal.problems + smaller.problems))

@@ -27,6 +27,8 @@ from tests.support.ssh_hosts import SshHosts
 
 ROOT = Path(__file__).parents[2]
 _HOSTS = 4
+# The tutorial's `prune` keeps five weeks. With fewer backups, it may keep all on some weekdays.
+FEWEST_BACKUPS = 6 * 7
 _OF_TINY_ROWS = re.compile(".*metadata is large compared with the data.*\n")
 HEADING = f"{'':22}  MiB  CPU s  wall s  stalled s  requests  in sequence  metadata KiB"
 

@@ -3,15 +3,15 @@
 import pytest
 
 from tests.rehearsal.busy_log import rehearse_log
-from tests.rehearsal.steps import Rehearsal
+from tests.rehearsal.steps import FEWEST_BACKUPS, Rehearsal
 
 pytestmark = pytest.mark.thorough
 
 
 def test_the_counts_do_not_grow_with_the_cluster(tmp_path):
     small, large = Rehearsal(tmp_path / "small"), Rehearsal(tmp_path / "large")
-    small.schedule(100, 21)
-    large.schedule(400, 21)
+    small.schedule(100, FEWEST_BACKUPS)
+    large.schedule(400, FEWEST_BACKUPS)
     large.rescue(400)
     assert small.problems + large.problems == []
     growth = {
