@@ -208,12 +208,13 @@ class LogBackup:
             )
 
     def has_keys(self, after_ts: int, through_ts: int, start_key: bytes, end_key: bytes) -> bool:
-        """Return False if the metadata shows that `versions` would yield nothing."""
+        """Return False if the log shows that `versions` would yield nothing."""
         bounds = Bounds(after_ts + 1, through_ts, *encoded_range(start_key, end_key))
         check = self.damage_check()
         try:
             # A skipped part still shows that the task observes these keys.
-            listed = self.index.select(*astuple(bounds), is_write=True, in_order=False)
+            possible = self.index.select(*astuple(bounds), is_write=True, in_order=False)
+            listed = check.within_times(possible, bounds)
             writes = self._writes(check, bounds)  # This raises for lost files.
             return next(chain(writes if self.salvage else (), listed), None) is not None
         except DamagedBackupError:
@@ -289,18 +290,17 @@ class LogBackup:
         def listed(bounds: Bounds, is_write: bool) -> Iterator[list[bytes]]:
             reader = PartReader(self._backup_dir, self.keys, self.spool)
             parts = self.index.select(*astuple(bounds), is_write=is_write)
-            return bounds.entries(reader, check.intact(parts))
+            return bounds.entries(reader, check.intact(check.within_times(parts, bounds)))
 
         reader = PartReader(self._backup_dir, self.keys, self.spool)
         check = DamageCheck(self.where, reader, listed, self.salvage, work_dir)
         return check
 
     def _parts(self, check: DamageCheck, bounds: Bounds, *, is_write: bool) -> Iterator[LogPart]:
-        return check.intact(
-            self.index.select(
-                *astuple(bounds), is_write=is_write, changed_after=self._changed_after
-            )
+        parts = self.index.select(
+            *astuple(bounds), is_write=is_write, changed_after=self._changed_after
         )
+        return check.intact(check.within_times(parts, bounds))
 
     def _writes(self, check: DamageCheck, bounds: Bounds) -> Iterator[LogPart]:
         check.check_metadata(self.index.corrupt(bounds.min_ts, bounds.max_ts), self.unlisted)
@@ -343,7 +343,7 @@ class LogBackup:
         return since
 
     def _needed(self, part: LogPart, records: Records) -> Records:
-        is_older = self._changed_after and part.info.min_ts <= self._changed_after
+        is_older = self._changed_after and part.possible_times[0] <= self._changed_after
         return self.index.only_changed(records) if is_older else records
 
 

@@ -15,7 +15,7 @@ from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.pitr.log.compactions import LostLogRecords
 from bkctl.pitr.log.file_times import times_of
@@ -33,6 +33,7 @@ Entries = Iterable[list[bytes]]
 """Batches of records, in the form of `bkctl.pitr.log.versions.sortable`."""
 
 _LENGTH_SIZE = 4
+_PARTS_AT_A_TIME = 4096
 _UNLISTED = "is not listed in any .meta file, and"
 
 
@@ -161,6 +162,38 @@ class DamageCheck:
                     what = hole.describe(log)
                     raise DamagedLogError(f"{self._where}: {hole.name} {what}", hole.name, what)
                 self._salvage.add(KeyRange(start, end), f"{hole.name} {hole.problem}")
+
+    def within_times(self, parts: Iterable[LogPart], bounds: Bounds) -> Iterator[LogPart]:
+        """Yield those of `parts` whose recorded or true times overlap those of `bounds`.
+
+        The recorded times have no checksum, so a part that they exclude is read. Pass only
+        parts whose `possible_times` overlap, so that only the flushes at the ends are read.
+        """
+        excluded: list[LogPart] = []
+        for part in parts:
+            if part.info.min_ts <= bounds.max_ts and bounds.min_ts <= part.info.max_ts:
+                yield part
+                continue
+            excluded.append(part)
+            if len(excluded) == _PARTS_AT_A_TIME:
+                yield from self._with_records(excluded, bounds)
+                excluded = []
+        yield from self._with_records(excluded, bounds)
+
+    def _with_records(self, parts: list[LogPart], bounds: Bounds) -> list[LogPart]:
+        """Read `parts`, and return the intact ones with a record in the times of `bounds`."""
+        found: dict[tuple[str, int, int], LogPart] = {}
+        try:
+            for part, records in self._reader.read(parts):
+                times = (decode_ts(key[-TS_SIZE:]) for key, _ in records)
+                if any(bounds.min_ts <= ts <= bounds.max_ts for ts in times):
+                    found[part.extent] = part
+        except DamagedLogError:
+            # A corrupt part says nothing against its metadata, and must not spoil other times.
+            if len(parts) == 1:
+                return []
+            return [each for part in parts for each in self._with_records([part], bounds)]
+        return list(found.values())
 
     def intact(self, parts: Iterable[LogPart]) -> Iterator[LogPart]:
         """Yield the log parts `parts`. If salvaging, check them first and omit the corrupt ones."""

@@ -8,7 +8,7 @@ Readers skip parts by this file, which has no checksum, so its fields must agree
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 from msgspec import Struct
@@ -29,13 +29,15 @@ class LogPart(Struct, frozen=True):
     """A section of a log data file, with the records of one Region, table and CF from one flush.
 
     `file_size` is the size of the file `path`, or 0 if unknown. A compaction's SST file is a single
-    part; if `keys` is set, only this range of encoded keys is read from it.
+    part; if `keys` is set, only this range of encoded keys is read from it. `flush_max_ts` is the
+    largest timestamp of the part's flush, or 0 if unknown.
     """
 
     path: str
     file_size: int
     info: DataFileInfo
     keys: tuple[bytes, bytes] | None = None
+    flush_max_ts: int = 0
 
     @property
     def is_sst(self) -> bool:
@@ -67,6 +69,19 @@ class LogPart(Struct, frozen=True):
         """Whether the records are puts into their CF, not deletes such as a rollback's cleanup."""
         return self.info.type == _PUT
 
+    @property
+    def possible_times(self) -> tuple[int, int]:
+        """The earliest and the latest time of a record, even if one recorded time is corrupt.
+
+        The recorded times suffice for the default CF, where a missing value is noticed, and for an
+        SST file, whose times are also in a file name. They are checked against the first and the
+        last key, which settles a part of two records.
+        """
+        info = self.info
+        if not self.is_write or self.is_sst or info.number_of_entries <= 2:
+            return info.min_ts, info.max_ts
+        return min(info.min_ts, info.min_start_ts), max(info.max_ts, self.flush_max_ts)
+
     def spans(self, records: Sequence[tuple[bytes, bytes]]) -> bool:
         """Return whether the recorded key bounds, which have no checksum, include `records`."""
         first, last = self.info.start_key, self.info.end_key
@@ -92,9 +107,10 @@ def read_parts(backup_dir: BackupDir, name: str) -> list[LogPart]:
             f"{where}: the log backup metadata has version {metadata.meta_version + 1}, but bkctl "
             "supports versions 1 and 2; upgrade bkctl"
         )
-    parts = [LogPart(info.path, info.length, info) for info in metadata.files]
+    part_of = partial(LogPart, flush_max_ts=metadata.max_ts)
+    parts = [part_of(info.path, info.length, info) for info in metadata.files]
     for group in metadata.file_groups:
-        parts += (LogPart(group.path, group.length, info) for info in group.parts)
+        parts += (part_of(group.path, group.length, info) for info in group.parts)
     # TiKV writes the version last, so a file that is cut between two fields lacks it.
     if not data or (not metadata.meta_version and not metadata.files):
         raise CorruptionError(f"{where}: the file is truncated")

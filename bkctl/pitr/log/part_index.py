@@ -32,20 +32,20 @@ _SCHEMA = """
     PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -8192;
     CREATE TABLE parts (
-        prefix, is_write, min_ts, max_ts, first, last, min_start_ts, memory, start, end, path,
-        file_size, info
+        prefix, is_write, earliest, latest, max_ts, first, last, min_start_ts, memory, start, end,
+        path, file_size, info
     );
     CREATE TABLE chosen (id INTEGER PRIMARY KEY, is_whole);
     CREATE TABLE changed (key PRIMARY KEY) WITHOUT ROWID;
-    CREATE INDEX by_table ON parts (prefix, is_write, max_ts);
+    CREATE INDEX by_table ON parts (prefix, is_write, latest);
     CREATE TABLE files (path PRIMARY KEY, size, is_encrypted) WITHOUT ROWID;
 """
-_INSERT = f"INSERT INTO parts VALUES ({', '.join('?' * 13)})"
+_INSERT = f"INSERT INTO parts VALUES ({', '.join('?' * 14)})"
 _MATCHING = """
     FROM parts
     WHERE (prefix = x'' OR prefix BETWEEN :first_prefix AND :last_prefix) AND is_write = :is_write
-        AND max_ts >= :min_ts AND min_ts <= :max_ts AND last >= :start AND first < :end
-        AND (max_ts > :changed_after OR :is_all OR EXISTS (
+        AND latest >= :min_ts AND earliest <= :max_ts AND last >= :start AND first < :end
+        AND (latest > :changed_after OR :is_all OR EXISTS (
             SELECT 1 FROM changed WHERE key <= last
                 AND key >= ifnull(substr(first, 1, length(first) / 9 * 9), x'')
         ))
@@ -133,7 +133,7 @@ class PartIndex:
         changed_after: int = 0,
         in_order: bool = True,
     ) -> Iterator[LogPart]:
-        """Yield the parts that may have records in a range of keys and times.
+        """Yield the parts that may have records in a range of keys, by their `possible_times`.
 
         `is_write` selects the write CF instead of the default CF. `start` and `end` are encoded
         keys, and `end` is exclusive. Both times are inclusive. Parts that end by `changed_after`
@@ -298,7 +298,7 @@ class PartIndex:
             start = end = 0  # The metadata is corrupt, which a read of the part reports.
         self.records[min(info.max_ts, 1 << 62) | _MOMENT] += records
         memory = min(_PART_MEMORY + size + records * _RECORD_MEMORY, _LARGEST)
-        times = _sortable(info.min_ts), _sortable(info.max_ts)
+        times = map(_sortable, (*part.possible_times, info.max_ts))
         stored = start, end, path, str(part.file_size), info.SerializeToString()
         return prefix, part.is_write, *times, first, last, _sortable(oldest), memory, *stored
 

@@ -20,7 +20,7 @@ from tests.pitr.replay.test_gaps import BASE_TS, EMPTY, END_TS, FULL, NAMES, PLA
 from tests.support.br.table_backups import ddl_job, row_key
 
 
-def write_log(folder, seed):
+def write_log(folder, seed, damage=0.4):
     """Write `repo` and `log`; return the writes as (time, key, value), or None after damage."""
     rng, scene = random.Random(seed), scenes.Scene(folder)
     log, splits = scene.log, []
@@ -49,7 +49,7 @@ def write_log(folder, seed):
             log.flush()
             splits = sorted([*splits, key, TablePart(id).prefix])
     log.finish(END_TS)
-    return writes if rng.random() < 0.6 else _damage(log.folder, rng)
+    return writes if rng.random() < 1 - damage else _damage(log.folder, rng)
 
 
 def _maybe_ddl(scene, rng, ts):

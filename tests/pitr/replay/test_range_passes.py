@@ -2,7 +2,9 @@
 
 import pytest
 
+from bkctl.codec.proto.log_backup_pb2 import Metadata
 from bkctl.errors import TempSpaceError
+from bkctl.mvcc.format.keys import decode_ts
 from bkctl.pitr.log import part_index, sorting
 from bkctl.pitr.log.spool import Spool
 from bkctl.pitr.replay import commit_counts, gaps, range_passes
@@ -32,6 +34,20 @@ def test_a_random_log(tmp_path, monkeypatch, seed):
         assert [each[1] for each in rows] == [before.get(each[0]) for each in rows]
     monkeypatch.setattr(range_passes.RangePasses, "run", lambda *_: [])
     assert replay(tmp_path, seed) == found
+
+
+@pytest.mark.parametrize("seed", range(200 if IS_SOAK else 12))
+def test_times_that_are_too_narrow_change_no_result(tmp_path, monkeypatch, seed):
+    write_log(tmp_path, seed, damage=0)
+    monkeypatch.setattr(range_passes, "RANGE_BYTES", 5000)
+    intact = replay(tmp_path, seed), changes(tmp_path, seed)
+    for path in tmp_path.rglob("*.meta"):
+        meta = Metadata.FromString(path.read_bytes())
+        for part in (each for each in meta.file_groups[0].parts if each.cf == "write"):
+            times = [decode_ts(key[-8:]) for key in (part.start_key, part.end_key)]
+            part.min_ts, part.max_ts = sorted(times)
+        path.write_bytes(meta.SerializeToString())
+    assert (replay(tmp_path, seed), changes(tmp_path, seed)) == intact
 
 
 @pytest.mark.parametrize(("method", "is_gap"), [(1, False), (2, True)])

@@ -94,6 +94,8 @@ class LogWriter:
         group = metadata.file_groups.add(path=path) if self._version > 1 else None
         for number, (part, records) in enumerate(self._parts.items()):
             info, plain = _describe(*part[:4], records)
+            metadata.min_ts = min(metadata.min_ts or info.min_ts, info.min_ts)
+            metadata.max_ts = max(metadata.max_ts, info.max_ts)
             if group is None:
                 info.path = f"v1/20260101/00/1/t{info.table_id}/{self._flushes}-{number}.log"
                 self._write(info.path, plain)
