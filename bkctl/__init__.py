@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__version__ = "0.22.3"
+__version__ = "0.22.4"
 
 
 def build_commit() -> str:

@@ -69,6 +69,35 @@ def test_the_statements_put_a_partition_back(cluster, sql, tmp_path, keys, how, 
     assert "REORGANIZE" not in str(document["statements"])
 
 
+@pytest.mark.parametrize("since", ["restored", "reorganized", "restored and truncated"])
+@pytest.mark.parametrize("options", ["", "SHARD_ROW_ID_BITS = 4"])
+def test_the_statements_double_no_row_of_a_table_without_a_key(
+    cluster, sql, tmp_path, since, options
+):
+    if since == "reorganized" and cluster.release.version < (7, 1):
+        pytest.skip("REORGANIZE PARTITION needs TiDB 7.1")
+    sql.run(f"CREATE TABLE t (id INT, day INT, note TEXT, j JSON, f FLOAT) {options} {BY_RANGE}")
+    rows = [(n, n % 3, None if n % 2 else "old", '{"a": 1}', 0.1) for n in range(90)]
+    sql.insert("t", rows)
+    back_up(cluster, tmp_path)
+    if since == "reorganized":
+        sql.run("ALTER TABLE t REORGANIZE PARTITION p0, p1 INTO (PARTITION p VALUES LESS THAN (2))")
+    else:
+        sql.run("DROP TABLE t")
+        restore(cluster, tmp_path, "t")
+    sql.run("DELETE FROM t WHERE day = 1 AND id != 43")
+    if is_truncated := since.endswith("truncated"):
+        sql.run("ALTER TABLE t TRUNCATE PARTITION p1")
+    copy = "--partition", "p1", "--rename", "shop.t=shop.copy"
+    document, _ = restore(cluster, tmp_path, "t", *copy)
+    with cluster.sql() as other:
+        for statement in document["statements"]:
+            other.run(statement)
+    found = [int(id) for (id,) in sql.run("SELECT id FROM t WHERE day = 1 ORDER BY id")]
+    assert found == ([*range(1, 90, 3)] if is_truncated else [43])
+    assert ("still has rows of the copy" in str(document)) != is_truncated
+
+
 def test_the_manuals_privileges_restore_everything(cluster, sql, tmp_path):
     manual = (Path(__file__).parents[2] / "docs/restore-tables.md").read_text()
     privileges = re.findall("`([A-Z ]+)`", re.search(r"\| `--tidb-user`.*", manual)[0])

@@ -3,7 +3,7 @@
 EXCHANGE PARTITION would discard the rows that were written since, and TiDB refuses it for a table
 with a global index. REORGANIZE PARTITION can duplicate rows that clients update (tidb#59680).
 INSERT IGNORE would hide the rows that fit no partition. The rows are therefore inserted in batches,
-with an ON DUPLICATE KEY clause that changes nothing. Only the copy is queried here.
+with an ON DUPLICATE KEY clause that changes nothing. Of the live table, only a sample is read here.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from bkctl.tidb.schema.table_info import (
 )
 from bkctl.tidb.values.decode_column import BIT, ENUM, MOMENTS, SET, TIMESTAMP
 
-_BATCH_ROWS = 10_000
+_BATCH_ROWS, _SAMPLE_ROWS = 10_000, 1000
 _ROW_ID = "_tidb_rowid"
 
 
@@ -69,11 +69,12 @@ class PutBack:
         self._matches = dict(self._match_columns())
 
     def statements(self) -> list[str]:
-        """Return the statements, or none and a note if they could change a value."""
+        """Return the statements, or none and a note if they could change or double a row."""
         try:
-            return [*self._statements()] if self._matches and self._fits_zone() else []
+            is_safe = self._matches and self._doubles_no_rows() and self._fits_zone()
+            return [*self._statements()] if is_safe else []
         except StatementRejectedError as e:
-            self.notes.append(f"no statements are printed, because a query of the copy failed: {e}")
+            self.notes.append(f"no statements are printed, because a query failed: {e}")
             return []
 
     def _statements(self) -> Iterator[str]:
@@ -152,16 +153,68 @@ class PutBack:
         found = self._live.partitions if has_row_ids and not self._has_key else ()
         return {e.id: quoted(e.name.text) for e in found if e.id in self._copy.partition_ids}
 
+    @property
+    def _restored(self) -> list[PartitionDefinition]:
+        return [e for e in self._copy.table.partitions if e.id in self._copy.partition_ids]
+
+    def _doubles_no_rows(self) -> bool:
+        """Return False, with a note, if the live table has old rows that nothing would skip.
+
+        A restore of the whole table and REORGANIZE PARTITION keep the rows, but not the partition
+        IDs. Row IDs cannot select the lost rows then, because new rows can have the same ones.
+        """
+        unmatched = [quoted(e.name.text) for e in self._restored if e.id not in self._surviving]
+        if self._has_key or self._copy.table.is_clustered or not unmatched:
+            return True
+        if self._shares_rows(f"{self._name} PARTITION ({', '.join(unmatched)})"):
+            self.notes.append(
+                "no statements are printed, because the live table still has rows of the copy, "
+                "and no unique key on NOT NULL columns to skip them by. Copy the lost rows with "
+                "INSERT ... SELECT and a condition that selects only those"
+            )
+            return False
+        return True
+
+    def _shares_rows(self, copy: str) -> bool:
+        """Return whether one of the oldest live rows is in `copy`, with its row ID and values."""
+        select, rows = "SELECT LOW_PRIORITY", self._sql.rows
+        spans = rows(f"{select} MIN({_ROW_ID}), MAX({_ROW_ID}) FROM {copy}")
+        equal = "".join(
+            f" AND l.{quoted(new.name.text)} <=> c.{quoted(old.name.text)}"
+            for name, old in self._matches.items()
+            if _type(new := self._rules.columns[name]) == _type(old)
+        )
+        for (low, high), live in product((e for e in spans if e[0] is not None), self._heirs()):
+            within = f"{_ROW_ID} BETWEEN {int(low)} AND {int(high)} ORDER BY {_ROW_ID}"
+            sample = rows(f"{select} {_ROW_ID} FROM {live} WHERE {within} LIMIT {_SAMPLE_ROWS}")
+            ids = ", ".join(str(int(id)) for (id,) in sample)
+            if ids and rows(
+                f"{select} 1 FROM {live} AS l JOIN {copy} AS c ON l.{_ROW_ID} = c.{_ROW_ID}{equal} "
+                f"WHERE l.{_ROW_ID} IN ({ids}) AND c.{_ROW_ID} IN ({ids}) LIMIT 1"
+            ):
+                return True
+        return False
+
+    def _heirs(self) -> list[str]:
+        """Return FROM clauses for the live partitions that may have the restored ones' rows."""
+        if not self._live.partitions:
+            return [self._target]
+        others = {each.name.folded for each in self._copy.table.partitions}
+        others -= {each.name.folded for each in self._restored}
+        return [
+            f"{self._target} PARTITION ({quoted(each.name.text)})"
+            for each in self._live.partitions
+            if each.name.folded not in others and each.id not in self._surviving
+        ]
+
     def _sources(self) -> Iterator[str]:
         """Yield the FROM clauses that together select the rows to insert."""
         surviving, source = self._surviving, self._source
-        restored = [
-            each for each in self._copy.table.partitions if each.id in self._copy.partition_ids
-        ]
+        restored = self._restored
         if not self._has_key:
             note = "without a unique key on NOT NULL columns, a second run inserts the rows twice"
             if len(surviving) < len(restored):
-                note += ". The first does too for the rows that the live table still has"
+                note += ". The live table is assumed to have none of them yet"
             self.notes.append(note)
         if not surviving:
             yield source

@@ -3,6 +3,9 @@
 import random
 import re
 import shlex
+import sqlite3
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -107,12 +110,43 @@ def test_a_dropped_partition_is_added_only_if_no_other_has_its_values(live, expe
     assert re.findall(r"^\w+|(?<=THAN \()\d+", changes) == expected
 
 
-def put_back_sql(*columns, is_same_cluster=False):
-    """Return the SQL for a copy and a live table that have the same IDs, and these columns."""
+def put_back_of(*columns, is_same_cluster=False, answer=lambda statement: []):
+    """Plan for a copy and a live table that have the same IDs, and these columns."""
     more = {"index_info": [], "pk_is_handle": False, "partition": partitioned([101, 102])}
     old, live = (read_model(table_info(100, "t", cols=each, **more), "t") for each in columns)
     copy = ChosenTable(("d", "t"), ("d", "u"), {}, old, partition_ids=(102,))
-    return "; ".join(PutBack(None, copy, "", live, is_same_cluster=is_same_cluster).statements())
+    sql = SimpleNamespace(rows=answer)
+    return PutBack(sql, copy, "`d`.`u`", live, is_same_cluster=is_same_cluster)
+
+
+def put_back_sql(*columns, **options):
+    return "; ".join(put_back_of(*columns, **options).statements())
+
+
+@pytest.mark.parametrize(
+    ("live", "is_doubled"),
+    [
+        ({}, False),
+        ({3000: "a new row", 5000: "row 5000"}, False),
+        ({1: "a row of a merged partition", 4000: "row 4000"}, True),
+        ({**dict.fromkeys(range(1, 2000), "older"), 2000: "updated", 2001: "row 2001"}, True),
+    ],
+)
+def test_no_statements_double_the_rows_that_another_cluster_still_has(live, is_doubled):
+    copy = {id: f"row {id}" for id in range(2000, 5000)}
+    with closing(sqlite3.connect(":memory:")) as db:
+        for name, rows in ("t_P0", copy), ("t_P1", live), ("u_P1", copy):
+            db.execute(f"CREATE TABLE {name} (_tidb_rowid INTEGER PRIMARY KEY, a)")
+            db.executemany(f"INSERT INTO {name} VALUES (?, ?)", rows.items())
+
+        def answer(statement):
+            statement = re.sub(r"`d`.`(\w)` PARTITION \(`(\w+)`\)", r"\1_\2", statement)
+            return db.execute(statement.replace("LOW_PRIORITY", "").replace("<=>", "IS")).fetchall()
+
+        put_back = put_back_of([column(1, "a")], [column(1, "a")], answer=answer)
+        assert bool(put_back.statements()) != is_doubled
+    (note,) = put_back.notes
+    assert ("still has rows" if is_doubled else "assumed to have none") in note
 
 
 def test_equal_ids_in_another_cluster_match_neither_columns_nor_rows():
