@@ -88,13 +88,14 @@ def test_the_statements_double_no_row_of_a_table_without_a_key(
     sql.run("DELETE FROM t WHERE day = 1 AND id != 43")
     if is_truncated := since.endswith("truncated"):
         sql.run("ALTER TABLE t TRUNCATE PARTITION p1")
+        sql.insert("t", [(91, *rows[1][1:])])
     copy = "--partition", "p1", "--rename", "shop.t=shop.copy"
     document, _ = restore(cluster, tmp_path, "t", *copy)
     with cluster.sql() as other:
         for statement in document["statements"]:
             other.run(statement)
     found = [int(id) for (id,) in sql.run("SELECT id FROM t WHERE day = 1 ORDER BY id")]
-    assert found == ([*range(1, 90, 3)] if is_truncated else [43])
+    assert found == ([*range(1, 92, 3)] if is_truncated else [43])
     assert ("still has rows of the copy" in str(document)) != is_truncated
 
 

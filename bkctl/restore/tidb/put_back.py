@@ -161,12 +161,16 @@ class PutBack:
         """Return False, with a note, if the live table has old rows that nothing would skip.
 
         A restore of the whole table and REORGANIZE PARTITION keep the rows, but not the partition
-        IDs. Row IDs cannot select the lost rows then, because new rows can have the same ones.
+        IDs. Row IDs cannot tell those rows: they may have changed, or belong to new rows.
         """
-        unmatched = [quoted(e.name.text) for e in self._restored if e.id not in self._surviving]
-        if self._has_key or self._copy.table.is_clustered or not unmatched:
+        unmatched = [e for e in self._restored if e.id not in self._surviving]
+        if self._has_key or not unmatched:
             return True
-        if self._shares_rows(f"{self._name} PARTITION ({', '.join(unmatched)})"):
+        others = {e.name.folded for e in self._copy.table.partitions if e not in unmatched}
+        heirs = [each for each in self._live.partitions if each.name.folded not in others]
+        if self._live.partitions and not heirs:
+            return True
+        if self._shares_rows(self._target + _only(heirs), self._name + _only(unmatched)):
             self.notes.append(
                 "no statements are printed, because the live table still has rows of the copy, "
                 "and no unique key on NOT NULL columns to skip them by. Copy the lost rows with "
@@ -175,37 +179,25 @@ class PutBack:
             return False
         return True
 
-    def _shares_rows(self, copy: str) -> bool:
-        """Return whether one of the oldest live rows is in `copy`, with its row ID and values."""
-        select, rows = "SELECT LOW_PRIORITY", self._sql.rows
-        spans = rows(f"{select} MIN({_ROW_ID}), MAX({_ROW_ID}) FROM {copy}")
-        equal = "".join(
-            f" AND l.{quoted(new.name.text)} <=> c.{quoted(old.name.text)}"
-            for name, old in self._matches.items()
-            if _type(new := self._rules.columns[name]) == _type(old)
+    def _shares_rows(self, live: str, copy: str) -> bool:
+        """Return whether `copy` has one of the first `live` rows that fit its partitions."""
+        placing = self._old.partition_columns(self._copy.table.partition)
+        columns, equal, within = list[str](), list[str](), ["TRUE"]
+        for name, old in self._matches.items():
+            if (new := self._rules.columns[name]).type.collation != old.type.collation:
+                continue  # TiDB refuses to compare some collations.
+            own, other = quoted(new.name.text), quoted(old.name.text)
+            columns.append(own)
+            equal.append(f"l.{own} <=> c.{other}")
+            if old.name.folded in placing:
+                low, high = (f"(SELECT {each}({other}) FROM {copy})" for each in ("MIN", "MAX"))
+                within.append(f"{own} BETWEEN {low} AND {high}")
+        sample = f"{', '.join(columns)} FROM {live} WHERE {' AND '.join(within)}"
+        query = (
+            f"SELECT /*+ HASH_JOIN_BUILD(l) */ LOW_PRIORITY 1 FROM (SELECT {sample} "
+            f"LIMIT {_SAMPLE_ROWS}) AS l JOIN {copy} AS c ON {' AND '.join(equal)} LIMIT 1"
         )
-        for (low, high), live in product((e for e in spans if e[0] is not None), self._heirs()):
-            within = f"{_ROW_ID} BETWEEN {int(low)} AND {int(high)} ORDER BY {_ROW_ID}"
-            sample = rows(f"{select} {_ROW_ID} FROM {live} WHERE {within} LIMIT {_SAMPLE_ROWS}")
-            ids = ", ".join(str(int(id)) for (id,) in sample)
-            if ids and rows(
-                f"{select} 1 FROM {live} AS l JOIN {copy} AS c ON l.{_ROW_ID} = c.{_ROW_ID}{equal} "
-                f"WHERE l.{_ROW_ID} IN ({ids}) AND c.{_ROW_ID} IN ({ids}) LIMIT 1"
-            ):
-                return True
-        return False
-
-    def _heirs(self) -> list[str]:
-        """Return FROM clauses for the live partitions that may have the restored ones' rows."""
-        if not self._live.partitions:
-            return [self._target]
-        others = {each.name.folded for each in self._copy.table.partitions}
-        others -= {each.name.folded for each in self._restored}
-        return [
-            f"{self._target} PARTITION ({quoted(each.name.text)})"
-            for each in self._live.partitions
-            if each.name.folded not in others and each.id not in self._surviving
-        ]
+        return bool(columns and self._sql.rows(query))
 
     def _sources(self) -> Iterator[str]:
         """Yield the FROM clauses that together select the rows to insert."""
@@ -319,6 +311,12 @@ class PutBack:
                         f"the rows of partition {each.name.text!a} go to "
                         f"{live.partitions[at].name.text!a}, which has their values now"
                     )
+
+
+def _only(partitions: Sequence[PartitionDefinition]) -> str:
+    """Return the clause that selects `partitions`, or "" if there are none."""
+    names = ", ".join(quoted(each.name.text) for each in partitions)
+    return names and f" PARTITION ({names})"
 
 
 def _type(column: Column) -> FieldType:

@@ -126,24 +126,26 @@ def put_back_sql(*columns, **options):
 @pytest.mark.parametrize(
     ("live", "is_doubled"),
     [
-        ({}, False),
-        ({3000: "a new row", 5000: "row 5000"}, False),
-        ({1: "a row of a merged partition", 4000: "row 4000"}, True),
-        ({**dict.fromkeys(range(1, 2000), "older"), 2000: "updated", 2001: "row 2001"}, True),
+        ([], False),
+        ([(7, "new"), (8, "row 1")], False),
+        ([(7, "updated"), (7, "row 2999")], True),
+        ([(7, None)], True),
+        ([*[(6, "of a merged partition")] * 2000, (7, "row 1")], True),
     ],
 )
 def test_no_statements_double_the_rows_that_another_cluster_still_has(live, is_doubled):
-    copy = {id: f"row {id}" for id in range(2000, 5000)}
+    copy = [(7, None), *((7, f"row {n}") for n in range(3000))]
+    columns = [column(1, "id"), column(2, "a")]
     with closing(sqlite3.connect(":memory:")) as db:
         for name, rows in ("t_P0", copy), ("t_P1", live), ("u_P1", copy):
-            db.execute(f"CREATE TABLE {name} (_tidb_rowid INTEGER PRIMARY KEY, a)")
-            db.executemany(f"INSERT INTO {name} VALUES (?, ?)", rows.items())
+            db.execute(f"CREATE TABLE {name} (id, a)")
+            db.executemany(f"INSERT INTO {name} VALUES (?, ?)", rows)
 
         def answer(statement):
             statement = re.sub(r"`d`.`(\w)` PARTITION \(`(\w+)`\)", r"\1_\2", statement)
             return db.execute(statement.replace("LOW_PRIORITY", "").replace("<=>", "IS")).fetchall()
 
-        put_back = put_back_of([column(1, "a")], [column(1, "a")], answer=answer)
+        put_back = put_back_of(columns, columns, answer=answer)
         assert bool(put_back.statements()) != is_doubled
     (note,) = put_back.notes
     assert ("still has rows" if is_doubled else "assumed to have none") in note
