@@ -3,7 +3,7 @@
 EXCHANGE PARTITION would discard the rows that were written since, and TiDB refuses it for a table
 with a global index. REORGANIZE PARTITION can duplicate rows that clients update (tidb#59680).
 INSERT IGNORE would hide the rows that fit no partition. The rows are therefore inserted in batches,
-with an ON DUPLICATE KEY clause that changes nothing. Of the live table, only a sample is read here.
+with an ON DUPLICATE KEY clause that changes nothing. The live table is queried only for a sample.
 """
 
 from __future__ import annotations
@@ -172,9 +172,9 @@ class PutBack:
             return True
         if self._shares_rows(self._target + _only(heirs), self._name + _only(unmatched)):
             self.notes.append(
-                "no statements are printed, because the live table still has rows of the copy, "
-                "and no unique key on NOT NULL columns to skip them by. Copy the lost rows with "
-                "INSERT ... SELECT and a condition that selects only those"
+                "no statements are printed, because the live table still has rows of the copy. "
+                "Without a unique key on NOT NULL columns, the statements would double them. Use "
+                "INSERT ... SELECT with a WHERE clause that selects only the lost rows"
             )
             return False
         return True
@@ -206,7 +206,10 @@ class PutBack:
         if not self._has_key:
             note = "without a unique key on NOT NULL columns, a second run inserts the rows twice"
             if len(surviving) < len(restored):
-                note += ". The live table is assumed to have none of them yet"
+                note += (
+                    ". The live table is assumed to have none of them yet; the first run doubles "
+                    "any that it has"
+                )
             self.notes.append(note)
         if not surviving:
             yield source
