@@ -83,7 +83,8 @@ class Blobs:
         if len(stored) > _FETCH_ROWS:
             keys, stored = keys.slice(0, _FETCH_ROWS), stored.slice(0, _FETCH_ROWS)
         count, is_blob = len(stored), stored.is_blob
-        assert is_blob is not None
+        if is_blob is None:  # The first blob index comes after these rows.
+            return stored.strings
         inline_rows, blob_rows = np.flatnonzero(~is_blob), np.flatnonzero(is_blob)
         # Inline values have a known size; the size of a blob is found only while fetching it.
         room = np.full(len(blob_rows), limit, np.int64)

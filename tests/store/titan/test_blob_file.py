@@ -5,9 +5,11 @@ from __future__ import annotations
 import struct
 import tracemalloc
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import lz4.block
+import numpy as np
 import pytest
 import zstandard
 
@@ -254,3 +256,20 @@ def test_values_are_returned_in_order_a_few_mib_at_a_time(tmp_path: Path) -> Non
         found += more
     assert found == [value for _, value in pairs]
     blobs.close()
+
+
+@pytest.mark.parametrize("position", [0, 4_095, 4_096, 9_999])
+def test_one_blob_is_resolved_anywhere_in_a_long_batch(position: int, tmp_path: Path) -> None:
+    writer = BlobFileWriter(2)
+    keys = [b"k%05d" % i for i in range(10_000)]
+    values = [key * (7_000 if i == position else 50) for i, key in enumerate(keys)]
+    strings = values.copy()
+    strings[position] = writer.add(keys[position], values[position])
+    (tmp_path / "000002.blob").write_bytes(writer.finish())
+    stored = StoredValues(ByteStrings.of(strings), np.arange(len(keys)) == position)
+    found: list[bytes] = []
+    with closing(Blobs(tmp_path, tmp_path)) as blobs:
+        while (start := len(found)) < len(keys):
+            rest = ByteStrings.of(keys[start:]), stored.slice(start, len(keys))
+            found += blobs.resolve(*rest).tolist()
+    assert found == values
