@@ -19,8 +19,11 @@ from bkctl.codec.strings import (
     by_length,
     folded,
     gather,
+    pads_well,
     shared_bytes,
 )
+
+_FIRST_COMPARED = 64
 
 
 def first_differences(rows: U8, others: U8) -> I64:
@@ -38,13 +41,22 @@ def first_differences(rows: U8, others: U8) -> I64:
     return firsts
 
 
-def common_with_previous(strings: ByteStrings, rows: U8) -> I64:
-    """Return the length of the prefix that each byte string shares with the string before it.
-
-    `rows` must hold the same strings as matrix rows, padded with zeros.
-    """
+def common_with_previous(strings: ByteStrings) -> I64:
+    """Return the length of the prefix that each byte string shares with the string before it."""
     common = np.zeros(len(strings), np.int64)
-    common[1:] = first_differences(rows[1:], rows[:-1])
+    if pads_well(strings):
+        rows = strings.padded()
+        common[1:] = first_differences(rows[1:], rows[:-1])
+    else:
+        # Each round compares twice as many bytes, of only the pairs that are equal so far.
+        data, starts, lengths = strings.data, strings.starts, strings.lengths
+        index, done, step = np.arange(1, len(strings)), 0, _FIRST_COMPARED
+        while len(index):
+            sizes = np.minimum(np.minimum(lengths[index], lengths[index - 1]) - done, step)
+            pair = (ByteStrings(data, starts[at] + done, sizes) for at in (index, index - 1))
+            same = np.minimum(first_differences(*(each.padded() for each in pair)), sizes)
+            common[index] += same
+            index, done, step = index[same == step], done + step, 2 * step
     if strings.width is None:
         np.minimum(common[1:], strings.shorter(), out=common[1:])
     return common
@@ -67,8 +79,12 @@ def search(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
     Returns two arrays: the leftmost insertion index of each sought string, and whether it was
     found. Both batches must be sorted and non-empty.
     """
+    if not pads_well(strings, sought):
+        listed = strings.tolist()
+        at = np.array([bisect_left(listed, string) for string in sought.tolist()])
+        return at, ~unequal(strings.take(np.minimum(at, len(strings) - 1)), sought)
     slots = strings.slots()
-    if slots is not None and 0 < (sought.width or int(sought.lengths.max())) <= slots.shape[1]:
+    if slots is not None and _fit_slots(sought, slots):
         at, is_found, unsure = _search_slots(slots, strings.lengths, sought)
     else:
         at, is_found, unsure = _search_padded(strings, sought)
@@ -77,6 +93,16 @@ def search(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
         place = at[number] = bisect_left(strings, string)
         is_found[number] = place < len(strings) and strings[place] == string
     return at, is_found
+
+
+def _fit_slots(sought: ByteStrings, slots: U8) -> bool:
+    """Return whether `sought` fits in rows as wide as `slots`, and those take little memory.
+
+    The slots may be far wider than their strings, if they are a slice of a larger batch.
+    """
+    longest = sought.width or int(sought.lengths.max())
+    is_narrow = slots.shape[1] <= 2 * longest
+    return 0 < longest <= slots.shape[1] and (is_narrow or len(sought) <= len(slots))
 
 
 def _search_slots(slots: U8, lengths: I64, sought: ByteStrings) -> tuple[I64, Mask, I64]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import builtins
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import Any, TypeVar
 
 import numpy as np
@@ -42,6 +42,8 @@ _STEP_BY_LENGTH = np.repeat(
 )
 # Up to this many strings are faster to handle individually than as a group.
 _HANDFUL = 16
+# Padding strings to the longest may take this many bytes, or else double their size.
+_MAX_PADDED = 32 << 20
 
 
 def gather(data: U8, offsets: I64, size: int) -> U8:
@@ -238,7 +240,7 @@ class ByteStrings:
     def padded(self) -> U8:
         """Return the strings as matrix rows, padded with zeros to the longest string's length.
 
-        The matrix must not be modified.
+        The matrix must not be modified. One long string can make it huge; see `pads_well`.
         """
         if self.width is not None:
             return self.rows()
@@ -251,6 +253,14 @@ class ByteStrings:
         for first in range(0, len(rows), step):
             rows[first : first + step] &= masks(self.lengths[first : first + step])
         return rows
+
+    def paddable_spans(self) -> list[tuple[int, int]]:
+        """Return the bounds `[start, stop)` of consecutive slices for which `pads_well` is true."""
+        if pads_well(self):
+            return [(0, len(self))]
+        half = len(self) // 2
+        later = self.slice(half, len(self)).paddable_spans()
+        return self.slice(0, half).paddable_spans() + [(half + a, half + b) for a, b in later]
 
     def last(self, size: int) -> U8:
         """Return the last `size` bytes of each string as the rows of a read-only matrix.
@@ -380,9 +390,11 @@ class ByteStrings:
 
     def equals(self, others: ByteStrings) -> bool:
         """Return whether `others` has the same strings in the same order."""
-        return np.array_equal(self.lengths, others.lengths) and np.array_equal(
-            self.padded(), others.padded()
-        )
+        if not np.array_equal(self.lengths, others.lengths):
+            return False
+        if not pads_well(self):
+            return np.array_equal(self.side_by_side(), others.side_by_side())
+        return np.array_equal(self.padded(), others.padded())
 
     def shorter(self) -> I64 | int:
         """Return an array whose element `i` is `min(len(self[i]), len(self[i + 1]))`.
@@ -403,6 +415,8 @@ class ByteStrings:
             ended = np.flatnonzero(common >= self.shorter())
             ascends[ended] = self.lengths[ended + 1] > self.lengths[ended]
             return ascends
+        if not pads_well(self):
+            return np.array([one < other for one, other in pairwise(self.tolist())])
         rows = self.scalars()
         ascends = rows[1:] > rows[:-1]
         if self.width is None:
@@ -429,6 +443,8 @@ class ByteStrings:
         differs: Mask
         if self.common is not None:
             differs = self.common[1:] < (self.width or self.lengths[1:])
+        elif not pads_well(self):
+            differs = np.array([one != other for one, other in pairwise(self.tolist())])
         else:
             rows = self.scalars()
             differs = rows[1:] != rows[:-1]
@@ -447,6 +463,16 @@ class ByteStrings:
         scalars: npt.NDArray[np.bytes_]
         scalars = np.ndarray((len(self),), kind, self.data, start, (self.stride,))
         return scalars
+
+
+def pads_well(*batches: ByteStrings) -> bool:
+    """Return whether padding all strings of `batches` to the longest one takes little memory.
+
+    It does not if a long string is among very many short ones.
+    """
+    longest = max(each.width or int(each.lengths.max(initial=0)) for each in batches)
+    size = longest * sum(map(len, batches))
+    return size <= _MAX_PADDED or size <= 2 * sum(int(each.lengths.sum()) for each in batches)
 
 
 def _uniform_width(lengths: I64) -> int | None:

@@ -56,7 +56,7 @@ def test_search_ignores_the_bytes_after_each_string(seed: int) -> None:
 def test_thinned_strings_keep_their_common_prefix_lengths(share: float) -> None:
     rng = Random(1)
     column = ByteStrings.of(sorted(bytes(rng.choices([1, 2], k=12)) for _ in range(500)))
-    column.common = common_with_previous(column, column.padded())
+    column.common = common_with_previous(column)
     thinned = column.thinned(np.array(sorted(rng.sample(range(500), int(500 * share)))))
     assert thinned.common[1:].tolist() == [prefix(*each) for each in pairwise(thinned.tolist())]
 
@@ -79,9 +79,31 @@ def test_rows_are_sorted_stably(head, some):
 @given(lists, st.integers(0, 2))
 def test_common_prefix_lengths_determine_how_neighbours_compare(some, cut):
     column = ByteStrings.of([each + b"\xff\0"[:cut] for each in some])
-    column.common = common_with_previous(column, column.padded())
+    column.common = common_with_previous(column)
     assert column.common[1:].tolist() == [prefix(*each) for each in pairwise(column.tolist())]
     if len(column.data):
         rests = column.trimmed(0, cut)
         assert rests.ascends().tolist() == [a < b for a, b in pairwise(some)]
         assert rests.differs().tolist() == [a != b for a, b in pairwise(some)]
+
+
+@given(st.lists(st.binary(max_size=3), min_size=2, max_size=30), st.integers(1, 500), st.data())
+def test_strings_that_pad_badly_are_compared_alike(
+    tails: list[bytes], length: int, data: st.DataObject
+) -> None:
+    listed = sorted([*tails, *(bytes(length) + tail for tail in tails[:3])])
+    sought = sorted(data.draw(st.lists(st.sampled_from([*listed, b"\0", b"\xff" * 9]), min_size=1)))
+    column, other = ByteStrings.of(listed), ByteStrings.of([*listed[:-1], listed[-1][::-1]])
+
+    def results() -> list[object]:
+        arrays = common_with_previous(column), column.ascends(), column.differs()
+        found = search(column, ByteStrings.of(sought))
+        return [column.equals(other), *(each.tolist() for each in (*arrays, *found))]
+
+    padded = results()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("bkctl.codec.strings._MAX_PADDED", 0)
+        assert results() == padded
+        parts = [column.slice(*span) for span in column.paddable_spans()]
+    assert [string for part in parts for string in part.tolist()] == listed
+    assert all(part.padded().size <= 2 * part.lengths.sum() for part in parts)

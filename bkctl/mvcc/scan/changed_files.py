@@ -302,7 +302,7 @@ def file_records(
             columns = records([blocks])
             start = bisect_left(columns.keys, lower)
             if start < (end := bisect_left(columns.keys, upper, start)):
-                yield columns.slice(start, end)
+                yield from columns.slice(start, end).paddable()
         tables.open(file).forget()
 
 

@@ -136,7 +136,7 @@ def _without_padding(keys: ByteStrings) -> ByteStrings:
     if keys.width is not None:
         return keys
     packed = concatenated(keys)
-    packed.common = common_with_previous(keys, keys.padded())
+    packed.common = common_with_previous(keys)
     return packed
 
 

@@ -24,7 +24,7 @@ import numpy as np
 from msgspec import Struct
 
 from bkctl.codec.string_assembly import concatenated
-from bkctl.codec.strings import ByteStrings
+from bkctl.codec.strings import ByteStrings, pads_well
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.format.blocks import KIND_VALUE, TRAILER_SIZE, kind_name
 from bkctl.sst.format.corruption import DamageList, FirstDamage
@@ -340,15 +340,15 @@ class SstCheck:
     ) -> BlockRecords | None:
         """Quickly validate the first data blocks listed in `entries`, about `batch_bytes` in total.
 
-        Return their records, or None if the blocks are corrupt or unusual (for example, have very
-        long keys). The caller then retries with fewer blocks to locate the problem.
+        Return their records, or None if the blocks are corrupt or unusual (for example, have a long
+        key among very many). The caller then retries with fewer blocks to locate the problem.
         """
         try:
             blocks = self._sst.read_blocks([entry.handle for entry in entries], batch_bytes)
             columns = decode_blocks(blocks)
         except CorruptionError:
             return None
-        if not _is_usual(columns):
+        if not _is_usual(columns) or not pads_well(columns.keys):
             return None
         bounds = [0, *accumulate(row_counts(columns, blocks).tolist())]
         keys, values = _without_excess_padding(columns.keys), columns.values

@@ -9,17 +9,20 @@ from __future__ import annotations
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.sorted_strings import first_differences
-from bkctl.codec.strings import I64, U64, ByteStrings
+from bkctl.codec.sorted_strings import common_with_previous, first_differences
+from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.blocks import TRAILER_SIZE
 from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
-from bkctl.sst.read.entry_offsets import find_entries, find_runs, varints
-from bkctl.sst.read.key_expansion import Suffixes, unfold_all, unfold_chosen
+from bkctl.sst.read.entry_offsets import EntryOffsets, find_entries, find_runs, varints
+from bkctl.sst.read.key_expansion import Suffixes, unfold_all, unfold_chosen, unfold_unpadded
 from bkctl.sst.read.uncompressed_blocks import PADDING, PlainBlocks
 
-MAX_KEY_SIZE = PADDING
 _MAX_UNFOLDED = 64 << 20
+# TiKV stores every 16th key in full, so the keys of a block are at most 16 times its size.
+_RESTART_INTERVAL = 16
+# More than any reader decodes at once. Only a crafted block is larger.
+_MAX_EXPANDED = 16 << 20
 # Offsets in a file stay far below 2^63.
 _MAX_VARINT_64 = 8
 _CACHE_LINE = 64
@@ -50,6 +53,10 @@ class Columns(Struct):
             self.is_distinct,
         )
 
+    def paddable(self) -> list[Columns]:
+        """Return the records in slices, within which padding the keys takes little memory."""
+        return [self.slice(*span) for span in self.keys.paddable_spans()]
+
     def compact(self) -> Columns:
         """Return a copy of these records, so that the large decoding buffers can be freed."""
         keys, values = self.keys.compact(), self.values.compact()
@@ -76,44 +83,68 @@ def decode_blocks(
     limit `most` is given, raise TooManyError if there are more records or their keys would take too
     much memory.
 
-    Raise CorruptionError for invalid lengths, and for unusual blocks: keys over 32 KiB, restart
-    intervals of over 1,024 entries, or no entries.
+    Keys may have any length, so a caller that pads them must check `pads_well`. Raise
+    CorruptionError for invalid lengths, and for blocks that TiKV does not write: those without
+    entries, or with restart intervals far longer than 16 entries.
     """
     data = blocks.data
     # Prefetch the buffer into the CPU cache sequentially; the following steps access it randomly.
     data[blocks.start : blocks.stop : _CACHE_LINE].sum(dtype=np.uint8)
     entries = find_entries(data, *find_runs(blocks))
-    longest_key_size = int(entries.key_lengths.max())
-    unfolded = longest_key_size * entries.shared.size
-    if most is not None and unfolded > _MAX_UNFOLDED:
-        raise TooManyError(_MAX_UNFOLDED / unfolded)
-    if longest_key_size > MAX_KEY_SIZE or unfolded > _MAX_UNFOLDED:
-        raise CorruptionError(
-            f"the SST file is corrupt or has unusual keys: keys of {longest_key_size} bytes are "
-            "too long, or there are too many of them to decode together"
-        )
+    width = int(entries.key_lengths.max())
+    is_padded = width <= PADDING and width * entries.shared.size <= _MAX_UNFOLDED
+    if not is_padded:
+        _check_key_bytes(entries, blocks, may_be_fewer=most is not None)
     chosen = None if wanted is None else wanted.choose(data, entries)
     if most is not None:
         count = np.count_nonzero(entries.is_there if chosen is None else chosen)
         if count > most:
             raise TooManyError(most / count)
+    if not is_padded:
+        return _unpadded(data, entries, chosen)
     if chosen is None:
-        some = unfold_all(data, entries, longest_key_size)
+        some = unfold_all(data, entries, width)
     else:
-        some = unfold_chosen(data, entries, chosen, longest_key_size)
-    key_lengths, value_lengths = (
-        entries.key_lengths.take(some.cells),
-        entries.value_lengths.take(some.cells),
-    )
-    starts = np.arange(0, len(some.keys), longest_key_size)
-    internal = ByteStrings(some.keys, starts, key_lengths.astype(np.int64), stride=longest_key_size)
-    value_starts = entries.keys.take(some.cells)
-    value_starts += internal.lengths
-    values = ByteStrings(data, value_starts, value_lengths.astype(np.int64))
-    columns = Columns(internal.trimmed(0, TRAILER_SIZE), internal.words(-TRAILER_SIZE), values)
+        some = unfold_chosen(data, entries, chosen, width)
+    lengths = entries.key_lengths.take(some.cells).astype(np.int64)
+    internal = ByteStrings(some.keys, np.arange(0, len(some.keys), width), lengths, stride=width)
+    columns = _columns(data, entries, some.cells, internal)
     if len(columns):
         columns.is_distinct = _compare(columns.keys, some.shared.astype(np.int64))
     return columns
+
+
+def _check_key_bytes(entries: EntryOffsets, blocks: PlainBlocks, *, may_be_fewer: bool) -> None:
+    """Raise an error if the keys of `entries` would take too much memory even without padding."""
+    size = int(entries.key_lengths.sum(dtype=np.int64))
+    if size <= _MAX_UNFOLDED:
+        return
+    if may_be_fewer:
+        raise TooManyError(_MAX_UNFOLDED / size)
+    stored = blocks.stop - blocks.start
+    if size > _RESTART_INTERVAL * min(stored, _MAX_EXPANDED):
+        raise CorruptionError(
+            f"the SST file is corrupt: data blocks of {stored} bytes expand to {size} bytes of keys"
+        )
+
+
+def _unpadded(data: U8, entries: EntryOffsets, chosen: Mask | None) -> Columns:
+    """Return the records of the `chosen` entries, or of all, without padding their keys."""
+    cells = entries.cells()
+    if chosen is not None:
+        cells = cells[chosen.take(cells)]
+    columns = _columns(data, entries, cells, unfold_unpadded(data, entries, cells))
+    columns.keys.common = common_with_previous(columns.keys)
+    columns.is_distinct = bool(columns.keys.ascends().all())
+    return columns
+
+
+def _columns(data: U8, entries: EntryOffsets, cells: I64, internal: ByteStrings) -> Columns:
+    """Return the records of the entries at `cells`, whose expanded keys are `internal`."""
+    value_starts = entries.keys.take(cells)
+    value_starts += internal.lengths
+    values = ByteStrings(data, value_starts, entries.value_lengths.take(cells).astype(np.int64))
+    return Columns(internal.trimmed(0, TRAILER_SIZE), internal.words(-TRAILER_SIZE), values)
 
 
 def row_counts(columns: Columns, blocks: PlainBlocks) -> I64:

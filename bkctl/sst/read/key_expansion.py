@@ -18,7 +18,18 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, U8, U64, Mask, every, gather, prefix_masks
+from bkctl.codec.strings import (
+    I64,
+    SLACK,
+    U8,
+    U64,
+    ByteStrings,
+    Mask,
+    every,
+    gather,
+    prefix_masks,
+    put,
+)
 from bkctl.sst.format.blocks import TRAILER_SIZE
 from bkctl.sst.read.entry_offsets import EntryOffsets, Numbers
 
@@ -135,6 +146,20 @@ def unfold_chosen(data: U8, entries: EntryOffsets, chosen: Mask, width: int) -> 
     return SelectedEntries(
         keys.view(f"V{width}").ravel()[slots].view(np.uint8), cells[index], common
     )
+
+
+def unfold_unpadded(data: U8, entries: EntryOffsets, cells: I64) -> ByteStrings:
+    """Rebuild the full keys of all entries without padding, and return those at `cells`.
+
+    This is slower than `unfold_all`, but a long key does not make the others take more memory.
+    """
+    lengths, shared = entries.key_lengths.astype(np.int64), entries.shared.astype(np.int64)
+    starts = lengths.cumsum().reshape(lengths.shape) - lengths
+    keys = np.empty(int(lengths.sum()) + len(SLACK), np.uint8)
+    for step, (at, known) in enumerate(zip(starts, shared, strict=True)):
+        put(keys, at, ByteStrings(keys, starts[step - 1], known))  # nothing in the first step
+        put(keys, at + known, ByteStrings(data, entries.keys[step] + known, lengths[step] - known))
+    return ByteStrings(keys, starts.take(cells), lengths.take(cells))
 
 
 def _unfold(keys: U8, shared: Numbers, firsts: Sequence[int], sizes: Sequence[int]) -> None:

@@ -59,9 +59,9 @@ def _decoded(
     except CorruptionError:
         columns = None
     if columns is not None and (columns.trailers & _KIND_MASK == _VALUE).all():
-        yield columns.keys, columns.values
+        yield from ((part.keys, part.values) for part in columns.paddable())
         return
-    # The blocks may only be unusual, such as with keys of many KiB. Otherwise this names the fault.
+    # The blocks may only have an unusual layout. Otherwise this names the fault.
     for handle in handles:
         keys, values = sst.read_entries(handle)
         yield ByteStrings.of(keys), ByteStrings.of(values)

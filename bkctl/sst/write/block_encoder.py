@@ -123,7 +123,7 @@ def _shared(keys: ByteStrings) -> I64:
     """Return the length of each key's common prefix with the previous key."""
     if keys.common is None:
         keys = keys.slice(0, len(keys))
-        keys.common = common_with_previous(keys, keys.padded())
+        keys.common = common_with_previous(keys)
     if not (ascends := keys.ascends()).all():
         key = keys[int(ascends.argmin()) + 1]
         raise CorruptionError(

@@ -8,6 +8,7 @@ RocksDB cannot follow Titan's blob indexes, so for a store with blob files bkctl
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 from msgspec import Struct
@@ -78,6 +79,7 @@ class ColumnScan:
         self._plain: RecordScan | None = None
         self._lookup: Lookup | None = None
         self._unresolved: Stored | None = None
+        self._parts: deque[Stored] = deque()
         # The error that caused the fallback to RocksDB; reported if RocksDB cannot read on either.
         self._why: BkctlError | OSError | None = None
         self._open(lower, SCAN_CHUNK)
@@ -118,7 +120,7 @@ class ColumnScan:
         return read
 
     def _take_checked(self) -> Stored | None:
-        read = self._take_stored()
+        read = self._take_paddable()
         if read is not None and read[1].is_blob is not None and self._family != BLOB_FAMILY:
             key = read[0][int(read[1].is_blob.argmax())]
             raise CorruptionError(
@@ -126,6 +128,16 @@ class ColumnScan:
                 f"Titan stores only values of column family {BLOB_FAMILY}; the store is corrupt"
             )
         return read
+
+    def _take_paddable(self) -> Stored | None:
+        """Return the next records, in a batch whose keys the caller can pad in little memory."""
+        if self._parts:
+            return self._parts.popleft()
+        read = self._take_stored()
+        if read is None or len(spans := read[0].paddable_spans()) == 1:
+            return read
+        self._parts.extend((read[0].slice(*span), read[1].slice(*span)) for span in spans)
+        return self._parts.popleft()
 
     def _take_stored(self) -> Stored | None:
         while self._ours is not None:
@@ -146,6 +158,7 @@ class ColumnScan:
     def seek(self, key: bytes) -> None:
         """Continue at the first key at or after `key`, which must follow all keys already taken."""
         self._unresolved = None
+        self._parts.clear()
         # Often only a few records are needed after a seek.
         self._open(key, SEEK_CHUNK)
 

@@ -24,9 +24,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from bkctl.codec.sorted_strings import first_differences, search, stable_order
+from bkctl.codec.sorted_strings import common_with_previous, first_differences, search, stable_order
 from bkctl.codec.stored_blocks import StoredBlocks, combine_blocks
-from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars, shared_buffer
+from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars, pads_well, shared_buffer
 from bkctl.errors import CorruptionError
 from bkctl.process import heartbeat
 from bkctl.sst.read.batch_decoder import Columns
@@ -238,7 +238,8 @@ def merge(pieces: Sequence[Columns]) -> Columns:
         return pieces[0]
     most = max(range(len(pieces)), key=lambda number: len(pieces[number]))
     others = [piece for number, piece in enumerate(pieces) if number != most]
-    if len(pieces[most]) >= _MANY * sum(map(len, others)):
+    is_lopsided = len(pieces[most]) >= _MANY * sum(map(len, others))
+    if is_lopsided and pads_well(*(piece.keys for piece in pieces)):
         merged = _insert_sorted(pieces[most], merge(others))
         if merged is not None:
             return merged
@@ -247,6 +248,8 @@ def merge(pieces: Sequence[Columns]) -> Columns:
 
 def _sorted(pieces: Sequence[Columns]) -> Columns:
     """Merge record batches by sorting all their records."""
+    if not pads_well(*(piece.keys for piece in pieces)):
+        return _sorted_unpadded(pieces)
     rows = _padded([piece.keys for piece in pieces])
     lengths = np.concatenate([piece.keys.lengths for piece in pieces])
     trailers = np.concatenate([piece.trailers for piece in pieces])
@@ -267,6 +270,18 @@ def _sorted(pieces: Sequence[Columns]) -> Columns:
     np.minimum(common[1:], keys.shorter(), out=common[1:])
     keys.common = common
     return Columns(keys, trailers.take(order), _values_in(order, pieces), not has_equal)
+
+
+def _sorted_unpadded(pieces: Sequence[Columns]) -> Columns:
+    """Merge record batches that have long keys among many short ones, by sorting Python objects."""
+    listed = [key for piece in pieces for key in piece.keys.tolist()]
+    trailers = np.concatenate([piece.trailers for piece in pieces])
+    positions = list(zip(listed, (~trailers).tolist(), strict=True))
+    order = np.array(sorted(range(len(listed)), key=positions.__getitem__))
+    keys = ByteStrings.of(listed).take(order)
+    keys.common = common_with_previous(keys)
+    is_distinct = bool(keys.differs().all())
+    return Columns(keys, trailers.take(order), _values_in(order, pieces), is_distinct)
 
 
 def _padded(pieces: Sequence[ByteStrings], places: Sequence[I64] = ()) -> U8:

@@ -66,7 +66,7 @@ def test_time_range_scans_are_exact(
 def test_wanted_values_are_found_among_other_versions(rows: tuple[int, ...]) -> None:
     versions = [(b"a", 2), (b"a", 1), (b"b", 1), (b"c", 3), (b"c", 2), (b"c", 1), (b"d", 1)]
     keys = ByteStrings.of([versioned_key(*each) for each in versions])
-    keys.common = common_with_previous(keys, keys.padded())
+    keys.common = common_with_previous(keys)
     wanted = [keys[row] for row in rows]
     assert tuple(long_values._find(ByteStrings.of(wanted), keys)) == rows
     with pytest.raises(CorruptionError, match="missing from the default column family"):

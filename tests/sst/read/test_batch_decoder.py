@@ -149,10 +149,36 @@ def test_a_hash_index_is_skipped() -> None:
     assert by_columns([plain, hashed]) == one_by_one([plain, hashed])
 
 
-@pytest.mark.parametrize("key", [b"k" * 32_768, b"k" * 70_000])
-def test_keys_too_long_for_a_matrix_are_refused(key: bytes) -> None:
-    with pytest.raises(CorruptionError, match="keys of"):
-        decode_blocks(PlainBlocks.of([block_of([(key, 1, 1, b"")], 16)]))
+@pytest.mark.parametrize("length", [1000, 32_760, 32_761, 70_000])
+def test_a_long_key_among_many_is_read_without_padding_the_others(length: int) -> None:
+    content = [(b"k%06d" % n, 1, 1, b"v%d" % n) for n in range(80_000)]
+    content[500:501] = [(b"k000500".ljust(length, b"x"), number, 1, b"") for number in (3, 2)]
+    blocks = [block_of(content[n : n + 2000], 16) for n in range(0, len(content), 2000)]
+    assert by_columns(blocks) == one_by_one(blocks)
+    columns = decode_blocks(PlainBlocks.of(blocks))
+    assert len(columns.keys.data) < 2 << 20
+    assert not columns.is_distinct
+    assert columns.keys.differs().sum() == len(content) - 2
+
+
+@settings(max_examples=rounds(20, soak=1000))
+@given(st.lists(st.tuples(records, st.integers(1, 16)), min_size=1, max_size=5))
+def test_unpadded_keys_equal_padded_ones(contents: list[tuple[list[Record], int]]) -> None:
+    blocks = [block_of(content, interval) for content, interval in contents]
+    padded = decode_blocks(PlainBlocks.of(blocks))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("bkctl.sst.read.batch_decoder._MAX_UNFOLDED", 0)
+        patch.setattr("bkctl.codec.strings._MAX_PADDED", 0)
+        assert by_columns(blocks) == one_by_one(blocks)
+        unpadded = decode_blocks(PlainBlocks.of(blocks))
+    assert unpadded.is_distinct == padded.is_distinct
+    assert unpadded.keys.differs().tolist() == padded.keys.differs().tolist()
+
+
+def test_keys_that_expand_more_than_tikv_s_can_are_refused() -> None:
+    block = block_of([(bytes(70_000) + b"%04d" % n, 1, 1, b"") for n in range(1000)], 1000)
+    with pytest.raises(CorruptionError, match="expand to 70012000 bytes of keys"):
+        decode_blocks(PlainBlocks.of([block]))
 
 
 def numbered_block(first: int, count: int) -> bytes:

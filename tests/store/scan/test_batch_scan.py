@@ -21,6 +21,7 @@ from rocksdict import (
     WriteBatch,
 )
 
+from bkctl.codec.strings import pads_well
 from bkctl.errors import CorruptionError
 from bkctl.store.db.database import Database
 from bkctl.store.scan import batch_scan as column_scan
@@ -245,11 +246,26 @@ def add_a_wide_column(store: Store) -> None:
     store.write.put_entity(b"k0150", names=[b"a"], values=[b"b"])
 
 
-def add_a_long_key(store: Store) -> None:
+def test_a_long_key_is_read_without_rocksdb_in_batches_that_pad_well(tmp_path: Path) -> None:
+    store = Store(tmp_path / "store")
+    store.put([(b"k%04d" % i, b"v") for i in range(3000)])
+    store.flush()
     store.put([(b"k0150" + b"x" * 40_000, b"v")])
+    store.close()
+
+    def check(database: Database) -> None:
+        assert by_columns(database, b"", b"z") == (by_rocksdb(database, b"", b"z"), True)
+        scan = database.scan_columns("write", b"", b"z")
+        assert all(pads_well(keys) for keys, _ in iter(scan.take, None))
+        scan = database.scan_columns("write", b"", b"z")
+        scan.take()
+        scan.seek(b"k2999")
+        assert [keys.tolist() for keys, _ in iter(scan.take, None)] == [[b"k2999"]]
+
+    opened(store.path, check)
 
 
-@pytest.mark.parametrize("change", [delete_a_range, add_a_wide_column, add_a_long_key])
+@pytest.mark.parametrize("change", [delete_a_range, add_a_wide_column])
 def test_unsupported_features_fall_back_to_rocksdb(
     change: Callable[[Store], None], chunk_size: int, tmp_path: Path
 ) -> None:

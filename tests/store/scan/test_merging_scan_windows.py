@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from collections.abc import Sequence
 from itertools import groupby
 from pathlib import Path
@@ -218,7 +219,7 @@ def test_a_batch_stays_bounded_when_records_become_small(runs, tmp_path, monkeyp
     assert len(counts) < 70
 
 
-def test_one_long_key_among_many_makes_a_batch_smaller(tmp_path, monkeypatch):
+def test_one_long_key_among_many_is_read(tmp_path, monkeypatch):
     """A batch's keys are padded to the longest key; exceeding the limit is not corruption."""
     keys = [b"row%04d" % i + bytes(900 * (i == 700)) for i in range(2000)]
     tables, rng = MadeTables(tmp_path), random.Random(1)
@@ -226,3 +227,21 @@ def test_one_long_key_among_many_makes_a_batch_smaller(tmp_path, monkeypatch):
     monkeypatch.setattr("bkctl.sst.read.batch_decoder._MAX_UNFOLDED", 200_000)
     assert scanned(tables, b"", END, 1 << 20) == [(key, b"v") for key in keys]
     tables.close()
+
+
+@pytest.mark.parametrize("runs", [1, 2, 20])
+@pytest.mark.parametrize("length", [3500, 40_000])
+def test_long_keys_among_many_are_merged_in_little_memory(tmp_path, runs, length):
+    keys = [b"row%05d" % i + b"x" * length * (i % 9001 == 700) for i in range(24_000)]
+    tables, rng = MadeTables(tmp_path), random.Random(1)
+    for number in range(runs):
+        made = [(key, 2, VALUE, b"new") for key in keys[number::runs]]
+        tables.add(1 + number, [made[i : i + 1200] for i in range(0, len(made), 1200)], rng)
+    tables.add(1 + runs, [[(key, 1, VALUE, b"old") for key in keys[699:702]]], rng)
+    tracemalloc.start()
+    try:
+        assert scanned(tables, b"", END, 1 << 20) == [(key, b"new") for key in keys]
+        assert tracemalloc.get_traced_memory()[1] < 200 << 20
+    finally:
+        tracemalloc.stop()
+        tables.close()
