@@ -25,7 +25,7 @@ from bkctl.store.titan.manifest import BlobFileMeta
 from bkctl.tidb.tablecodec import table_prefix
 
 _POINTS = 4096
-_TABLES = DATA_PREFIX + table_prefix(0)[:5]
+TABLE_DATA_PREFIX = DATA_PREFIX + table_prefix(0)[:5]
 _FAMILIES = ("write", "default")
 
 
@@ -39,7 +39,9 @@ class SizeProfile(Struct, frozen=True):
     @property
     def has_tables(self) -> bool:
         """Whether the store has keys of TiDB's tables."""
-        return not self.has_plain_keys and any(each.startswith(_TABLES) for each in self.keys)
+        return not self.has_plain_keys and any(
+            each.startswith(TABLE_DATA_PREFIX) for each in self.keys
+        )
 
     def size_of(self, ranges: KeySet) -> int:
         """Return the approximate number of bytes in ranges of raw user keys."""

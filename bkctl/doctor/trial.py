@@ -12,6 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.clients.outage import Outage
+from bkctl.doctor.data_share import TABLE_DATA_PREFIX
 from bkctl.errors import (
     AccessError,
     BkctlError,
@@ -47,7 +48,7 @@ from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.schema.table_names import TableNames
 from bkctl.verify.rows.report import RowReport
-from bkctl.verify.rows.stores import FirstPass
+from bkctl.verify.rows.stores import FirstPass, lacks_schemas
 
 _NOT_FINDINGS = (CancelledError, ShortageError, AccessError, WorkerDiedError)
 _NOWHERE = StorageSpec("noop")
@@ -205,7 +206,7 @@ def _read(
     against indexes). The check is None if no TiDB tables were scanned.
     """
     _note_regions(trial, source.stores)
-    trial.names = _table_names(source.stores) if scans else None
+    may_have_tables = scans and _note_tables(trial, source.stores)
     scope = source.request.scope.checked_of(source.stores.ident.api_version, source.stores.path)
     found = source.check(scope)
     gc = check_gc(source.request, scope, source.stores)
@@ -215,8 +216,9 @@ def _read(
         return refusal_outcome(reading, read), None
     if not scans:
         return outcome_of(reading, read, RunResult(failures=list(read.refused))), None
-    has_tables = trial.names is not None and not scope.is_raw
-    rows = FirstPass(source, found, reading, read) if has_tables else None
+    # Without its schemas, the check says that it was skipped.
+    may_have_tables |= lacks_schemas(read) and _has_table_keys(source.stores)
+    rows = FirstPass(source, found, reading, read) if may_have_tables and not scope.is_raw else None
     if read.is_damaged:
         reading = allow_omission(reading)
     with contextlib.nullcontext() if rows is None else rows.summing(source.context) as consumer:
@@ -264,14 +266,23 @@ def _note_regions(trial: Trial, stores: Stores) -> None:
         trial.most_voters = max((len(each.voters) for each in configs), default=0)
 
 
-def _table_names(stores: Stores) -> TableNames | None:
+def _note_tables(trial: Trial, stores: Stores) -> bool:
+    """Record TiDB's table names in `trial`; return whether there are any, or unreadable ones."""
     if not may_have_schemas_in(stores):
-        return None
+        return False
     try:
         schemas = SchemaReader(partial(latest_pairs, stores.sources))
         names = TableNames.of(schemas.all_tables(keep_unreadable=True))
     except _NOT_FINDINGS:
         raise
     except BkctlError:
-        return None  # The backup reports the corruption, and tables are then shown by ID.
-    return names if names.tables else None
+        return True  # The row check reports the error, and tables are shown by ID.
+    trial.names = names if names.tables else None
+    return trial.names is not None
+
+
+def _has_table_keys(stores: Stores) -> bool:
+    """Return whether an SST file of the stores begins or ends with a key of a TiDB table."""
+    files = (file for source in stores.sources for file in source.live_files())
+    bounds = (key for file in files for key in (file.smallest_key, file.largest_key))
+    return any(key.startswith(TABLE_DATA_PREFIX) for key in bounds)

@@ -32,7 +32,7 @@ from bkctl.source.recovery_point import last_active_ts
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.source.workers import LocalExecutor
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import META_KEYS
 from bkctl.verify.against.comparison_plan import (
     Against,
@@ -63,6 +63,7 @@ from bkctl.verify.result import Verification
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.raft.stores import Stores
     from bkctl.repository.read.chain_reader import ChainReader
     from bkctl.source.workers import Workers
 
@@ -225,8 +226,7 @@ class LogComparer:
         end_ts = min(self._log.range.end_ts, active_ts)
         is_collected = (against.safe_point() or stored_safe_point(stores) or 0) > end_ts
         with self._replayed(self._bases(end_ts, base), end_ts) as replayed:
-            schemas = SchemaReader(partial(latest_pairs, stores.sources, ts=end_ts))
-            tables = ([] if is_collected else list(schemas.all_tables())) or replayed.tables
+            tables = ([] if is_collected else _tables_in(stores, end_ts)) or replayed.tables
             keys, judge = replayed.expected(tables), Judge(replayed, tables)
             require_overlap(keys, replayed.base, "the stores")
             certainty = replace(_certainty(replayed, active_ts - IN_FLIGHT), forgets=is_collected)
@@ -393,3 +393,11 @@ def _with_remarks(
         errors=tuple(dict.fromkeys((*found.errors, *errors))),
         notices=tuple(dict.fromkeys((*found.notices, *notices))),
     )
+
+
+def _tables_in(stores: Stores, ts: int) -> list[TableInfo]:
+    """Return the stores' tables at `ts`, or none if a definition is corrupt in all replicas."""
+    try:
+        return list(SchemaReader(partial(latest_pairs, stores.sources, ts=ts)).all_tables())
+    except CorruptionError:
+        return []  # The log's own tables are compared instead, and so are the corrupt keys.

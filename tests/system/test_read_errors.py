@@ -102,6 +102,8 @@ def test_a_store_that_cannot_be_listed_has_no_time_of_its_last_write(tmp_path, m
 @pytest.mark.parametrize(("stores", "unreadable"), [(1, 1), (2, 1), (3, 1), (5, 2)])
 def test_only_another_replica_makes_up_for_an_unreadable_safe_point(stores, unreadable):
     class Store(int):
+        replica_statuses = ()
+
         def records(self, *bounds):
             if self < unreadable:
                 raise StoreReadError("Input/output error")

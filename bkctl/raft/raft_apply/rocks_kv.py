@@ -7,6 +7,7 @@ are flushed to SST files at the end. Importing this module loads RocksDB.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 from rocksdict import (
@@ -32,9 +33,11 @@ from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.read_policy import begin_reading
 from bkctl.store.db.rocksdb_options import rocksdb_options
+from bkctl.store.scan.batch_scan import Stored
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.merging_scan import SEEK_CHUNK, MergedScan
 from bkctl.store.scan.table_cache import Tables
+from bkctl.store.titan.blobs import Blobs
 from bkctl.store.titan.manifest import FOLDER
 
 _WRITE_BUFFER = 16 << 20
@@ -84,21 +87,26 @@ class RocksKv:
 
     def _keys(self, family: str, start_key: bytes, end_key: bytes) -> Iterator[bytes]:
         """Yield the keys in `[start_key, end_key)`, in order."""
-        if family != BLOB_FAMILY or not is_dir(self._db_dir / FOLDER):
+        if self._may_have_blobs(family):
+            for keys, _ in self._stored(family, start_key, end_key):
+                yield from keys.tolist()
+        else:
             yield from (key for key, _ in self.records(family, start_key, end_key))
-            return
-        # RocksDB's iterators stop at Titan blob indexes, so flush and read the SST files directly.
+
+    def _may_have_blobs(self, family: str) -> bool:
+        return family == BLOB_FAMILY and is_dir(self._db_dir / FOLDER)
+
+    def _stored(self, family: str, start_key: bytes, end_key: bytes) -> Iterator[Stored]:
+        """Flush, and read a range from the SST files, because RocksDB stops at a blob index."""
         self._write()
         tables = Tables(self._db_dir)
         try:
             self._family(family).flush(True)
             scan = MergedScan(tables, family, start_key, end_key, SEEK_CHUNK)
-            while (read := scan.take()) is not None:
-                yield from read[0].tolist()
+            yield from iter(scan.take, None)
         except UnreadableError as e:
             raise CorruptionError(
-                f"{self._source}: cannot apply a range deletion from the Raft log to a store "
-                f"with Titan blob files: {e}"
+                f"{self._source}: cannot apply the Raft log to a store with Titan blob files: {e}"
             ) from None
         except BkctlError:
             raise
@@ -137,10 +145,22 @@ class RocksKv:
                 assert isinstance(key, bytes)
                 assert isinstance(value, bytes)
                 yield key, value
+                start_key = key + b"\0"
                 iterator.next()
             iterator.status()
         except Exception as e:  # rocksdict raises nothing narrower
-            raise self._error(e) from None
+            if not (self._may_have_blobs(family) and "blob index" in str(e)):
+                raise self._error(e) from None
+            yield from self._resolved(family, start_key, end_key)
+
+    def _resolved(
+        self, family: str, start_key: bytes, end_key: bytes
+    ) -> Iterator[tuple[bytes, bytes]]:
+        with closing(Blobs(self._db_dir / FOLDER, self._source / FOLDER)) as blobs:
+            for keys, stored in self._stored(family, start_key, end_key):
+                for row in range(len(keys)):
+                    one = keys.slice(row, row + 1), stored.slice(row, row + 1)
+                    yield keys[row], blobs.resolve(*one)[0]
 
     def finish(self) -> None:
         """Flush all writes to SST files, and close the database."""

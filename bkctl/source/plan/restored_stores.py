@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -11,8 +12,8 @@ from msgspec.structs import replace
 from bkctl.codec.json_struct import decode
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
-from bkctl.errors import UsageError
-from bkctl.keys import ALL_KEYS
+from bkctl.errors import CorruptionError, UsageError
+from bkctl.keys import ALL_KEYS, KeyRange
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, split_versioned
 from bkctl.process.files.reads import exists
 from bkctl.process.files.small import open_regular
@@ -62,7 +63,10 @@ def check_has_history(stores: Stores, scope: Scope, *, needs_start: bool) -> Non
         records = source.records("default" if scope.is_raw else "write", *bounds)
         return list(parse_marks(split_versioned(key)[0] for key, _ in records))
 
-    marks = [each for found in from_each_store(read, stores.sources) for each in found]
+    marks: list[RestoreMark] = []
+    with _leaving_corruption_to_scan(scope, keys):
+        for found in from_each_store(read, stores.sources, bounds):
+            marks += found
     for source in stores.sources:
         ends = [] if source.place else _restored_ends(source.path / RECORD_NAME)
         if needs_start or ts not in ends:  # A directory has the state of each backup of its chain.
@@ -98,19 +102,30 @@ def check_restore_finished(request: _Request, stores: Stores, scope: Scope) -> _
 
 def _has_mark(stores: Stores, scope: Scope, key: bytes, ts: int) -> bool:
     start, end = (e if scope.has_plain_keys else encode(e) for e in (key, key + b"\0"))
+    bounds = DATA_PREFIX + start, DATA_PREFIX + end
 
     def read(source: OpenStore) -> list[tuple[bytes, bytes]]:
-        family = "default" if scope.is_raw else "write"
-        return list(source.records(family, DATA_PREFIX + start, DATA_PREFIX + end))
+        return list(source.records("default" if scope.is_raw else "write", *bounds))
 
-    if scope.is_raw:
-        records = sorted(each for own in from_each_store(read, stores.sources) for each in own)
-        values = (v for k, v in records if scope.has_plain_keys or split_versioned(k)[1] <= ts)
-        is_set = next(values, b"").startswith(b"1")  # A delete of API V2 has only a flag.
-    else:
-        is_set = any(latest_pairs(stores.sources, key, key + b"\0", ts))
-    # A store that stopped during the restore keeps the mark after GC has removed it elsewhere.
-    return is_set and all(from_each_store(read, _current_stores(stores, start, end)))
+    is_set = False
+    with _leaving_corruption_to_scan(scope, KeyRange(key, key + b"\0")):
+        if scope.is_raw:
+            found = from_each_store(read, stores.sources, bounds)
+            records = sorted(each for own in found for each in own)
+            values = (v for k, v in records if scope.has_plain_keys or split_versioned(k)[1] <= ts)
+            is_set = next(values, b"").startswith(b"1")  # A delete of API V2 has only a flag.
+        else:
+            is_set = any(latest_pairs(stores.sources, key, key + b"\0", ts))
+    if is_set:
+        # A store that stopped during the restore keeps the mark after GC has removed it elsewhere.
+        with suppress(CorruptionError):
+            return all(from_each_store(read, _current_stores(stores, start, end), bounds))
+    return is_set
+
+
+def _leaving_corruption_to_scan(scope: Scope, marks: KeyRange) -> AbstractContextManager[None]:
+    """Ignore that the keys of `marks` are corrupt, but only if the scan reads and reports them."""
+    return suppress(CorruptionError) if scope.asked.has(marks) else nullcontext()
 
 
 def _current_stores(stores: Stores, start: bytes, end: bytes) -> list[OpenStore]:

@@ -22,7 +22,8 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
-from bkctl.errors import CorruptionError, SourceError, StoreReadError
+from bkctl.errors import BkctlError, CorruptionError, SourceError, StoreReadError
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import (
     DATA_PREFIX,
     MAX_TS,
@@ -60,7 +61,7 @@ _Version = tuple[int, bytes | None]
 
 
 def stored_safe_point(stores: Stores) -> int | None:
-    """Return the GC safe point recorded in the stores as a TSO, or None if no store has one.
+    """Return the GC safe point recorded in the stores as a TSO, or None if it is unknown.
 
     The latest value is used, because some stores may have stopped earlier than others.
     """
@@ -73,24 +74,56 @@ def stored_safe_point(stores: Stores) -> int | None:
     def read(source: OpenStore) -> int | None:
         return max(_search(source), default=None) if table is None else _read(source, table)
 
-    return max((e for e in from_each_store(read, stores.sources) if e is not None), default=None)
+    points: list[int | None] = []
+    bounds = _data_bounds(*(_FIRST_TABLES if table is None else _row_keys(table)))
+    with contextlib.suppress(CorruptionError):
+        for point in from_each_store(read, stores.sources, bounds):
+            points.append(point)  # They are kept if another store fails.
+    return max(filter(None, points), default=None)
 
 
-def from_each_store(read: Callable[[OpenStore], _T], sources: Sequence[OpenStore]) -> Iterator[_T]:
-    """Yield the result of `read` for each store in which the keys are not corrupt.
+def from_each_store(
+    read: Callable[[OpenStore], _T], sources: Sequence[OpenStore], bounds: tuple[bytes, bytes]
+) -> Iterator[_T]:
+    """Yield the result of `read` for each store in which the data keys in `bounds` can be read.
 
-    One of three or more stores may be unreadable, because another replica then has its keys.
+    Raise a store's error in the end if it has replicas of keys that no other store could supply, so
+    that unreadable keys are never taken for absent ones. Only one of three or more stores may fail
+    with an I/O error.
     """
     has_spare = len(sources) >= _REPLICAS
+    intact: list[OpenStore] = []
+    failed: list[tuple[OpenStore, BkctlError]] = []
     for source in sources:
         try:
-            yield read(source)
-        except (CorruptionError, SourceError):
-            continue  # This lasts, so a scan of these keys reports it.
-        except StoreReadError:
-            if not has_spare:
-                raise
-            has_spare = False
+            result = read(source)
+        except SourceError:
+            continue  # The store has no such column family.
+        except (CorruptionError, StoreReadError) as e:
+            if isinstance(e, StoreReadError):
+                if not has_spare:
+                    raise
+                has_spare = False
+            failed.append((source, e))
+        else:
+            intact.append(source)
+            yield result
+    for source, error in failed:
+        unread = _held_keys(source, bounds)
+        for other in intact:
+            if other.replica_statuses or not source.replica_statuses:
+                unread -= _held_keys(other, bounds)
+        if unread:
+            raise error
+
+
+def _held_keys(source: OpenStore, bounds: tuple[bytes, bytes]) -> KeySet:
+    """Return the encoded keys within the data keys `bounds` of which a store has a replica."""
+    keys = KeyRange(*(each.removeprefix(DATA_PREFIX) for each in bounds))
+    if not source.replica_statuses:
+        return KeySet((keys,))  # A store that is read without its Raft log may have any key.
+    replicas = (each for each in source.replica_statuses if each.has_data)
+    return KeySet.of(KeyRange(each.start_key, each.end_key) for each in replicas).within(keys)
 
 
 def _may_have_safe_point(stores: Stores) -> bool:
@@ -149,11 +182,16 @@ def _find_table(schemas: SchemaReader) -> TableInfo | None:
 
 def _read(source: OpenStore, table: TableInfo) -> int | None:
     name, value = (table.column_id(each) for each in ("variable_name", "variable_value"))
-    part = TablePart(table.id)
-    for raw_key, (_, row) in _latest(source, part.prefix, part.end).items():
-        if row and (point := _safe_point_in(raw_key[len(part.prefix) :], row, name, value)):
+    prefix, end = _row_keys(table)
+    for raw_key, (_, row) in _latest(source, prefix, end).items():
+        if row and (point := _safe_point_in(raw_key[len(prefix) :], row, name, value)):
             return point
     return None
+
+
+def _row_keys(table: TableInfo) -> tuple[bytes, bytes]:
+    part = TablePart(table.id)
+    return part.prefix, part.end
 
 
 def _search(source: OpenStore) -> Iterator[int]:
@@ -204,12 +242,15 @@ def latest_pairs(sources: Sequence[OpenStore], start: bytes, end: bytes, ts: int
     """Yield (raw user key, value) for each key in [start, end), by the newest commit in any store.
 
     All `sources` are read, so no replica needs to be selected first. Commits after `ts` are
-    ignored.
+    ignored. A value that every store has lost is empty, so its key counts neither as absent nor as
+    having an older value. Raise CorruptionError if some keys are corrupt in all their replicas.
     """
     newest: dict[bytes, _Version] = {}
-    for found in from_each_store(lambda source: _latest(source, start, end, ts), sources):
+    read = partial(_latest, start=start, end=end, ts=ts)
+    for found in from_each_store(read, sources, _data_bounds(start, end)):
         for raw_key, version in found.items():
-            if raw_key not in newest or version[0] > newest[raw_key][0]:
+            known = newest.get(raw_key)
+            if known is None or (version[0], bool(version[1])) > (known[0], bool(known[1])):
                 newest[raw_key] = version
     for raw_key in sorted(newest):
         if (value := newest[raw_key][1]) is not None:
@@ -224,16 +265,23 @@ def _latest(source: OpenStore, start: bytes, end: bytes, ts: int = MAX_TS) -> di
         record = parse_write(stored)
         if record.write_type in (PUT, DELETE) and decode_ts(data_key[-TS_SIZE:]) <= ts:
             newest.setdefault(data_key[:-TS_SIZE], (data_key, record))
-    long_values: dict[bytes, bytes] = {}
-    if any(each.write_type == PUT and each.short_value is None for _, each in newest.values()):
-        # Fetch them in one request, because each request is slow.
-        long_values = dict(source.records("default", *bounds))
+    wanted = {
+        encoded_key + encode_ts(record.start_ts)
+        for encoded_key, (_, record) in newest.items()
+        if record.write_type == PUT and record.short_value is None
+    }
+    # Fetch them in one request, because each request is slow.
+    stored_values = source.records("default", *bounds) if wanted else ()
+    long_values = {data_key: value for data_key, value in stored_values if data_key in wanted}
+    lost = wanted - long_values.keys()
+    held = _held_keys(source, bounds) if lost else NO_KEYS
     found: dict[bytes, _Version] = {}
     for encoded_key, (data_key, record) in newest.items():
         value = record.short_value if record.write_type == PUT else None
         if value is None and record.write_type == PUT:
-            value = long_values.get(encoded_key + encode_ts(record.start_ts))
-            if value is None:
+            value_key = encoded_key + encode_ts(record.start_ts)
+            if value_key in lost and encoded_key.removeprefix(DATA_PREFIX) not in held:
                 continue  # A replica that is being removed or received can lack the value.
+            value = long_values.get(value_key, b"")
         found[split_versioned(data_key)[0]] = decode_ts(data_key[-TS_SIZE:]), value
     return found

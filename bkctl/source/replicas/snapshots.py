@@ -135,6 +135,8 @@ class SnapshotComparison:
         task = build_task(reading, ReadPlan(plan, reads, Cover((), ())), output, staging)
         self._task = replace(task, decides_locks=False)
         covered = KeySet.of(each.raw_keys for each in plan.ranges if not reading.scope.is_raw)
+        if (damage := regions.assignment) is not None:
+            covered -= KeySet.of(each.keys for each in (*damage.lost, *damage.uncertain))
         self._dropped = DroppedTables(reading.stores.sources, reading.scope.end_ts, covered)
 
     def screen(self, sets: Sequence[ReplicaSet]) -> Iterator[tuple[ReplicaSet, bool]]:

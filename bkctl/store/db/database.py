@@ -10,6 +10,7 @@ from msgspec import msgpack
 from rocksdict import AccessType, Rdict, ReadOptions
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError, StoreReadError
+from bkctl.process.files.reads import is_dir
 from bkctl.process.host_errors import read_failure, rocksdb_host_failure
 from bkctl.store.datadir.column_families import BLOB_FAMILY, require_families
 from bkctl.store.datadir.read_policy import UNRESTRICTED, begin_reading
@@ -130,11 +131,18 @@ class Database:
             try:
                 value = self._family(family).get(key)
             except Exception as e:  # rocksdict raises nothing narrower
-                raise self.error(e) from None
-        return value if isinstance(value, bytes) else None
+                if not self._may_have_blobs(family):
+                    raise self.error(e) from None
+            else:
+                return value if isinstance(value, bytes) else None
+        # RocksDB fails on a blob index. It is asked first, because bkctl's readers load NumPy.
+        found = self.scan_columns(family, key, key + b"\0").take()
+        return None if found is None else found[1][0]
 
     def last_key(self, family: str, lower: bytes, upper: bytes) -> bytes | None:
         """Return the last key of a column family in `[lower, upper)`, or None."""
+        if self._may_have_blobs(family):
+            return self._last_scanned_key(family, lower, upper)
         options = ReadOptions()
         options.set_total_order_seek(True)
         options.set_iterate_upper_bound(upper)
@@ -147,9 +155,23 @@ class Database:
             raise self.error(e) from None
         return key if isinstance(key, bytes) and key >= lower else None
 
+    def _last_scanned_key(self, family: str, lower: bytes, upper: bytes) -> bytes | None:
+        last, columns = None, self.scan_columns(family, lower, upper)
+        while (read := columns.take_stored()) is not None:
+            last = read[0][len(read[0]) - 1]
+        return last
+
+    def _may_have_blobs(self, family: str) -> bool:
+        """Return whether a column family can have blob indexes, which RocksDB cannot follow."""
+        return family == BLOB_FAMILY and self._has_titandb
+
+    @cached_property
+    def _has_titandb(self) -> bool:
+        return is_dir(self._db_dir / FOLDER)
+
     def has(self, family: str, key: bytes) -> bool:
         """Return whether `key` exists in a column family, without reading any Titan blob file."""
-        if family != BLOB_FAMILY or not self._blob_files().has_titandb:
+        if not self._may_have_blobs(family):
             return self.get(family, key) is not None
         return self.scan_columns(family, key, key + b"\0").take_stored() is not None
 
@@ -157,6 +179,10 @@ class Database:
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> RecordScan:
         """Return a scan of the records of a column family in `[lower, upper)`, in key order."""
+        if self._may_have_blobs(family):
+            from bkctl.store.scan.column_records import ColumnRecords
+
+            return ColumnRecords(self.scan_columns(family, lower, upper))
         scan = self._rocksdb_scan(family, lower, upper, readahead)
         if (hidden := self._hidden_in(family)) is None:
             return scan

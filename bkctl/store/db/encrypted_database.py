@@ -8,7 +8,6 @@ unsupported features such as range deletions are read by RocksDB from decrypted 
 
 from __future__ import annotations
 
-from collections import deque
 from pathlib import Path
 from weakref import WeakSet
 
@@ -16,7 +15,8 @@ from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.host_errors import read_failure
 from bkctl.store.db.database import Database
 from bkctl.store.db.encrypted_fallback_scan import MemoryScan
-from bkctl.store.scan.batch_scan import ColumnScan, ScanReaders
+from bkctl.store.scan.batch_scan import ScanReaders
+from bkctl.store.scan.column_records import ColumnRecords
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.merging_scan import SEEK_CHUNK, MergedScan
 from bkctl.store.scan.rocksdb_scan import RecordScan
@@ -76,15 +76,12 @@ class EncryptedDatabase(Database):
 
     def last_key(self, family: str, lower: bytes, upper: bytes) -> bytes | None:
         """Return the last key in `[lower, upper)`, or None; this scans the entire range."""
-        last, columns = None, self.scan_columns(family, lower, upper)
-        while (read := columns.take()) is not None:
-            last = read[0][len(read[0]) - 1]
-        return last
+        return self._last_scanned_key(family, lower, upper)
 
     def scan(
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> RecordScan:
-        return _ColumnRecords(self.scan_columns(family, lower, upper))
+        return ColumnRecords(self.scan_columns(family, lower, upper))
 
     def _readers(self, family: str, upper: bytes) -> ScanReaders:
         def fall_back(start: bytes, why: BkctlError | OSError) -> RecordScan:
@@ -126,30 +123,3 @@ class EncryptedDatabase(Database):
             return read_failure(f"{self._source}: the store", error, StorageError)
         assert isinstance(error, BkctlError)
         return error
-
-
-class _ColumnRecords:
-    """Adapts a batch scan to the RecordScan interface, which returns individual records."""
-
-    def __init__(self, columns: ColumnScan) -> None:
-        self._columns = columns
-        self._records: deque[tuple[bytes, bytes]] = deque()
-
-    def take(self, count: int) -> list[tuple[bytes, bytes]]:
-        while len(self._records) < count and (read := self._columns.take()) is not None:
-            keys, values = read
-            self._records.extend(zip(keys.tolist(), values.tolist(), strict=True))
-        return [self._records.popleft() for _ in range(min(count, len(self._records)))]
-
-    def take_bounded(self, count: int, plain_bytes: int) -> list[tuple[bytes, bytes]]:
-        records: list[tuple[bytes, bytes]] = []
-        while len(records) < count and plain_bytes > 0 and (step := self.take(1)):
-            records += step
-            plain_bytes -= len(step[0][1])
-        return records
-
-    def seek(self, key: bytes) -> None:
-        while self._records and self._records[0][0] < key:
-            self._records.popleft()
-        if not self._records:
-            self._columns.seek(key)

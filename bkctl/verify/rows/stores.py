@@ -150,6 +150,12 @@ def _failed(error: BkctlError) -> RowReport:
     return RowReport(obstacle="TiDB's schemas could not be read", errors=(str(error),))
 
 
+def lacks_schemas(read: ReadPlan) -> bool:
+    """Return whether some of TiDB's meta keys are missing, lost or uncertain in a plan."""
+    damaged = KeySet.of(each.keys for each in (*read.lost, *read.uncertain, *read.cover.uncovered))
+    return (damaged | _keys(each.backup_range for each in read.refused)).meets(_META_KEYS)
+
+
 def _tables(
     source: StoreSource, found: CheckedPlan, read: ReadPlan, ts: int, ids: Collection[int] = ()
 ) -> tuple[CheckedTables, list[SkippedCheck]]:
@@ -158,8 +164,7 @@ def _tables(
     `ids` selects the tables; if it is empty, all are selected. Raise _DamagedSchemasError if TiDB's
     meta keys are incomplete.
     """
-    damaged = KeySet.of(each.keys for each in (*read.lost, *read.uncertain, *read.cover.uncovered))
-    if (damaged | _keys(each.backup_range for each in read.refused)).meets(_META_KEYS):
+    if lacks_schemas(read):
         raise _DamagedSchemasError(DAMAGED_SCHEMAS)
     with source.schemas(found, ts) as schemas:
         return tables_in_meta_keys(schemas, ids)

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import parse_timestamp
-from bkctl.errors import StoreReadError
+from bkctl.errors import CorruptionError, StoreReadError
 from bkctl.raft.stores import Stores
 from bkctl.source.plan import tidb_safe_point
-from bkctl.source.plan.tidb_safe_point import parse_time, stored_safe_point
+from bkctl.source.plan.tidb_safe_point import latest_pairs, parse_time, stored_safe_point
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
+from tests.source.replicas.clusters import records_of
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
 
@@ -84,3 +87,47 @@ def test_safe_point_is_found_without_the_meta_keys_in_its_store(tmp_path: Path) 
         alone = Stores([rows], None, allow_minority=False)
         expected = parse_timestamp("2026-01-06T00:00:00Z")
         assert (stored_safe_point(both), stored_safe_point(alone)) == (expected, expected)
+
+
+class Replica:
+    """A store with one Region, whose records are `records`, or corrupt if that is None."""
+
+    def __init__(self, start, end, records=None):
+        self._records = records
+        keys = {"start_key": encode(start), "end_key": encode(end)}
+        self.replica_statuses = [SimpleNamespace(has_data=True, **keys)]
+
+    def records(self, family, lower, upper):
+        if self._records is None:
+            raise CorruptionError("a block is corrupt")
+        found = sorted(self._records.items())
+        return [(key, value) for (own, key), value in found if own == family]
+
+
+OLD, NEW = records_of(b"key", 10, b"old" * 100), records_of(b"key", 20, b"new" * 100)
+WITHOUT_VALUE = {key: value for key, value in NEW.items() if key[0] == "write"}
+
+
+def test_corrupt_keys_are_not_absent_because_a_store_without_them_is_intact():
+    corrupt, elsewhere = Replica(b"a", b"l"), Replica(b"l", b"z", {})
+    with pytest.raises(CorruptionError, match="a block is corrupt"):
+        list(latest_pairs([corrupt, corrupt, elsewhere], b"k", b"m"))
+    found = latest_pairs([corrupt, Replica(b"a", b"l", NEW), elsewhere], b"k", b"m")
+    assert list(found) == [(b"key", b"new" * 100)]
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (Replica(b"a", b"z", OLD), b""),
+        (Replica(b"a", b"z", NEW), b"new" * 100),
+    ],
+)
+def test_a_lost_value_is_neither_absent_nor_replaced_by_an_older_one(other, expected):
+    stores = [Replica(b"a", b"z", OLD | WITHOUT_VALUE), other]
+    for order in stores, stores[::-1]:
+        assert list(latest_pairs(order, b"k", b"m")) == [(b"key", expected)]
+
+
+def test_the_remains_of_a_removed_replica_have_no_lost_values():
+    assert not list(latest_pairs([Replica(b"x", b"z", WITHOUT_VALUE)], b"k", b"m"))

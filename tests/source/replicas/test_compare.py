@@ -160,6 +160,23 @@ def test_dropped_tables_and_collected_versions_are_no_difference(tmp_path):
     assert "--compare-replicas" not in found["arguments"]
 
 
+def test_a_table_whose_definition_no_store_can_read_does_not_count_as_dropped(tmp_path):
+    def change(store_id, records):
+        losing(1)(store_id, records)
+        del records["default", versioned_key(meta_key(b"DB:3", b"Table:100"), 9)]
+
+    code, found = doctor(make_cluster(tmp_path, HISTORY, change))
+    assert code == 5
+    assert [1] in [each["stores"] for each in found["replicas"]["differences"]]
+    assert found["row_check"]["not_checked"]
+
+
+def test_the_doctor_says_that_it_checked_no_rows_if_the_schemas_are_unreadable(tmp_path):
+    history = [*HISTORY, (meta_key(b"DBs", b"DB:3"), 60, b"{not JSON")]
+    _, found = doctor(make_cluster(tmp_path, history))
+    assert found["row_check"]["not_checked"] == "TiDB's schemas could not be read"
+
+
 def test_a_table_that_was_dropped_after_the_backups_timestamp_is_compared(tmp_path):
     history = [*HISTORY, (meta_key(b"DB:3", b"Table:100"), 60, None)]
     stores = make_cluster(tmp_path, history, losing(1))

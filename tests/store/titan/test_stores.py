@@ -23,6 +23,7 @@ from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan import default_cf_values as long_values
 from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner
+from bkctl.raft.raft_apply.rocks_kv import RocksKv
 from bkctl.store.datadir import open_and_link as pinning
 from bkctl.store.datadir.layout import locate
 from bkctl.store.datadir.store_ident import API_V1
@@ -34,6 +35,7 @@ from bkctl.store.scan.table_cache import Tables
 from bkctl.store.snapshot import held_files as pins
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.titan import blobs
+from examples.tikv_store import TikvStore
 from tests.mvcc.scan.test_snapshot_scan import scan
 from tests.store.titan.blob_writer import LZ4, SNAPPY, ZSTD, BlobFileWriter, deleted, log, next_file
 from tests.store.titan.titan_store import MANIFEST, TitanStore
@@ -242,20 +244,42 @@ def test_a_blob_index_in_another_column_family_is_corruption(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("flush", [True, False])
-def test_rocksdb_never_shows_a_blob_index_as_a_value(flush: bool, tmp_path: Path) -> None:
-    store = made(tmp_path / "store", many_values(20), flush=flush)
-    with Source(SourceOptions(store)) as source:
-        keys = [versioned_key(b"k00003", 10), versioned_key(b"k00003", 9)]
-        assert source.missing("default", keys) == (keys[1],)
-        database = Database(source.db_dir, source.path)
-        for start in (b"z", keys[0]):
-            with pytest.raises(CorruptionError, match="blob index"):
-                database.scan("default", start, b"{").take(100)
-        with pytest.raises(CorruptionError, match="blob index"):
-            database.get("default", keys[0])
-        assert database.has("default", keys[0])
-        assert not database.has("default", keys[1])
-        database.close()
+def test_every_read_of_the_default_family_is_the_same_without_titan(flush, tmp_path):
+    def read(store):
+        with Source(SourceOptions(store)) as source:
+            records = list(source.records("default", b"z", b"{"))
+            keys = [*(key for key, _ in records), versioned_key(b"k00003", 9)]
+            with closing(Database(source.db_dir, source.path)) as database:
+                scan = database.scan("default", b"z", b"{")
+                first = scan.take(2)
+                scan.seek(keys[9])
+                return {
+                    "records": records,
+                    "missing": source.missing("default", keys),
+                    "get": [database.get("default", key) for key in keys],
+                    "has": [database.has("default", key) for key in keys],
+                    "last_key": [database.last_key("default", b"z", key) for key in keys],
+                    "scan": first + scan.take_bounded(100, 1 << 20),
+                }
+
+    history = many_values(20)
+    with TikvStore(tmp_path / "plain") as plain:
+        history.replay(plain)
+    expected = read(tmp_path / "plain")
+    assert len(expected["records"]) > 20
+    assert read(made(tmp_path / "store", history, flush=flush)) == expected
+
+
+def test_the_raft_logs_writer_reads_values_in_blob_files(tmp_path):
+    store = TitanStore(tmp_path / "store", min_size=1_000)
+    many_values(40).replay(store)
+    store.close()
+    with opened(tmp_path / "store") as view, closing(Database(view.db_dir, view.path)) as database:
+        expected = database.scan("default", b"z", b"{").take(100)
+    assert {len(value) < 1_000 for _, value in expected} == {True, False}
+    kv = RocksKv(tmp_path / "store", tmp_path / "store")
+    assert list(kv.records("default", b"z", b"{")) == expected
+    kv.finish()
 
 
 def test_data_that_only_rocksdb_reads_is_an_error_alongside_blob_indexes(tmp_path: Path) -> None:
