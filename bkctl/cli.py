@@ -46,6 +46,7 @@ from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.commands.runtime.remedies import PARAMS, with_remedy
 from bkctl.errors import BkctlError, UsageError
 from bkctl.process import interrupts, phases, streams
+from bkctl.process.bugs import WorkerBugError
 from bkctl.process.files.access import private_files
 from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.process.surroundings import working_directory
@@ -427,8 +428,8 @@ def error_boundary(
 
     Expected errors are BkctlError, usage errors, OSError, interrupts and exhausted memory or
     threads. They are converted to `typer.Exit`; a closed pipe exits without a message. Any other
-    exception is a bug, and propagates. `describe` returns the message of a BkctlError, and
-    `words` are the command line.
+    exception is a bug, and propagates; for one in a worker, that worker's traceback is logged.
+    `describe` returns the message of a BkctlError, and `words` are the command line.
     """
     try:
         with _signals_unwind():
@@ -461,6 +462,9 @@ def error_boundary(
         raise typer.Exit(exit_code_of(e)) from None
     except typer.TyperException as e:
         _exit_with_usage_error(e, words, is_json=log.is_json())
+    except WorkerBugError as e:
+        _log_bug(e)
+        raise typer.Exit(1) from None
     except Exception as e:
         if (shortage := shortage_from_error(e)) is None:
             raise
@@ -492,6 +496,12 @@ def _open_missing_streams() -> None:
 
 def _log_error(error: BaseException, message: str, kind: str = "other") -> None:
     log.error("error", message, kind=kind, exit_code=exit_code_of(error))
+
+
+def _log_bug(bug: WorkerBugError) -> None:
+    for line in bug.traceback.splitlines():
+        log.error("traceback", line)
+    _log_error(bug, f"{bug}; report it with this message and the traceback above")
 
 
 @contextlib.contextmanager

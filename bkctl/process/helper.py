@@ -28,13 +28,14 @@ from bkctl.errors import (
     WorkerDiedError,
 )
 from bkctl.process import heartbeat, phases, processes, progress
+from bkctl.process.bugs import WorkerBugError
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
 from bkctl.process.host_errors import read_failure
 from bkctl.process.shared import Heartbeats, shared
 from bkctl.process.shortage import describe_failure, shortage_from_error
 
 Handler = Callable[[Any], Iterable[Any]]
-"""Yields the answers to a request; any exception other than BkctlError counts as a crash."""
+"""Yields the answers to a request; an exception other than BkctlError and OSError is a bug."""
 
 _POLL_SECONDS = 0.5
 _ENDING_SECONDS = 10.0
@@ -126,8 +127,8 @@ class Helper:
         """Send a request to the subprocess, and yield its responses.
 
         If the caller stops iterating early, the subprocess is killed. A BkctlError in the
-        subprocess is re-raised here. Raise HelperDiedError if the subprocess dies, and
-        CancelledError if the operation is cancelled.
+        subprocess is re-raised here. Raise WorkerBugError for an unexpected exception in it,
+        HelperDiedError if it dies, and CancelledError if the operation is cancelled.
         """
         self.start()
         child, ended = self._child, False
@@ -255,7 +256,7 @@ def _stat_fields(path: Path) -> list[str]:
     return path.read_text("utf-8", "replace").rpartition(")")[2].split()
 
 
-def _failing_handler(error: BkctlError) -> Handler:
+def _failing_handler(error: Exception) -> Handler:
     """Return a request handler that always raises `error`, for a subprocess whose setup failed."""
 
     def refuse(request: Any) -> Iterator[Any]:
@@ -271,10 +272,8 @@ def _serve(connection: Connection, heartbeats: Heartbeats, cancel_flag: Any) -> 
         handler = connection.recv()()
     except EOFError:
         return
-    except Exception as e:
-        if (shortage := shortage_from_error(e)) is None:
-            raise
-        handler = _failing_handler(ShortageError(describe_failure(shortage)))
+    except Exception as e:  # noqa: BLE001 - each request reports it
+        handler = _failing_handler(e)
     while True:
         try:
             (request,) = connection.recv()
@@ -292,5 +291,7 @@ def _serve(connection: Connection, heartbeats: Heartbeats, cancel_flag: Any) -> 
             elif isinstance(e, OSError) and not isinstance(e, ConnectionError):
                 failure = read_failure(f"{e.filename or 'a file'}:", e, StorageError)
                 connection.send((_ERROR, failure))
-            else:
+            elif isinstance(e, ConnectionError):
                 raise
+            else:
+                connection.send((_ERROR, WorkerBugError.of(e)))

@@ -125,8 +125,15 @@ class JobLoop:
         self._submit(job)
 
     def poll(self, timeout: float = 0.0) -> list[PoolEvent]:
-        """Return the events that arrive within `timeout` seconds, which `run` will not repeat."""
-        events = [each for each in self._pool.wait(timeout) if not self._repeat(each)]
+        """Return the events that arrive within `timeout` seconds, which `run` will not repeat.
+
+        Raise WorkerBugError if a job has met a bug.
+        """
+        arrived = self._pool.wait(timeout)
+        for event in arrived:
+            if isinstance(event, JobLost) and event.bug is not None:
+                raise event.bug
+        events = [each for each in arrived if not self._repeat(each)]
         self._unfinished -= sum(not isinstance(event, Emitted) for event in events)
         return events
 

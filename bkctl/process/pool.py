@@ -29,12 +29,13 @@ from msgspec import Struct
 
 from bkctl.errors import WorkerDiedError
 from bkctl.process import phases, processes, progress
+from bkctl.process.bugs import WorkerBugError
 from bkctl.process.capacity import cores
 from bkctl.process.heartbeat import SILENT_SECONDS
 from bkctl.process.idle import checked_in_pauses
 from bkctl.process.processes import describe_exit
 from bkctl.process.shared import shared
-from bkctl.process.worker import EVENT, FREE, READY, Worker, WorkerTarget
+from bkctl.process.worker import BUG, EVENT, FREE, READY, Worker, WorkerTarget
 
 MAX_IDLE_WORKERS = 10
 IDLE_SECONDS = 30.0
@@ -89,6 +90,7 @@ class JobLost(Struct, frozen=True):
     - `again`: how much of the task may be retried.
     - `is_crash`: whether native code crashed, which suggests that it read a corrupt file.
     - `is_host_lost`: whether the worker's machine is gone, and the run can go on without it.
+    - `bug`: the unexpected exception that ended the worker, which the receiver must raise.
     """
 
     worker: int
@@ -97,6 +99,7 @@ class JobLost(Struct, frozen=True):
     again: Again = Again.UNBEGUN
     is_crash: bool = False
     is_host_lost: bool = False
+    bug: WorkerBugError | None = None
 
 
 PoolEvent = Emitted | JobDone | JobLost
@@ -343,6 +346,9 @@ class WorkerPool:
             self._failed_starts = 0
         elif kind == EVENT:
             events.append(Emitted(worker.number, worker.job, payload))
+        elif kind == BUG:
+            worker.process.kill()  # It would wait for its background threads.
+            self._handle_worker_exit(worker, events, payload)
         elif kind == FREE:
             worker.ending.append(worker.job)
             worker.job = None
@@ -352,7 +358,9 @@ class WorkerPool:
             progress.made()
             events.append(JobDone(worker.number, worker.ending.popleft()))
 
-    def _handle_worker_exit(self, worker: Worker, events: list[PoolEvent]) -> None:
+    def _handle_worker_exit(
+        self, worker: Worker, events: list[PoolEvent], bug: WorkerBugError | None = None
+    ) -> None:
         worker.reap()
         self._workers.remove(worker)
         if not worker.ready:
@@ -364,6 +372,8 @@ class WorkerPool:
                 )
             if worker.job is not None:
                 self._queue.appendleft(worker.job)
+        elif bug is not None:
+            events += [JobLost(worker.number, job, str(bug), bug=bug) for job in worker.jobs]
         else:
             is_crash = describe_exit(worker.process.exitcode).is_crash
             events += [

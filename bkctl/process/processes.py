@@ -129,10 +129,17 @@ def _exit_on_shortage(error: BaseException | None) -> None:
 
     Normal cleanup is skipped, because it would fail too and print more errors.
     """
+    if error is not None and (code := host_exit_code(error)):
+        os._exit(code)
+
+
+def host_exit_code(error: BaseException) -> int:
+    """Return the exit code with which a child reports a shortage or an I/O error, or else 0."""
     if isinstance(error, OSError) and error.errno in IO_ERRNOS:
-        os._exit(_EXIT_CODES[errno.EIO])
-    if error is not None and (shortage := shortage_from_error(error)) is not None:
-        os._exit(_EXIT_CODES.get(getattr(shortage, "errno", 0)) or _NO_MEMORY)
+        return _EXIT_CODES[errno.EIO]
+    if (shortage := shortage_from_error(error)) is None:
+        return 0
+    return _EXIT_CODES.get(getattr(shortage, "errno", 0)) or _NO_MEMORY
 
 
 def begin() -> None:

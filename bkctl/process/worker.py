@@ -6,6 +6,7 @@ The parent sends jobs, each wrapped in a tuple, and None to stop the worker. The
     event, value    a value that the job's target emitted
     free, None      the target has returned; background work of the job may remain
     done, None      the oldest job has finished, including its background work
+    bug, error      an unexpected exception has ended the worker
 """
 
 from __future__ import annotations
@@ -14,19 +15,21 @@ import contextlib
 import importlib
 import multiprocessing
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection, wait
 from typing import Any, Protocol
 
 from bkctl.process import heartbeat, processes
+from bkctl.process.bugs import WorkerBugError
 from bkctl.process.heap import keep_memory
 from bkctl.process.heartbeat import Watchdog
 from bkctl.process.shared import Heartbeats
 
-READY, EVENT, FREE, DONE = "ready", "event", "free", "done"
+READY, EVENT, FREE, DONE, BUG = "ready", "event", "free", "done", "bug"
 
 # How long to wait for a worker to exit.
 _ENDING_SECONDS = 10.0
+_DISCONNECTED = (EOFError, BrokenPipeError, ConnectionResetError)
 
 
 class Rest(Protocol):
@@ -58,7 +61,7 @@ class WorkerTarget(Protocol):
 
         Call `emit` to send an event or error to the parent process, and `cancelled` to check
         whether to stop early. Return None if the job is complete, or a `Rest` if part of it, such
-        as an upload, continues in the background. An uncaught exception ends the worker process.
+        as an upload, continues in the background. An uncaught exception is reported as a bug.
         """
 
 
@@ -162,6 +165,18 @@ class Worker:
         self.connection.close()
 
 
+@contextlib.contextmanager
+def _reporting_bugs(connection: Connection) -> Iterator[None]:
+    """Send an exception in the `with` block to the parent, unless the host has caused it."""
+    try:
+        yield
+    except Exception as e:
+        if isinstance(e, BrokenPipeError | ConnectionResetError) or processes.host_exit_code(e):
+            raise
+        # If the exception was the end of this connection, nobody receives it.
+        connection.send((BUG, WorkerBugError.of(e)))
+
+
 def _worker_main(
     connection: Connection,
     target: WorkerTarget,
@@ -181,7 +196,7 @@ def _worker_main(
         heartbeat.beat()
         return bool(cancel_flag.value)
 
-    with contextlib.suppress(EOFError, BrokenPipeError, ConnectionResetError):
+    with contextlib.suppress(*_DISCONNECTED), _reporting_bugs(connection):
         connection.send((READY, None))
         if preload:
             importlib.import_module(preload)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
 from bkctl.maintain.fetch.download import FetchMethod, FetchSettings, ReadyFile
-from bkctl.process import heartbeat
+from bkctl.process import bugs, heartbeat
 from bkctl.process.files.reads import exists
 from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted, JobLost, PoolEvent, WorkerPool
@@ -207,7 +207,9 @@ def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], boo
 
     with contextlib.suppress(CancelledError):
         for file in job.files:
-            if (outcome := _check(file, advance)) is not None:
+            with bugs.working_on(file.shown_name):
+                outcome = _check(file, advance)
+            if outcome is not None:
                 emit(outcome)
 
 

@@ -1,4 +1,4 @@
-"""Bugs that make a backup wrong without any error, and a way to plant one in new processes."""
+"""Bugs that make a backup wrong or raise an exception, and a way to plant one in new processes."""
 
 from pathlib import Path
 
@@ -109,6 +109,13 @@ RARE_BUGS = {
         f"{_EMITS}; is_emitted &= {_SPARED} | (not self._start_ts)",
     ),
 }
+_RAISES = "raise IndexError('planted')"
+_OPENS, _COUNTS = "database = self._database\n", "self._records += records"
+RAISING_BUGS = {
+    "scanning": ("mvcc/scan/visible_versions.py", _EMITS, _RAISES),
+    "opening": ("store/snapshot/probe_process.py", _OPENS, f"{_RAISES}\n"),
+    "validating": ("sst/check/validation.py", _COUNTS, _RAISES),
+}
 
 # Some of the changed code would not run for a small store.
 _AS_IF_LARGE = "_FILTERED_FROM = _MIN_DESCRIBED_BYTES = 0"
@@ -124,7 +131,7 @@ SourceFileLoader.get_code = get_code
 
 def plant(bug: str, folder: Path) -> dict[str, str]:
     """Return the environment variables that give a Python process and its children the bug."""
-    name, old, new = (BUGS | RARE_BUGS)[bug]
+    name, old, new = (BUGS | RARE_BUGS | RAISING_BUGS)[bug]
     path = Path(bkctl.__file__).parent / name
     assert path.read_text().count(old) == 1, f"{name} no longer has the text of this bug"
     folder.mkdir(parents=True, exist_ok=True)

@@ -26,7 +26,7 @@ from bkctl.pitr.log.spool import Section
 from bkctl.pitr.log.versions import join_values, sortable
 from bkctl.pitr.replay.commit_counts import Counts, Tally
 from bkctl.pitr.replay.sst_files import BackupFiles
-from bkctl.process import heartbeat
+from bkctl.process import bugs, heartbeat
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.value_cursor import ExistingKeys
@@ -142,6 +142,7 @@ class RangeJob(Struct, frozen=True):
 def run_job(job: RangeJob, emit: Callable[[object], None], cancelled: Callable[[], bool]) -> None:
     """Run a job in a worker process, and emit its result or its error."""
     try:
-        emit(job.run(heartbeat.beat))
+        with bugs.in_range(job.keys.span.start_key, job.keys.span.end_key):
+            emit(job.run(heartbeat.beat))
     except BkctlError as e:
         emit(e)

@@ -23,11 +23,12 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.process import priority, progress
+from bkctl.process.bugs import WorkerBugError
 from bkctl.process.files.access import let_group_read
 from bkctl.process.open_files import raise_open_file_limit
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent, WorkerPool, started_pool
 from bkctl.process.processes import end_all
-from bkctl.process.shortage import describe_failure
+from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.process.worker import Rest
 from bkctl.remote.dask.messages import Parcel, Question, Refused
 from bkctl.remote.dask.store import WorkerStore
@@ -129,6 +130,9 @@ class Agent:
             self._refuse(number, str(e))
         except OSError as e:
             self._refuse(number, describe_failure(e))
+        except Exception as e:  # noqa: BLE001 - the coordinator raises it
+            bug = _as_bug(e)
+            self._connection.send((number, JobLost(0, None, str(bug), Again.NOTHING, bug=bug)))
         else:
             self._pool.submit(Numbered(number, job, self.store.lowers_priority))
 
@@ -141,6 +145,8 @@ class Agent:
             return Refused.of(e)
         except (OSError, MemoryError) as e:
             return Refused("BkctlError", describe_failure(e))
+        except Exception as e:  # noqa: BLE001 - the coordinator raises it
+            return _as_bug(e)
 
     def _forward_event(self, pool_event: PoolEvent) -> None:
         """Relay a progress event from a local backup process to the Dask worker.
@@ -153,6 +159,13 @@ class Agent:
         else:
             number = pool_event.job.number
         self._connection.send((number, replace(pool_event, job=None)))
+
+
+def _as_bug(error: Exception) -> WorkerBugError:
+    """Return the report of an unexpected exception; raise it if it only shows a shortage."""
+    if shortage_from_error(error) is not None:
+        raise error
+    return WorkerBugError.of(error)
 
 
 def _report_progress() -> None:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import ReaderLostError, SourceError, WorkerDiedError
 from bkctl.keys import KeyRange
+from bkctl.process.bugs import WorkerBugError
 from bkctl.process.pool import Again, JobLost, PoolEvent
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.salvaged_stores import LeftOut, salvage_stores
@@ -363,7 +364,9 @@ class DaskExecutor:
                 self._lose_agent(agent, f"Dask worker {agent.worker} was lost", events)
             for address in [address for address, joining in own.joining.items() if joining.done()]:
                 joining = own.joining.pop(address)
-                if error := joining.exception():
+                if isinstance(error := joining.exception(), WorkerBugError):
+                    raise error
+                if error:
                     own.trouble = str(error)
                 else:
                     self._register_agent(own, joining.result())

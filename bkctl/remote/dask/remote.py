@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, ReaderLostError, WorkerDiedError
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
+from bkctl.process.bugs import WorkerBugError
 from bkctl.process.files.access import lets_group_read
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.raft_log.excerpt import Excerpt, LogEnd
@@ -86,6 +87,8 @@ class RemoteAgent:
             raise WorkerLostError(
                 f"{self.store.name}: the connection to its host was lost"
             ) from None
+        if isinstance(answer, WorkerBugError):
+            raise answer.on_host(self.prefix)
         if isinstance(answer, Refused):
             error = answer.as_error(self.prefix)
             raise ReaderLostError(str(error)) if isinstance(error, WorkerDiedError) else error

@@ -117,6 +117,8 @@ class SentJobs:
             if isinstance(event, JobLost) and event.again is Again.ALL:
                 on_lost(sent.agent, event.reason)
                 return
+            if isinstance(event, JobLost) and event.bug is not None:
+                raise event.bug.on_host(sent.agent.prefix)
             if not isinstance(event, Emitted):
                 self._end(token).future.release()
             if isinstance(event, JobDone):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.maintain.fetch.download import FileFetcher, PlannedFile
-from bkctl.process import heartbeat
+from bkctl.process import bugs, heartbeat
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.restore.cluster.space import Space, stored_size
@@ -102,17 +102,19 @@ def _load(host: HostContext, job: _LoadJob) -> Finding | list[Expected]:
     )
     expected: list[Expected] = []
     for group, sources in zip(job.groups, job.sources, strict=True):
-        files = []
-        for planned in group:
-            heartbeat.beat()
-            properties = host.loader.properties_for(planned.family)
-            ready = validated(fetcher.fetch(planned), properties.add, validates=job.verify)
-            if ready.finding is not None:
-                return ready.finding
-            if ready.path is not None:
-                files.append(RecordFile(ready.path, planned.family, properties.finish()))
-        expected += read_with_copies(sources, host.storage, (each.path for each in files))
-        host.loader.load_all(files, " and ".join(each.shown_name for each in group))
+        names = " and ".join(each.shown_name for each in group)
+        with bugs.working_on(names):
+            files = []
+            for planned in group:
+                heartbeat.beat()
+                properties = host.loader.properties_for(planned.family)
+                ready = validated(fetcher.fetch(planned), properties.add, validates=job.verify)
+                if ready.finding is not None:
+                    return ready.finding
+                if ready.path is not None:
+                    files.append(RecordFile(ready.path, planned.family, properties.finish()))
+            expected += read_with_copies(sources, host.storage, (each.path for each in files))
+            host.loader.load_all(files, names)
     return expected
 
 

@@ -34,7 +34,7 @@ from bkctl.maintain.fetch.progress import Advance, RangeCounter
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.raw_keys import encode_data_keys
-from bkctl.process import heartbeat
+from bkctl.process import bugs, heartbeat
 from bkctl.process.phases import phase
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
@@ -216,7 +216,11 @@ class _Comparison(Struct, frozen=True):
 
 
 def _compare(host: HostContext, comparisons: Sequence[_Comparison]) -> list[Compared]:
-    return [each.run(host.loader.stores.pd, host.storage) for each in comparisons]
+    found = []
+    for each in comparisons:
+        with bugs.in_range(each.keys.start_key, each.keys.end_key):
+            found.append(each.run(host.loader.stores.pd, host.storage))
+    return found
 
 
 class ReadBack:

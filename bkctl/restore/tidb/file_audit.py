@@ -22,6 +22,7 @@ from bkctl.clients.checksum import Sums
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.process import bugs
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -182,7 +183,11 @@ class FileCheck(Struct, frozen=True):
 
 def check_files(host: HostContext, checks: Sequence[FileCheck]) -> list[str]:
     """Run `checks` in a worker."""
-    return [each.run(host.storage) for each in checks]
+    found = []
+    for each in checks:
+        with bugs.working_on(f"{each.layer.name}/{each.layer.files[-1].name}"):
+            found.append(each.run(host.storage))
+    return found
 
 
 def unproven_files(

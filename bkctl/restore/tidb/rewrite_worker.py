@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from msgspec import Struct
 
-from bkctl.process import heartbeat
+from bkctl.process import bugs, heartbeat
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.host_worker import HostContext
@@ -82,5 +82,6 @@ def move_slice(
                 some = batch.slice(first, first + step)
                 yield PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))
 
-    write(moved())
+    with bugs.in_range(job.source.keys.start_key, job.source.keys.end_key):
+        write(moved())
     return SliceTotals(pairs if part.has_rows else 0, size, *found)

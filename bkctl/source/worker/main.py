@@ -19,7 +19,7 @@ from bkctl.mvcc.format.lock import BlockedError, DecidedLock
 from bkctl.mvcc.format.lock_summary import LockCounts, summarize_locks
 from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
-from bkctl.process import heartbeat
+from bkctl.process import bugs, heartbeat
 from bkctl.process.events import PhaseSeconds
 from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.regions.plan import BackupRange
@@ -303,11 +303,12 @@ class JobRun:
 
         The range is reported as done later, once its files are saved.
         """
-        number, _ = self._numbered[place]
+        number, brange = self._numbered[place]
         self._emit(RangeStarted(number))
         started_at, is_unexpected = time.monotonic(), False
         try:
-            scanned = self._write_range(place, started_at)
+            with bugs.in_range(brange.raw_start_key, brange.raw_end_key):
+                scanned = self._write_range(place, started_at)
         except CancelledError:
             raise
         except (BkctlError, OSError, MemoryError) as e:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, DamagedBackupError, UsageError
 from bkctl.pitr.log.part_reader import DamagedLogError
-from bkctl.process import heartbeat
+from bkctl.process import bugs, heartbeat
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.storage.base import DeniedError
@@ -127,10 +127,13 @@ def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) ->
     emit(JobStarted())
     meter = _Meter(emit, cancelled)
     try:
-        if isinstance(job, ReplayJob):
-            result = _replay(job, meter)
+        if isinstance(job, CheckJob):
+            keys = job.files[0].keys
+            with bugs.in_range(keys.start_key, keys.end_key):
+                result = _check(job, meter)
         else:
-            result = _check(job, meter) if isinstance(job, CheckJob) else _compare(job, meter)
+            with bugs.in_range(job.segment.start_key, job.segment.end_key):
+                result = _replay(job, meter) if isinstance(job, ReplayJob) else _compare(job, meter)
     except CancelledError:
         return
     except BkctlError as e:

@@ -51,6 +51,7 @@ from tests.remote.dask.stores import (
     write_cluster_file,
 )
 from tests.support.console import Outcome, bkctl
+from tests.support.planted_bugs import plant
 from tests.support.real_stores import require_real, truth, unpack
 from tests.support.soak import IS_SOAK, some
 from tests.support.take_backup import Quiet
@@ -434,6 +435,25 @@ def test_another_version_is_refused(
     assert done.code == 2
     assert "runs bkctl 0.0.9" in done.stderr
     assert len(done.stderr.splitlines()) == 1
+
+
+@pytest.mark.parametrize("bug", ["scanning", "opening"])
+def test_a_bug_on_a_host_is_reported_with_its_traceback(
+    cluster: DaskCluster,
+    workers: Callable[..., list[Worker]],
+    stores: list[Path],
+    tmp_path: Path,
+    bug: str,
+) -> None:
+    planted = plant(bug, tmp_path / "bug")["PYTHONPATH"]
+    path = os.pathsep.join([planted, str(Path(__file__).parents[3])])
+    workers(f"store-{FIRST_ID}=2", PYTHONPATH=path)
+    file = write_cluster_file(tmp_path / "cluster.toml", stores[:1])
+    done = back_up(cluster, file, tmp_path / "repository", "--allow-minority")
+    *traceback, message = done.stderr.splitlines()
+    assert done.code == 1
+    assert f"store {FIRST_ID}" in message.partition("hit a bug in bkctl")[0]
+    assert traceback[-1] == "bkctl: IndexError: planted"
 
 
 def tls_settings(folder: Path) -> dict[str, str]:
