@@ -52,11 +52,11 @@ class HistoryWriter(AllVersionsConsumer, frozen=True):
     """Writes the history of each key that changed in (`start_ts`, `end_ts`] to a temporary file.
 
     If the scanned key range has `takes_all` set, the file instead gets every key's value as of
-    `start_ts`, without versions. With `may_lack_values`, a value that GC has removed is written as
-    an empty value.
+    `start_ts`, without versions. If the GC `safe_point` is after `start_ts`, a value that GC has
+    removed is written as an empty value.
     """
 
-    may_lack_values: bool = False
+    safe_point: int = 0
 
     def write_versions(
         self, scan: RangeScan, scanner: EntryScanner
@@ -71,9 +71,9 @@ class HistoryWriter(AllVersionsConsumer, frozen=True):
                 newest_ts = int(commits.max(initial=newest_ts, where=commits < MAX_TS))
                 yield keys, values
 
-        fetch = scanner.long_values.fetch
+        fetch, point = scanner.long_values.fetch, self.safe_point
         records = MvccRecords(
-            writes(), partial(fetch_remaining, fetch) if self.may_lack_values else fetch
+            writes(), partial(fetch_remaining, fetch, point) if point > task.start_ts else fetch
         )
         if brange.takes_all:
             pairs = visible_pairs(records, task.start_ts)

@@ -13,9 +13,10 @@ from itertools import chain
 from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import CorruptionError
+from bkctl.errors import MissingValueError
 from bkctl.history.model import KeyHistory, Version
 from bkctl.history.sources.write_records import Batch
+from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 
@@ -47,9 +48,13 @@ def split_oldest(key: KeyHistory, safe_point: int) -> tuple[Version | None, Iter
 
 
 def fetch_remaining(
-    fetch: Callable[[ByteStrings], Iterable[Batch]], keys: ByteStrings
+    fetch: Callable[[ByteStrings], Iterable[Batch]], safe_point: int, keys: ByteStrings
 ) -> Iterator[Batch]:
-    """Fetch the default CF values of `keys`, with an empty value in place of each missing one."""
+    """Fetch the default CF values of `keys`, with an empty value for each that GC has removed.
+
+    Raise CorruptionError for a value that is unreadable, or missing although it is newer than
+    `safe_point`.
+    """
     done, size = 0, len(keys)
     while done < len(keys):
         try:
@@ -57,10 +62,10 @@ def fetch_remaining(
                 done += len(batch[0])
                 yield batch
             size *= 2
-        except CorruptionError as e:
-            if e.raw_key is None:
-                raise
+        except MissingValueError:
             if size == 1:
+                if decode_ts(keys[done][-TS_SIZE:]) > safe_point:
+                    raise
                 yield keys.slice(done, done + 1), ByteStrings.of([b""])
                 done += 1
             size = 1

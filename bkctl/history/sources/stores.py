@@ -385,7 +385,7 @@ def store_history(
     with holding_gc(request), PrivateFolder("bkctl-history-", request.source.work_dir) as folder:
         spec = StorageSpec("local", path=str(folder / "files"))
         with open_storage(spec) as storage:
-            writer = HistoryWriter(may_lack_values=intact_ts > start_ts)
+            writer = HistoryWriter(safe_point=intact_ts)
             output = ScanOutput(storage, spec, "changes", sst=TEMPORARY_SST, consumer=writer)
             history = StoreHistory(request, context, output, start_ts, end_ts)
             with contextlib.closing(history):

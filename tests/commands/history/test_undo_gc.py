@@ -5,10 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.commands.history import undo as command
-from bkctl.errors import ClusterError
+from bkctl.errors import ClusterError, CorruptionError
+from bkctl.history.sources.remains import fetch_remaining
 from bkctl.history.undo import live_table
+from bkctl.mvcc.format.keys import attach_raw_key, versioned_key
 from bkctl.mvcc.format.write import PUT
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
@@ -142,6 +145,30 @@ def test_uncertain_script_has_only_comments_and_names_the_transaction(late, pd):
     assert outcome.stdout.count("\n-- uncertain: INSERT ") == 2
     assert f"--txn {late.txn} has changed at least 3 rows" in outcome.stderr
     assert list(pd.state.service_safe_points.values()) == [(late.point, 3600)]
+
+
+def test_a_value_that_is_missing_after_the_safe_point_was_not_collected(tmp_path):
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        table = tidb.create_table("test", "t")["id"]
+        tidb.insert(table, 1, b"old")
+        start = tidb.mark()
+        tidb.insert(table, 1, b"bad")
+        point = tidb.mark()
+        later = bytes([PUT]) + encode_uvarint(point + 1)
+        store.write_record(row_key(table, number(1)), point + 2, later)
+    times = "--start-ts", start, "--end-ts", point
+    outcome = bkctl("undo", "--db", tmp_path / "store", "--gc-safe-point", point, *times)
+    assert (outcome.code, outcome.stdout) == (1, "")
+    assert "is missing from the default column family" in outcome.stderr
+
+
+def test_an_unreadable_value_was_not_collected():
+    def fetch(keys):
+        raise attach_raw_key(CorruptionError("a corrupt blob record"), keys[0])
+
+    with pytest.raises(CorruptionError, match="a corrupt blob record"):
+        list(fetch_remaining(fetch, 20, ByteStrings.of([versioned_key(b"k", 10)])))
 
 
 def test_time_range_without_remains_is_not_exact(late):
