@@ -361,9 +361,15 @@ class Verifier:
         if problem := chains.base_problem(backup):
             findings.append(Finding(META_NAME, None, problem))
         try:
+            self._checks.coverage(chain[:-1])
+        except (CorruptionError, UsageError) as e:
+            # A base with a corrupt report, or with a cached summary, is listed as complete.
+            why = f"its base backup is not usable: {str(e).removeprefix(f'{self._storage.url}: ')}"
+            return findings or [Finding(META_NAME, None, why)], (), NO_KEYS
+        try:
             coverage = self._checks.coverage(chain)
         except (CorruptionError, UsageError):
-            return findings, (), NO_KEYS  # another backup of the chain is corrupt
+            return findings, (), NO_KEYS  # The check of its own metadata reports that.
         excluded = NO_KEYS if coverage.last is None else coverage.last.excluded
         return findings, tuple(map(str, coverage.holes)), coverage.uncovered - excluded
 

@@ -19,9 +19,12 @@ from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2
 from bkctl.verify.against.causes import DifferenceCause
 from bkctl.verify.against.difference_counts import Differences, KeyDifference, Since
 from bkctl.verify.against.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
+from bkctl.verify.level import Level
+from bkctl.verify.verifier import Verifier
 from tests.support.backup_schedule import by_timestamps
 from tests.support.soak import rounds
 from tests.support.stored_report import sealed
+from tests.support.take_backup import Quiet
 from tests.tidb import made
 from tests.tidb.stores import opened
 from tests.verify.against.chains import Chain
@@ -197,6 +200,18 @@ def test_a_file_that_is_missing_from_the_base_is_damage_of_the_chain(chain: Chai
     next((chain.repository / "full").glob("*.sst")).unlink()
     found = [each.what for each in chain.verify("next").damages]
     assert "its base backup full is not usable: 1 of its 1 files are missing" in found
+
+
+def test_a_corrupt_report_of_the_base_is_damage_of_the_chain(chain: Chain) -> None:
+    chain.commit(b"a", 10)
+    chain.back_up("full", 100)
+    chain.commit(b"b", 110)
+    chain.back_up("next", 200)
+    (chain.repository / "full" / "report.json").write_bytes(b"no report")
+    with Verifier(parse_storage(str(chain.repository)), Level.SHA256, 1, None) as verifier:
+        (found,) = verifier.verify("next", Quiet()).damages
+    assert found.what.startswith("its base backup")
+    assert "report.json" in found.what
 
 
 def test_damage_of_a_base_is_named_with_the_backup(chain: Chain) -> None:
