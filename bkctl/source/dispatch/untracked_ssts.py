@@ -91,7 +91,10 @@ def _doubt_unreadable(error: AccessError | StorageError, source: RaftSource) -> 
 
 
 def _sample(path: Path, source: RaftSource) -> _Sample | None:
-    """Read evenly spaced blocks of an SST file; return None if it is unfinished or corrupt."""
+    """Read evenly spaced blocks of an SST file; return None if it has no valid index.
+
+    A power failure can leave an unfinished file with corrupt blocks, so the other blocks decide.
+    """
     # Imported late, because they load NumPy.
     from bkctl.sst.format.properties import EXTERNAL_VERSION
     from bkctl.sst.read.reader import SstReader
@@ -106,7 +109,10 @@ def _sample(path: Path, source: RaftSource) -> _Sample | None:
             properties, blocks = reader.properties, list(reader.blocks())
             for place in sorted({step * (len(blocks) - 1) // steps for step in range(steps + 1)}):
                 trailers: list[int] = []
-                keys, _ = reader.read_entries(blocks[place], trailers, ahead=False)
+                try:
+                    keys, _ = reader.read_entries(blocks[place], trailers, ahead=False)
+                except CorruptionError:
+                    continue
                 sequence = max(sequence, max(trailers, default=0) >> 8)
                 kinds = zip(keys, trailers, strict=True)
                 puts = [key for key, trailer in kinds if trailer & 0xFF not in _DELETIONS]

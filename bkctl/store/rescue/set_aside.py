@@ -110,10 +110,10 @@ class LostFolder:
         for number, path in numbered(self._folder, r"(\d+)\.log").items():
             self._check_cancelled()
             try:
-                with contextlib.suppress(CorruptionError), self._opened(path) as file:
+                with self._opened(path) as file:
                     for _ in located_batches(file, number):
                         pass
-            except StorageError:
+            except UNREADABLE:
                 yield SetAside(path, "records that cannot be read")
             except BrokenLogError as e:
                 # A crash leaves a broken record only in the last block.

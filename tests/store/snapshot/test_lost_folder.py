@@ -13,7 +13,8 @@ from bkctl.codec.log import BLOCK_SIZE, split_into_blocks, write_records
 from bkctl.errors import CorruptionError
 from bkctl.store.format.manifest_writer import without_files
 from bkctl.store.open_store import Source, SourceOptions
-from tests.store.encrypted import read
+from tests.store.at_rest import encrypt_store
+from tests.store.encrypted import options_of, read
 from tests.store.snapshot.test_damaged_tails import make_store
 from tests.store.snapshot.test_manifest_rescue import files_of, flip, manifest_of
 
@@ -76,6 +77,17 @@ def test_leftovers_are_harmless_unless_a_wal_was_corrupt(tmp_path: Path) -> None
     flip(lost / "000003.log", BLOCK_SIZE // 2)
     with pytest.raises(CorruptionError, match=r"000003\.log: .* a corrupt record"):
         Source(options)
+
+
+def test_a_wal_that_cannot_be_decrypted_is_not_harmless(tmp_path: Path) -> None:
+    lost = make_store(tmp_path, "plain").parent / "lost"
+    store = encrypt_store(tmp_path)
+    lost.mkdir()
+    (lost / "000003.log").write_bytes(b"".join(write_records([bytes(12)])))
+    store.note("db/lost/000003.log").key_id += 1
+    store.write_file_dict()
+    with pytest.raises(CorruptionError, match=r"000003\.log: .* records that cannot be read"):
+        Source(options_of(store))
 
 
 def test_a_second_repair_does_not_hide_the_loss_of_the_first(tmp_path: Path) -> None:

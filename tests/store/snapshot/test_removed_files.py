@@ -158,6 +158,18 @@ def test_the_files_of_an_encrypted_store_are_read(tmp_path: Path, tool: Tool) ->
     assert (records, len(uncertain)) == (truth, 2)
 
 
+def test_a_corrupt_block_does_not_make_an_unlisted_file_a_leftover(tmp_path: Path) -> None:
+    db_dir, file, _ = store_with(tmp_path)
+    truth = examine(SourceOptions(tmp_path))
+    flip(Path(shutil.copy(db_dir / file.name, db_dir / "000900.sst")), 10)
+    assert examine(SourceOptions(tmp_path)) == truth
+    unlist.without_trace(db_dir, file)
+    (db_dir / "000900.sst").replace(db_dir / file.name)
+    with pytest.raises(CorruptionError, match=f"{file.name}: this SST file contains key"):
+        examine(SourceOptions(tmp_path))
+    assert examine(SourceOptions(tmp_path, salvages=True))[1]
+
+
 def test_an_ingested_file_that_no_manifest_mentions_is_refused(tmp_path: Path) -> None:
     db_dir, older, ingested = store_with(tmp_path, "ingested")
     shutil.copy(db_dir / ingested.name, db_dir / "000900.sst")
