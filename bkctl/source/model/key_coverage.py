@@ -85,15 +85,17 @@ def _explain(plan: Plan, left: KeySet, is_raw: bool) -> Iterator[UncoveredKeys]:
     """
     skipped = [each for each in plan.skipped if each.keys is not None]
     found: list[UncoveredKeys] = []
+    explained: list[KeyRange] = []
     for keys, number in assign_keys_to_ranges(
         left, [KeyRange(*each.keys) for each in skipped if each.keys]
     ):
         try:
             raw = _raw(keys, is_raw)
         except CorruptionError:
-            continue  # the Region map is for the other mode (raw or txn), which planning rejects
+            continue  # The Region has a bound that is not a key, so its keys count as a gap.
+        explained.append(keys)
         found.append(UncoveredKeys(raw, skipped[number].region_id, skipped[number].reason))
-    left -= KeySet.of(KeyRange(*each.keys) for each in skipped if each.keys)
+    left -= KeySet.of(explained)
     found += (UncoveredKeys(_raw(keys, is_raw), 0, _GAP) for keys in left.ranges)
     yield from sorted(found, key=lambda each: each.keys.start_key)
 

@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 
 from bkctl.backup.incremental import content_digests as contents
 from bkctl.codec.memcomparable import encode
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region import Region, RegionEpoch
+from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.source.model import key_coverage as cover
@@ -107,3 +108,11 @@ def test_unchanged_keys_are_marked_as_incremental(
     covered = [CoveredKeys(KeyRange(BOUNDS[a], BOUNDS[b]), 0, 90) for a, b in cut]
     found = manners(contents.since_base(covered, keys_of(unchanged).ranges, START))
     assert found == [[(START if c in unchanged else 0, 90, False)] for c in range(CELLS)]
+
+
+def test_skipped_regions_with_a_bound_that_is_no_key_are_uncovered() -> None:
+    bounds = pairwise([encode(BOUNDS[1]), BOUNDS[2], b""])
+    skipped = tuple(SkippedRegion(n, "no data", keys) for n, keys in enumerate(bounds, 2))
+    plan = Plan(plan_of([(0, 1)], set()).ranges, skipped, ())
+    found = cover.compute_coverage(plan, ALL_KEYS, 0, is_raw=False)
+    assert [each.keys for each in found.uncovered] == [KeyRange(BOUNDS[1], b"")]
