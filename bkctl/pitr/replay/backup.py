@@ -261,6 +261,11 @@ class _Replayer:
         scope = self._scope()
         selected = request.select(self._tables) & scope
         self._warnings += check_cut_tables(self._log, selected)
+        self._warnings += (
+            f"table {each.full_name} was not checked for rows that the log lacks: {each.problem}"
+            for each in self._tables
+            if each.problem
+        )
         if request.indexes is Indexes.IGNORE:
             selected -= _index_keys(self._tables)
         # The schemas, and the collation setting in mysql.tidb, are needed to read any table.

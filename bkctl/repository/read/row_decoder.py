@@ -146,6 +146,8 @@ class RowReader:
                 return _TableSchema(why_not=f"table {table.full_name}: {e}")
             name = table.physical_names[table_id]
             return _TableSchema(name, with_read_time(model, self._reader.end_ts))
+        if problem := self._reader.found_tables.problem:
+            return _TableSchema(why_not=problem)
         has_tables = bool(self._reader.found_tables.names.tables)
         return _TableSchema(
             why_not="the table does not exist at the backup's end timestamp" if has_tables else ""

@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from bkctl.errors import BkctlError
 from bkctl.repository.read.table_key_ranges import tables_in, tables_named_in
 from bkctl.tidb.schema.meta_reader import Needed
 from bkctl.tidb.schema.named_keys import NamedKeys, filter_for, may_be_in
@@ -29,6 +30,7 @@ class ChainTables:
     """Looks up the TiDB tables of a backup chain by ID or by name.
 
     `names` collects the names of the tables found so far. Errors from reading the chain propagate.
+    `problem`, unless empty, says why a table that is not found may exist nevertheless.
     """
 
     def __init__(
@@ -43,12 +45,17 @@ class ChainTables:
         self._newest, self._notes, self._open_schemas = newest, notes, open_schemas
         self._by_id: dict[int, TableInfo | None] = {}
         self._unread: Iterator[TableInfo] = self._read()
-        self.names = TableNames()
+        self.names, self.problem = TableNames(), ""
 
     def of(self, table_id: int) -> TableInfo | None:
-        """Return the table with this table ID or partition ID, or None if there is none."""
+        """Return the table with this table ID or partition ID, or None if none is found."""
         while table_id not in self._by_id:
-            if (table := next(self._unread, None)) is None:
+            try:
+                table = next(self._unread, None)
+            except BkctlError as e:
+                self.problem = str(e)  # The search ends here, for later calls too.
+                raise
+            if table is None:
                 self._by_id[table_id] = None
             else:
                 self._keep(table)
@@ -76,6 +83,7 @@ class ChainTables:
         return names
 
     def _keep(self, table: TableInfo) -> None:
+        self.problem = self.problem or table.problem
         if self._by_id.get(table.id) is None:
             self._by_id.update(dict.fromkeys(table.physical_ids, table))
             self.names.add(table)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.proto import backup_pb2
+from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.read.details import named_tables
 from bkctl.repository.read.table_lookup import ChainTables
@@ -62,6 +63,16 @@ def test_the_last_table_of_the_meta_keys_is_found_by_id(backup_dir: BackupDir) -
     found = ChainTables(backup_dir, None, lambda: SchemaReader(records)).of(IDS[-1] + 1000)
     assert found is not None
     assert found.full_name == "d169.t"
+
+
+def test_a_failed_search_explains_the_later_ones(backup_dir: BackupDir) -> None:
+    def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        raise CorruptionError("a corrupt block")
+
+    tables = ChainTables(backup_dir, None, lambda: SchemaReader(records))
+    with pytest.raises(CorruptionError):
+        tables.of(1100)
+    assert (tables.of(1101), tables.problem) == (None, "a corrupt block")
 
 
 def test_all_tables_are_listed(backup_dir: BackupDir) -> None:

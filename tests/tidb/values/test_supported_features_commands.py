@@ -11,6 +11,7 @@ import pytest
 
 from bkctl.codec.tso import to_datetime
 from tests.export.exported import export, tables_in
+from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
@@ -173,6 +174,22 @@ def test_an_unreadable_table_info_is_named_and_the_others_are_read() -> None:
     tables = stored.reader().all_tables(keep_unreadable=True)
     found = [(each.name, bool(each.problem)) for each in tables]
     assert found == [("odd", True), ("Table:8", True), ("plain", False)]
+
+
+def test_a_table_with_an_unreadable_table_info_is_not_taken_for_absent(tmp_path: Path) -> None:
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        tidb.insert(tidb.create_table("test", "odd", index_info="none")["id"], 1, b"one")
+        end_ts = tidb.mark()
+    with inline():
+        backup(tmp_path / "store", tmp_path / "backups", end_ts=end_ts, name="all")
+    repository = "--storage", tmp_path / "backups"
+    done = bkctl("scan", *repository, "--start-key", "74", "--end-key", "75")
+    assert (done.code, "does not exist" in done.stderr) == (0, False)
+    assert "not a valid TableInfo" in done.stderr
+    log = LogWriter(tmp_path / "log", end_ts - 1).finish(end_ts + 10)
+    done = bkctl("restore", *repository, "--log", log, "--to", tmp_path / "restored")
+    assert "table test.odd was not checked for rows that the log lacks" in done.stderr
 
 
 def test_restore_names_each_table_that_it_leaves_out(made: Backup, tmp_path: Path) -> None:
