@@ -2,11 +2,17 @@
 
 The status of the primary key decides a transaction. If its TTL has expired, it is rolled back, or
 committed if it is an async commit that has written all of its locks. Its remaining locks are then
-committed or rolled back accordingly. A live transaction is never ended. A reader can push its
-min_commit_ts above the read's timestamp, and then bypass its locks. That is impossible for an async
-commit, and for a transaction that has not written its primary lock yet.
+committed or rolled back accordingly. A reader can instead push a transaction's min_commit_ts above
+the read's timestamp, and then bypass its locks. That is impossible for an async commit.
 
-Source: client-go's txnkv/txnlock (lock_resolver.go), TiKV's check_txn_status.
+An expired TTL does not prove that the client is gone. A TTL counts from start_ts, and heartbeats
+extend it only from 10 s after the primary lock is written. A large transaction can use up its TTL
+before that, while it splits Regions. A bulk DML writes every lock with a TTL of 20 s, however old
+it is. So a reader prefers pushing until a grace period is over too, and a caller that cannot push
+waits for a bulk DML's heartbeat.
+
+Source: client-go's txnkv/txnlock (lock_resolver.go) and txnkv/transaction (2pc.go,
+pipelined_flush.go), TiKV's check_txn_status and flush.
 """
 
 from __future__ import annotations
@@ -20,7 +26,7 @@ from bkctl.clients.batches import answers_by_region
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.codec.proto.kvrpcpb_pb2 import Action, CheckTxnStatusResponse, LockInfo, Op
-from bkctl.codec.tso import physical_ms
+from bkctl.codec.tso import LOGICAL_BITS, physical_ms
 from bkctl.errors import ClusterError
 
 _PAGE = 1024
@@ -28,6 +34,12 @@ _KEYS_AT_A_TIME = 256
 _REMEMBERED = 4096
 _MOST_TRIES = 5
 _MAX_DETAILS = 200
+_GRACE_MS = 10 * 60_000
+# TiDB ends a bulk DML after a day.
+_BULK_GRACE_MS = 24 * 3600_000
+_BULK_TXN_SIZE = 2**64 - 1
+_TWO_HEARTBEATS_MS = 20_000
+_WATCH_SECONDS = 1.0
 _ALIVE = "its transaction is alive"
 _PUSHED = "the lock's transaction can only commit after the read"
 _ROLLED_BACK = frozenset({Action.NoAction, Action.TTLExpireRollback, Action.LockNotExistRollback})
@@ -59,9 +71,9 @@ class LockResolver:
 
     `ended` counts the abandoned transactions that were resolved.
 
-    If the set `bypassed` is passed, `resolve` pushes the min_commit_ts of live transactions past
-    the read's timestamp. It adds the start_ts of each transaction that can only commit later to the
-    set, and leaves its locks in place. Use a separate set for each read timestamp.
+    If the set `bypassed` is passed, `resolve` pushes the min_commit_ts of transactions that may be
+    alive past the read's timestamp. It adds the start_ts of each transaction that can only commit
+    later to the set, and leaves its locks in place. Use a separate set for each read timestamp.
     """
 
     def __init__(self, stores: StoreClient, bypassed: set[int] | None = None) -> None:
@@ -125,8 +137,9 @@ class LockResolver:
         return start_ts in self._bypassed and start_ts not in self._bypassed_before
 
     def end(self, lock: LockInfo) -> OpenLock | None:
-        """Resolve a lock that blocks a write, and its transaction's other locks in the same Region.
+        """Resolve a lock that blocks a write.
 
+        Unless it is a pessimistic lock, also resolve its transaction's other locks in the Region.
         Return the lock if its transaction is still running, and None if it was resolved. Raise
         ClusterError if the cluster does not respond in time.
         """
@@ -135,7 +148,9 @@ class LockResolver:
                 lock.key, b"", lock.lock_version, "other transactions share a lock on it"
             )
         now = self._stores.pd.tso()
-        if _has_expired(lock.lock_version, lock.lock_ttl, now) and self._has_stale_primary(lock):
+        if lock.lock_type == Op.PessimisticLock:
+            if self._is_kept_alive(lock, now):
+                return OpenLock(lock.key, lock.primary_lock, lock.lock_version, _ALIVE)
             self._release_pessimistic(lock)
             return None
         outcomes, open_lock = self._find_outcomes((lock,), now)
@@ -143,20 +158,22 @@ class LockResolver:
             self._clear(lock.key, outcomes)
         return open_lock
 
-    def _has_stale_primary(self, lock: LockInfo) -> bool:
-        """Return whether a pessimistic lock names a primary key that is now a secondary key.
+    def _is_kept_alive(self, lock: LockInfo, now: int) -> bool:
+        """Return whether a pessimistic lock, or the primary lock that it names, has not expired.
 
-        A pessimistic transaction can choose another primary after a failed statement. TiKV before
-        6.5.3 ignores `verify_is_primary`, and would roll the secondary back even if the transaction
-        is committed. This check is safe, because it passes 0 as the current time, so no lock counts
-        as expired.
+        A pessimistic transaction can choose another primary after a failed statement, so the key
+        that the lock names says nothing about the transaction's other locks. The request therefore
+        changes nothing: with 0 as the current time, no lock counts as expired.
         """
-        if lock.lock_type != Op.PessimisticLock:
-            return False
+        if not _has_expired(lock.lock_version, lock.lock_ttl, now):
+            return True
         status = self._status(lock, now=0, read_ts=0)
-        return status.error.HasField("primary_mismatch") or (
-            status.HasField("lock_info") and status.lock_info.primary_lock != lock.primary_lock
-        )
+        if status.error.HasField("primary_mismatch") or status.error.HasField("txn_not_found"):
+            return False
+        check_answer(status.error)
+        # TiKV before 6.5.3 ignores `verify_is_primary`.
+        is_primary = status.lock_info.primary_lock == lock.primary_lock
+        return is_primary and not _has_expired(lock.lock_version, status.lock_ttl, now)
 
     def _release_pessimistic(self, lock: LockInfo) -> None:
         """Remove one pessimistic lock, which holds no data, without ending its transaction."""
@@ -175,9 +192,9 @@ class LockResolver:
         """Find out whether the transactions that own these locks were committed or rolled back.
 
         Return two things: a dict from each ended transaction's start_ts to its outcome, and the
-        first lock whose transaction is still open (or None). As a side effect, a transaction whose
-        lock TTL has expired is rolled back or committed. If `read_ts` is set, live transactions are
-        pushed past it, and those that can only commit after it are bypassed instead of returned.
+        first lock whose transaction is still open (or None). As a side effect, an abandoned
+        transaction is rolled back or committed. If `read_ts` is set, live transactions are pushed
+        past it, and those that can only commit after it are bypassed instead of returned.
         """
         outcomes: dict[int, _TxnOutcome] = {}
         undecided: dict[int, str] = {}
@@ -204,7 +221,7 @@ class LockResolver:
     def _find_outcome(self, lock: LockInfo, now: int, read_ts: int) -> _TxnOutcome | str:
         """Return the outcome of a lock's transaction, or the reason why it has none yet.
 
-        An expired transaction is rolled back or committed by this call.
+        An abandoned transaction is rolled back or committed by this call.
         """
         start_ts = lock.lock_version
         if start_ts not in self._known:
@@ -217,31 +234,57 @@ class LockResolver:
             if len(self._known) >= _REMEMBERED:
                 self._known.clear()
             self._known[start_ts] = found
-            self.ended += has_expired and not 0 < read_ts < found.commit_ts
+            # The client of a committed bulk DML may still be removing its locks.
+            is_bulk_commit = found.commit_ts > 0 and _is_bulk(lock)
+            self.ended += has_expired and not is_bulk_commit and not 0 < read_ts < found.commit_ts
         return self._known[start_ts]
 
     def _ask_primary(self, lock: LockInfo, now: int, read_ts: int) -> _TxnOutcome | str:
-        status = self._status(lock, now, read_ts)
-        if status.error.HasField("txn_not_found"):
-            if not _has_expired(lock.lock_version, lock.lock_ttl, now):
-                return _ALIVE  # Its primary lock may still be on the way.
-            # The primary lock is missing and the TTL has expired, so prevent a late prewrite.
-            status = self._status(lock, now, read_ts, rollback_if_not_exist=True)
+        grace_ms = _BULK_GRACE_MS if _is_bulk(lock) else _GRACE_MS
+        earlier = max(0, now - (grace_ms << LOGICAL_BITS))
+        # TiKV rolls back only a transaction that had already expired at that earlier time.
+        status = self._status(lock, earlier, read_ts)
+        is_missing = status.error.HasField("txn_not_found")
+        if is_missing or status.HasField("lock_info"):
+            ttl = lock.lock_ttl if is_missing else status.lock_ttl
+            is_in_grace = not _has_expired(lock.lock_version, ttl, earlier)
+            if is_in_grace and read_ts and _commits_after(read_ts, lock, status):
+                return _PUSHED
+            if not _has_expired(lock.lock_version, ttl, now):
+                return _ALIVE
+            if is_in_grace and _is_bulk(lock) and self._shows_life(lock, now):
+                return _ALIVE
+            # If the primary lock is missing, this prevents a late prewrite.
+            status = self._status(lock, now, read_ts, rollback_if_not_exist=is_missing)
         check_answer(status.error)
-        if status.lock_ttl and status.lock_info.use_async_commit:
+        if status.lock_info.use_async_commit:
             if not _has_expired(lock.lock_version, status.lock_ttl, now):
-                # It cannot be pushed, but it commits at the highest min_commit_ts of its locks.
-                return _PUSHED if 0 < read_ts < status.lock_info.min_commit_ts else _ALIVE
+                return _ALIVE
             end = self._end_async(status.lock_info)
             if end is not None:
                 return end
             status = self._status(lock, now, read_ts, force_sync_commit=True)
             check_answer(status.error)
-        if status.lock_ttl:
+        if status.HasField("lock_info"):
             return _PUSHED if read_ts and status.action == Action.MinCommitTSPushed else _ALIVE
         if not status.commit_version and status.action not in _ROLLED_BACK:
             return f"TiKV did not commit or roll back its transaction (action {status.action})"
         return _TxnOutcome(status.commit_version)
+
+    def _shows_life(self, lock: LockInfo, now: int) -> bool:
+        """Watch a bulk DML's primary key for two heartbeats, and return whether its client wrote.
+
+        Each flush of the primary key resets the TTL, which can hide the heartbeats. It also resets
+        min_commit_ts, so that is pushed first.
+        """
+        before, pd = self._status(lock, now=0, read_ts=now), self._stores.pd
+        while physical_ms(pd.tso()) < physical_ms(now) + _TWO_HEARTBEATS_MS:
+            pd.wait(_WATCH_SECONDS)
+            after = self._status(lock, now=0, read_ts=0)
+            is_reset = after.lock_info.min_commit_ts < before.lock_info.min_commit_ts
+            if is_reset or after.lock_ttl != before.lock_ttl:
+                return True
+        return False
 
     def _status(
         self,
@@ -254,7 +297,8 @@ class LockResolver:
     ) -> CheckTxnStatusResponse:
         """Send CheckTxnStatus for the transaction that owns `lock`, and return TiKV's response.
 
-        Unless `read_ts` is 0, TiKV pushes the min_commit_ts of a running transaction past it.
+        TiKV rolls the transaction back if its TTL has expired at `now`. Otherwise, it pushes its
+        min_commit_ts past `read_ts`, unless that is 0.
         """
         request = kvrpcpb_pb2.CheckTxnStatusRequest(
             primary_key=lock.primary_lock,
@@ -264,6 +308,7 @@ class LockResolver:
             verify_is_primary=True,
             rollback_if_not_exist=rollback_if_not_exist,
             force_sync_commit=force_sync_commit,
+            resolving_pessimistic_lock=lock.lock_type == Op.PessimisticLock,
         )
         primary = lock.primary_lock
         return self._stores.call(primary, lambda store: store.tikv.KvCheckTxnStatus, request)[0]
@@ -333,6 +378,22 @@ def _blocks(lock: LockInfo, ts: int) -> bool:
     if lock.lock_type not in (Op.Put, Op.Del):
         return False
     return lock.lock_version <= ts and lock.min_commit_ts <= ts
+
+
+def _commits_after(read_ts: int, lock: LockInfo, status: CheckTxnStatusResponse) -> bool:
+    """Return whether the open transaction of `lock` can only commit after `read_ts`."""
+    if status.error.HasField("txn_not_found"):
+        # Two-phase commit takes its commit timestamp from PD after it has locked all keys.
+        return not lock.use_async_commit
+    if status.lock_info.use_async_commit:
+        # It cannot be pushed, but it commits at the highest min_commit_ts of its locks.
+        return read_ts < status.lock_info.min_commit_ts
+    return status.action == Action.MinCommitTSPushed
+
+
+def _is_bulk(lock: LockInfo) -> bool:
+    """Return whether a bulk DML, which TiKV calls a pipelined transaction, wrote the lock."""
+    return lock.txn_size == _BULK_TXN_SIZE
 
 
 def _has_expired(start_ts: int, ttl: int, now: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -93,3 +94,33 @@ def test_a_stale_pessimistic_lock_does_not_roll_back_a_committed_key(
             assert resolver.resolve(b"", b"", cluster.now()) is None
         assert not cluster.locks()
         assert cluster.contents() == {b"primary": b"1", b"secondary": b"2"}
+
+
+@pytest.mark.parametrize("version", ["6.5.2", "6.5.10", "8.5.0"])
+@pytest.mark.parametrize("former_primary", ["unlocked", "locked again"])
+def test_a_stale_pessimistic_lock_does_not_end_a_running_transaction(
+    tmp_path: Path, version: str, former_primary: str
+) -> None:
+    with Cluster(tmp_path, stores=1, version=version) as cluster:
+        start_ts = cluster.now() - HOUR
+        stale = Lock("S", b"former", start_ts, for_update_ts=start_ts)
+        cluster.lock(b"primary", Lock("P", b"primary", start_ts, 7200_000, b"1"))
+        if former_primary == "locked again":
+            cluster.lock(b"former", replace(stale, primary=b"primary"))
+        before = cluster.locks()
+        cluster.lock(b"stale", stale)
+        with PdClient(cluster.pd_address) as pd:
+            assert LockResolver(StoreClient(pd)).end(stale.info(b"stale")) is None
+        assert cluster.locks() == before
+
+
+@pytest.mark.parametrize("is_alive", [False, True])
+def test_a_pessimistic_lock_lives_as_long_as_its_primary(tmp_path: Path, is_alive: bool) -> None:
+    with Cluster(tmp_path, stores=1) as cluster:
+        start_ts = cluster.now() - HOUR
+        lock = Lock("S", b"primary", start_ts, for_update_ts=start_ts)
+        cluster.lock(b"primary", replace(lock, ttl=7200_000 if is_alive else 60_000))
+        cluster.lock(b"row", lock)
+        with PdClient(cluster.pd_address) as pd:
+            stays = LockResolver(StoreClient(pd)).end(lock.info(b"row"))
+        assert (stays is not None, b"row" in cluster.locks()) == (is_alive, is_alive)

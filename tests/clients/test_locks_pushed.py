@@ -48,12 +48,16 @@ def test_a_running_transaction_is_pushed_and_keeps_its_locks(cluster: Cluster) -
     assert cluster.locks()[b"z"].min_commit_ts > ts
 
 
-@pytest.mark.parametrize("case", ["no primary", "async commit", "no min_commit_ts", "future"])
+@pytest.mark.parametrize(
+    "case", ["async commit", "async commit without a primary", "no min_commit_ts", "future"]
+)
 def test_a_transaction_that_cannot_be_pushed_is_left_alone(cluster: Cluster, case: str) -> None:
     lock, bypassed = running(cluster), set[int]()
     if case == "no min_commit_ts":
         lock = replace(lock, min_commit_ts=0)
-    if case != "no primary":
+    if case == "async commit without a primary":
+        cluster.lock(b"a", replace(lock, is_async=True))
+    else:
         cluster.lock(b"z", replace(lock, is_async=case == "async commit"))
     before = cluster.locks()
     assert resolve(cluster, cluster.now() + HOUR * (case == "future"), bypassed) is not None

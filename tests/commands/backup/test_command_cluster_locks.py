@@ -13,6 +13,7 @@ from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.orphans import HOUR, draw_orphans, expected
 from tests.support.fake_cluster.read_back import backup_of, pairs_in
 from tests.support.fake_cluster.records import MAX_TS, Lock
+from tests.support.fake_cluster.transactions import Ending, flushed_lock
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
@@ -79,3 +80,27 @@ def test_pd_alone_gives_the_timestamp_and_bypasses_a_running_transaction(tmp_pat
         assert start_ts < done.document["end_ts"] < cluster.locks()[b"k"].min_commit_ts
         assert done.document["decided_locks"] == []
         assert pairs_in(tmp_path / "r" / "b") == {b"a": b"old"}
+
+
+def test_backups_pass_a_bulk_dml_without_heartbeats_until_it_commits(tmp_path: Path) -> None:
+    with Cluster(tmp_path, stores=1, bounds=[b"m"]) as cluster:
+        start_ts = cluster.now() - HOUR
+        cluster.commit(b"a", start_ts - 2, start_ts - 1, b"old")
+        lock = flushed_lock(b"z", start_ts, b"new")
+
+        def back_up(name: str) -> dict[bytes, bytes]:
+            source = ("--db", cluster.store_path(1), "--region-map", "store", "--jobs", 1)
+            target = ("--storage", tmp_path / "r", "--name", name, "--wait-locks", "20s")
+            done = bkctl("backup", *source, *target, "--pd", cluster.pd_address)
+            assert (done.code, "abandoned" in done.stderr) == (0, False), done.stderr
+            return pairs_in(tmp_path / "r" / name)
+
+        cluster.lock(b"a", lock)
+        assert back_up("before-the-primary") == {b"a": b"old"}
+        cluster.lock(b"z", lock)
+        assert back_up("before-the-heartbeat") == {b"a": b"old"}
+        with cluster.state.lock:
+            ending = Ending(cluster.state.stores[1].data, start_ts)
+            ending.commit(b"z", cluster.now())
+            cluster.state.write(cluster.regions[1], ending.changes)
+        assert back_up("after-the-commit") == {b"a": b"new", b"z": b"new"}

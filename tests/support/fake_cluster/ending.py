@@ -53,7 +53,8 @@ class EndingCalls:
             self._check_keys(region, [request.primary_key])
             ending = Ending(self._store.data, request.lock_ts)
             try:
-                response = check_status(ending, request)
+                unlocks_stale = not self._state.is_before(7, 5, 0)
+                response = check_status(ending, request, unlocks_stale=unlocks_stale)
             except Denied as denied:
                 return CheckTxnStatusResponse(error=denied.error)
             self._state.write(region, ending.changes)

@@ -23,6 +23,7 @@ from tests.support.fake_cluster.records import (
 )
 
 _LOGICAL_BITS = 18
+BULK_TXN_SIZE = 2**64 - 1
 
 
 class Denied(Exception):
@@ -96,7 +97,8 @@ class Ending:
         if end.commit_ts is None:
             if lock.kind == "P" and lock.short_value is None:
                 self.changes.append(Change("default", versioned(raw_key, self.start_ts), None))
-            self.leave_rollback(raw_key, end, is_protected=raw_key == lock.primary)
+            is_flushed = lock.txn_size == BULK_TXN_SIZE
+            self.leave_rollback(raw_key, end, is_protected=raw_key == lock.primary or is_flushed)
         self.unlock(raw_key)
 
     def clean_up(self, raw_key: bytes) -> None:
@@ -136,14 +138,33 @@ class Ending:
         self.unlock(raw_key)
 
 
-def check_status(ending: Ending, request: CheckTxnStatusRequest) -> CheckTxnStatusResponse:
-    """Return a transaction's status from its primary key; roll it back if its TTL has expired."""
+def flushed_lock(primary: bytes, start_ts: int, value: bytes, generation: int = 1) -> Lock:
+    """Return the lock that a bulk DML's flush writes, also over its own earlier lock."""
+    return Lock(
+        "P",
+        primary,
+        start_ts,
+        ttl=20_000,
+        short_value=value,
+        txn_size=BULK_TXN_SIZE,
+        min_commit_ts=start_ts + 1,
+        rest=b"g" + generation.to_bytes(8, "big"),
+    )
+
+
+def check_status(
+    ending: Ending, request: CheckTxnStatusRequest, *, unlocks_stale: bool
+) -> CheckTxnStatusResponse:
+    """Return a transaction's status from its primary key; roll it back if its TTL has expired.
+
+    With `unlocks_stale`, a pessimistic lock that names another primary counts as no lock.
+    """
     primary = request.primary_key
     lock = ending.lock_on(primary)
     if lock is None or lock.start_ts != ending.start_ts:
         return _without_lock(ending, request)
     if request.verify_is_primary and lock.primary != primary:
-        if lock.kind != "S" or request.resolving_pessimistic_lock:
+        if lock.kind != "S" or request.resolving_pessimistic_lock or not unlocks_stale:
             mismatch = kvrpcpb_pb2.PrimaryMismatch(lock_info=lock.info(primary))
             raise Denied(kvrpcpb_pb2.KeyError(primary_mismatch=mismatch))
         response = _without_lock(ending, request)
