@@ -255,8 +255,12 @@ def _print_summary(report: Report) -> None:
     if report.decided_locks:
         count = format_count(sum(lock.count for lock in report.decided_locks), "lock")
         page.line(f"  locks   {count} resolved by transaction status, listed in report.json")
-        if presumed := sum(lock.count for lock in report.decided_locks if lock.is_presumed):
-            count = format_count(presumed, "lock")
+        presumed = [lock for lock in report.decided_locks if lock.is_presumed]
+        if committed := sum(lock.count for lock in presumed if lock.commit_ts is not None):
+            count = format_count(committed, "lock")
+            page.line(f"          {count} of async commits, which count as committed")
+        if abandoned := sum(lock.count for lock in presumed if lock.commit_ts is None):
+            count = format_count(abandoned, "lock")
             page.line(f"          {count} of abandoned transactions, which can no longer commit")
 
 
