@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
 from typing import TYPE_CHECKING, Annotated
@@ -118,8 +119,10 @@ def changes(
         if row is not None:
             raw_key, selected = _find_row(row, selected)
         ddl = [] if selection.txns or row else list_ddl(history, selected, wanted)
-        is_incomplete = _warn_of_gaps(history, selected, is_read=False)
-        batches = _read(history, selected, selection, raw_key)
+        # With --txn, the gaps that matter depend on the commit times, which only the read finds.
+        is_incomplete = not selection.txns and _warn_of_gaps(history, selected, is_read=False)
+        found: dict[int, int] = {}
+        batches = _read(history, selected, selection, raw_key, found)
         if chosen_format is None:
             _list_transactions(history, batches, ddl, sources, as_json=output.json)
         else:
@@ -131,20 +134,30 @@ def changes(
                 _write_files(history, batches, ddl, chosen_format, spec, sources, output.json)
         for note in history.notes:
             log.warning("note", note)
-        if _warn_of_gaps(history, selected, is_read=True) or is_incomplete:
+        if commits := sorted(found.values()):
+            is_incomplete = _warn_of_gaps(history, selected, commits, is_read=False)
+        if _warn_of_gaps(history, selected, commits, is_read=True) or is_incomplete:
             raise typer.Exit(_INCOMPLETE)
 
 
-def _warn_of_gaps(history: History, tables: Sequence[PhysicalTable], *, is_read: bool) -> bool:
+def _warn_of_gaps(
+    history: History, tables: Sequence[PhysicalTable], commits: Sequence[int] = (), *, is_read: bool
+) -> bool:
     """Warn about tables whose changes `history` may lack, and return whether there are any.
 
     With `is_read`, the changes have been read, and the warnings concern rows ingested by an import.
-    Without it, they concern tables that the source does not fully record.
+    Without it, they concern tables that the source does not fully record. `commits`, unless empty,
+    has the sorted commit timestamps of the only transactions that matter.
     """
     from bkctl.history.model import HasGaps
 
     def explain(table: PhysicalTable) -> str:
-        restore = "" if is_read else table.describe_restore()
+        # A transaction cannot have written to a table that was created after its commit.
+        first = bisect_left(commits, table.definitions[0].since)
+        if commits and first == len(commits):
+            return ""
+        is_after_restore = bool(commits) and commits[first] > table.loaded_until
+        restore = "" if is_read or is_after_restore else table.describe_restore()
         if restore or not isinstance(history, HasGaps):
             return restore
         return history.ingested(table.id) if is_read else history.unobserved(table.id)
@@ -233,17 +246,24 @@ def _find_row(text: str, tables: Sequence[PhysicalTable]) -> tuple[bytes, list[P
 
 
 def _read(
-    history: History, tables: Sequence[PhysicalTable], selection: Selection, key: bytes | None
+    history: History,
+    tables: Sequence[PhysicalTable],
+    selection: Selection,
+    key: bytes | None,
+    found: dict[int, int],
 ) -> Iterator[ChangeBatch]:
+    """Yield the selected changes, and add the commit timestamp of each --txn to `found`."""
     from bkctl.history.changes import read_changes
 
-    txns, found = selection.txns, set[int]()
+    txns = selection.txns
     for table in tables:
         for batch in read_changes(history, table, txns, key):
             if txns:
-                found.update(each.start_ts for each in batch.changes)
+                found.update((each.start_ts, each.commit_ts) for each in batch.changes)
             yield batch
-    selection.check_found(found, history.end_ts)
+    if txns - found.keys():  # A gap may be the reason.
+        _warn_of_gaps(history, tables, is_read=False)
+    selection.check_found(found.keys(), history.end_ts)
 
 
 def _list_transactions(

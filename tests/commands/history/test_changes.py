@@ -7,6 +7,7 @@ import pyarrow.parquet
 import pytest
 
 from bkctl.history.output import files
+from bkctl.tidb.schema.restore_marks import LoadedTables
 from tests.commands.history.conftest import HOSTILE
 from tests.support.console import bkctl
 from tests.tidb.made import column, number, row_key, row_v1, row_v2
@@ -176,3 +177,49 @@ def test_values_and_names_send_no_controls_to_a_terminal(tmp_path, monkeypatch):
     for text in (*texts, terminal.getvalue().decode()):
         assert "test.t" in text
         assert not set(controls) & set(text)
+
+
+@pytest.fixture(scope="module")
+def restored(tmp_path_factory):
+    """Return a store's options, and the IDs of transactions around the restore of a table."""
+    path = tmp_path_factory.mktemp("restored") / "store"
+    store, tidb = opened(path)
+    ids = {}
+
+    def insert(name, table):
+        key = row_key(table["id"], number(len(ids)))
+        ids[name] = tidb.ts = tidb.ts + 10
+        store.must_prewrite_put(key, row_v2({2: b"x"}), key, tidb.ts)
+        store.must_commit(key, tidb.ts, tidb.ts + 1)
+        tidb.ts += 10
+
+    with store:
+        store.set_regions([(2, b"", b"", 3)])
+        tidb.create_database("shop")
+        orders = tidb.create_table("shop", "orders")
+        tidb.mark()
+        insert("before", orders)
+        items = tidb.create_table("shop", "items")
+        insert("during", orders)
+        insert("load", items)
+        tidb.put(*LoadedTables(tidb.ts, 1, (items["id"],), is_finished=True).pair)
+        insert("after", items)
+    return ("--db", path), ids
+
+
+@pytest.mark.parametrize(
+    ("names", "code"),
+    [(["before"], 0), (["after"], 0), (["before", "after"], 0), (["before", "during"], 8)],
+)
+def test_a_restored_table_matters_only_to_a_transaction_during_its_restore(restored, names, code):
+    db, ids = restored
+    txns = [word for name in names for word in ("--txn", ids[name])]
+    done = bkctl("changes", *db, "--start-ts", ids["before"], *txns, "--json")
+    assert (done.code, "shop.items" in done.stderr) == (code, bool(code)), done.stderr
+    assert len(done.document["transactions"]) == len(names)
+
+
+def test_a_transaction_that_a_restore_hides_is_explained(restored):
+    db, ids = restored
+    done = bkctl("changes", *db, "--txn", ids["load"])
+    assert (done.code, "shop.items: changes may be missing" in done.stderr) == (2, True)
