@@ -1,0 +1,1 @@
+"""Shrink bkctl's batch sizes in all processes, so that small data crosses every boundary."""
