@@ -87,6 +87,22 @@ def is_temporary(path: Path) -> bool:
     return work_dir_of(path) is not None and not os.path.islink(path)
 
 
+def rocksdb_message(error: Exception) -> str:
+    """Return the message of an error of RocksDB, or of a read beside it, on one line.
+
+    rocksdict raises the class Exception itself, so its callers catch everything. Raise `error`
+    again if it is a bug or a lack of memory, which must not be taken for corruption.
+    """
+    if isinstance(error, UnicodeEncodeError):
+        raise TempSpaceError(
+            f"RocksDB cannot use {error.object!a}, because that path is not valid UTF-8; choose "
+            "another directory"
+        ) from None
+    if type(error) is not Exception and not isinstance(error, BkctlError | OSError):
+        raise error
+    return " ".join(str(error).split())
+
+
 def rocksdb_host_failure(text: str, source: Path, snapshot: Path) -> BkctlError | None:
     """Convert RocksDB's error `text` to a bkctl error if the data is not at fault.
 

@@ -27,7 +27,7 @@ from rocksdict import (
 
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process.files.reads import is_dir
-from bkctl.process.host_errors import rocksdb_host_failure
+from bkctl.process.host_errors import rocksdb_host_failure, rocksdb_message
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
@@ -199,7 +199,7 @@ class RocksKv:
         self._batch = WriteBatch(raw_mode=True)
 
     def _error(self, error: Exception) -> BkctlError:
-        text = " ".join(str(error).split())
+        text = rocksdb_message(error)
         if failure := rocksdb_host_failure(text, self._source, self._db_dir):
             return failure
         text = text.replace(str(self._db_dir), str(self._source))

@@ -23,6 +23,7 @@ from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.files.access import FOLDER_MODE
 from bkctl.process.files.reads import IO_ERRNOS, exists
 from bkctl.process.files.sync import sync_directory_at
+from bkctl.process.host_errors import rocksdb_message
 from bkctl.process.shortage import (
     SHORTAGE_ERRNOS,
     os_error_reason,
@@ -164,14 +165,14 @@ class NewStore:
     def _error(
         self, error: Exception, corruption: tuple[str, ...] = ("Corruption: ",)
     ) -> BkctlError:
-        rocksdb_message = " ".join(str(error).split())
-        is_io = any(os.strerror(each) in rocksdb_message for each in IO_ERRNOS | SHORTAGE_ERRNOS)
-        if rocksdb_message.startswith(corruption) and not is_io:
-            return CorruptionError(f"{self.path}: {rocksdb_message}")
-        if shortage := shortage_in_message(rocksdb_message):
+        text = rocksdb_message(error)
+        is_io = any(os.strerror(each) in text for each in IO_ERRNOS | SHORTAGE_ERRNOS)
+        if text.startswith(corruption) and not is_io:
+            return CorruptionError(f"{self.path}: {text}")
+        if shortage := shortage_in_message(text):
             return StorageError(f"{self.path}: cannot create the store: {shortage}")
         return StorageError(
-            f"{self.path}: cannot create the store: {rocksdb_message}; check space and "
+            f"{self.path}: cannot create the store: {text}; check space and "
             "permissions in that directory"
         )
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from bkctl.errors import CorruptionError
 from bkctl.process.files.reads import is_dir
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.process.host_errors import rocksdb_host_failure
+from bkctl.process.host_errors import rocksdb_host_failure, rocksdb_message
 from bkctl.store.datadir.read_policy import begin_reading
 from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
 from bkctl.store.snapshot.probe_process import reader_death_error
@@ -106,7 +106,7 @@ def _flush(db_dir: Path, source: Path) -> None:
             (db if name == "default" else db.get_column_family(name)).flush(True)
         db.close()
     except Exception as e:  # rocksdict raises nothing narrower
-        text = " ".join(str(e).split())
+        text = rocksdb_message(e)
         if failure := rocksdb_host_failure(text, source, db_dir):
             raise failure from None
         if is_merge_failure(text):

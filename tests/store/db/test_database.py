@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, TempSpaceError
 from bkctl.store.db.database import Database
 
 
@@ -59,3 +59,22 @@ def test_corruption_is_not_mistaken_for_the_end_of_a_range(tmp_path: Path) -> No
             database.last_key("default", b"0100", b"0200")
     finally:
         database.close()
+
+
+@pytest.mark.parametrize("kind", [IndexError, MemoryError])
+def test_only_an_error_of_rocksdb_is_corruption(tmp_path, monkeypatch, kind):
+    with pytest.raises(CorruptionError, match="RocksDB cannot read"):
+        Database(tmp_path, tmp_path)
+    Rdict(str(tmp_path)).close()
+
+    def fail(**_):
+        raise kind
+
+    monkeypatch.setattr("bkctl.store.db.database.rocksdb_options", fail)
+    with pytest.raises(kind):
+        Database(tmp_path, tmp_path)
+
+
+def test_a_work_directory_that_is_not_utf_8_is_not_corruption(tmp_path):
+    with pytest.raises(TempSpaceError, match="not valid UTF-8"):
+        Database(tmp_path / "\udcff", tmp_path)
