@@ -68,6 +68,8 @@ class KeySum:
         """Return a 64-bit hash of each key."""
         if not len(keys):
             return np.empty(0, np.uint64)
+        if len(spans := keys.paddable_spans()) > 1:
+            return np.concatenate([self.numbers(keys.slice(*span)) for span in spans])
         start, step = self._seeds[:2]
         # One state is shared by all keys while their prefixes are equal.
         state: U64 = keys.lengths[: 1 if keys.width else None].astype(np.uint64) * start

@@ -9,7 +9,8 @@ from __future__ import annotations
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, distinct, gather
+from bkctl.codec.string_assembly import concatenated
+from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, distinct, every, gather, pads_well
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE
 from bkctl.mvcc.format.write import WRITE_TYPES, parse_write
@@ -60,15 +61,14 @@ def decode_timestamps(keys: ByteStrings) -> U64:
 
 def with_timestamps(keys: ByteStrings, timestamps: U64) -> ByteStrings:
     """Return a copy of versioned keys with their timestamps replaced."""
-    rows = keys.padded().copy()
-    count, width = rows.shape
-    starts = np.arange(count) * width
-    flat = rows.ravel()
-    if count:
+    if pads_well(keys):
+        copy = ByteStrings.of_rows(keys.padded().copy(), keys.lengths)
+    else:
+        copy = concatenated(keys)
+    if len(copy):
         suffixes = (timestamps ^ np.uint64(MAX_TS)).astype(">u8").view(f"V{TS_SIZE}")
-        every = np.ndarray((len(flat) - TS_SIZE + 1,), f"V{TS_SIZE}", flat, 0, (1,))
-        every[starts + keys.lengths - TS_SIZE] = suffixes
-    return ByteStrings(flat, starts, keys.lengths, keys.width, stride=width)
+        every(copy.data, TS_SIZE)[copy.starts + copy.lengths - TS_SIZE] = suffixes
+    return copy
 
 
 def check_types(values: ByteStrings) -> U8:

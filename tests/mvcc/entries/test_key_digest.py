@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from itertools import pairwise
 
 import pytest
@@ -110,3 +111,17 @@ def test_hash_of_a_pair_depends_on_each_byte_of_the_value_but_not_on_the_batch()
 
     assert len(set(numbers(values))) == len(values)
     assert numbers(values)[::7] == [numbers([value])[0] for value in values[::7]]
+
+
+def test_many_keys_and_a_long_one_are_hashed_in_little_memory() -> None:
+    keys = [b"%06d" % n + bytes(3000 * (n == 7)) for n in range(100_000)]
+    batch = ByteStrings.of(keys)
+    tracemalloc.start()
+    try:
+        numbers = KeySum(b"").numbers(batch).tolist()
+        assert tracemalloc.get_traced_memory()[1] < 100 << 20
+    finally:
+        tracemalloc.stop()
+    for first in (0, 99_990):
+        some = ByteStrings.of(keys[first : first + 10])
+        assert KeySum(b"").numbers(some).tolist() == numbers[first : first + 10]

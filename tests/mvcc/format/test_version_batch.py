@@ -127,3 +127,11 @@ def test_keys_yield_timestamps_and_user_key_boundaries(
 def test_a_key_without_room_for_a_timestamp_is_corruption(short: bytes) -> None:
     with pytest.raises(CorruptionError, match="not a versioned key"):
         VersionKeys.read(ByteStrings.of([short, versioned_key(b"k", 1)]), b"")
+
+
+def test_replacing_timestamps_does_not_pad_many_keys_to_a_long_one() -> None:
+    users = [b"%06d" % n + bytes(8000 * (n == 7)) for n in range(5000)]
+    keys = ByteStrings.of([each + bytes(8) for each in users])
+    replaced = with_timestamps(keys, ~np.arange(5000, dtype=np.uint64))
+    assert replaced.tolist() == [each + n.to_bytes(8, "big") for n, each in enumerate(users)]
+    assert len(replaced.data) < 2 * len(keys.data)
