@@ -23,10 +23,15 @@ KIND_VALUE = 1
 TRAILER_SIZE = 8
 
 # A block of a few megabytes can expand to gigabytes of keys with shared prefixes, or to millions of
-# empty records. These limits bound the expansion of one block.
+# empty records. These limits bound the expansion of one block, and grow for a large one.
 MAX_BLOCK_ENTRIES = 1 << 16
 MAX_SHARED_BYTES = 16 << 20
 _RESTARTS_AT_A_TIME = 4096
+# TiKV stores every 16th key in full, and its `block-size` is at most 32 MiB.
+_RESTART_INTERVAL = 16
+_LARGEST_BLOCK = 32 << 20
+_SMALLEST_ENTRY = 10
+_MAX_KEY_BYTES = 256 << 20
 
 KIND_NAMES: dict[int, str] = {
     0x00: "a deletion",
@@ -131,6 +136,11 @@ def meta_entries(block: bytes) -> Iterator[tuple[bytes, int, int]]:
         pos = value_end
 
 
+def most_key_bytes(size: int) -> int:
+    """Return how far the keys in `size` bytes of data blocks may expand if they are intact."""
+    return min(_RESTART_INTERVAL * size, _MAX_KEY_BYTES)
+
+
 def data_entries(
     block: bytes, trailers: list[int] | None = None
 ) -> tuple[list[bytes], list[bytes]]:
@@ -151,8 +161,11 @@ def data_entries(
     add_value = values.append
     key = trailer = b""
     pos = 0
-    shared_left = MAX_SHARED_BYTES
-    for _ in range(MAX_BLOCK_ENTRIES):
+    shared_left = max(MAX_SHARED_BYTES, most_key_bytes(end))
+    restarts = (len(block) - end) // 4 - 1
+    possible = min(_RESTART_INTERVAL * restarts, min(end, _LARGEST_BLOCK) // _SMALLEST_ENTRY)
+    most = max(MAX_BLOCK_ENTRIES, possible)
+    for _ in range(most):
         if pos >= end:
             break
         shared = block[pos]
@@ -183,8 +196,8 @@ def data_entries(
         pos = value_end
     if pos < end:
         raise CorruptionError(
-            f"cannot read the SST file: the data block has more than {MAX_BLOCK_ENTRIES} records, "
-            "the supported maximum"
+            f"the SST file is corrupt: a data block has more than {most} records, too many "
+            "for its size and its restart points"
         )
     return keys, values
 

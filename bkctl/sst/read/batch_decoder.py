@@ -12,17 +12,13 @@ from msgspec import Struct
 from bkctl.codec.sorted_strings import common_with_previous, first_differences
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
-from bkctl.sst.format.blocks import TRAILER_SIZE
+from bkctl.sst.format.blocks import TRAILER_SIZE, most_key_bytes
 from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
 from bkctl.sst.read.entry_offsets import EntryOffsets, find_entries, find_runs, varints
 from bkctl.sst.read.key_expansion import Suffixes, unfold_all, unfold_chosen, unfold_unpadded
 from bkctl.sst.read.uncompressed_blocks import PADDING, PlainBlocks
 
 _MAX_UNFOLDED = 64 << 20
-# TiKV stores every 16th key in full, so the keys of a block are at most 16 times its size.
-_RESTART_INTERVAL = 16
-# More than any reader decodes at once. Only a crafted block is larger.
-_MAX_EXPANDED = 16 << 20
 # Offsets in a file stay far below 2^63.
 _MAX_VARINT_64 = 8
 _CACHE_LINE = 64
@@ -122,7 +118,7 @@ def _check_key_bytes(entries: EntryOffsets, blocks: PlainBlocks, *, may_be_fewer
     if may_be_fewer:
         raise TooManyError(_MAX_UNFOLDED / size)
     stored = blocks.stop - blocks.start
-    if size > _RESTART_INTERVAL * min(stored, _MAX_EXPANDED):
+    if size > most_key_bytes(stored):
         raise CorruptionError(
             f"the SST file is corrupt: data blocks of {stored} bytes expand to {size} bytes of keys"
         )
