@@ -1,12 +1,12 @@
-"""Read key-value pairs from a running cluster, Region by Region, in batches of about 1 MiB."""
+"""Read key-value pairs from a running cluster, Region by Region, in batches of a few MiB."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from operator import attrgetter, methodcaller
 from typing import Any
 
-from bkctl.clients.refusals import AnswerTooLargeError
+from bkctl.clients.scan_limits import FEW_PAIRS, MOST_PAIRS, UNMEASURED_PAIRS, Ask, MeasuredLimits
 from bkctl.clients.tikv import DEADLINE_SECONDS, StoreClient
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.codec.strings import ByteStrings
@@ -16,7 +16,6 @@ from bkctl.regions.region import Region
 
 _PIECE_BYTES = 1 << 20
 _FIRST_LIMIT = 64
-_MOST = 4096
 
 Pairs = Iterator[tuple[bytes, bytes]]
 Page = tuple[ByteStrings, ByteStrings]
@@ -39,27 +38,40 @@ def pages_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pages:
     read.
     """
 
-    def ask(key: bytes, limit: int) -> tuple[Any, Region]:
-        request = kvrpcpb_pb2.ScanRequest(start_key=key, end_key=end, limit=limit, version=ts)
+    def ask(key: bytes, stop: bytes, limit: int, key_only: bool) -> tuple[Any, Region]:
+        request = kvrpcpb_pb2.ScanRequest(
+            start_key=key, end_key=stop, limit=limit, version=ts, key_only=key_only
+        )
         answer, region = stores.scan(lambda store: store.tikv.KvScan, request)
         return answer.pairs, region
 
-    return _pages(stores, start, end, ask)
+    limits = MeasuredLimits(stores, ask, end, is_raw=False)
+    return _pages(stores, start, end, ask, FEW_PAIRS, UNMEASURED_PAIRS, limits)
 
 
-def raw_pages(stores: StoreClient, family: str, start: bytes, end: bytes) -> Pages:
+def raw_pages(
+    stores: StoreClient, family: str, start: bytes, end: bytes, *, is_mvcc: bool = True
+) -> Pages:
     """Yield the RawKV key-value pairs in `[start, end)` of a running cluster, in key order.
 
     `family` is the column family, which must be empty in API V2. In a transactional API V1 cluster,
-    this yields the MVCC records: encoded keys with timestamps.
+    this yields the MVCC records: encoded keys with timestamps. `is_mvcc` promises such records,
+    whose values are short outside the default CF.
     """
 
-    def ask(key: bytes, limit: int) -> tuple[Any, Region]:
-        request = kvrpcpb_pb2.RawScanRequest(start_key=key, end_key=end, limit=limit, cf=family)
+    def ask(key: bytes, stop: bytes, limit: int, key_only: bool) -> tuple[Any, Region]:
+        request = kvrpcpb_pb2.RawScanRequest(
+            start_key=key, end_key=stop, limit=limit, cf=family, key_only=key_only
+        )
         answer, region = stores.scan(lambda store: store.tikv.RawScan, request)
         return answer.kvs, region
 
-    return _pages(stores, start, end, ask)
+    if family in ("", "default"):
+        limits = MeasuredLimits(stores, ask, end, is_raw=True)
+        return _pages(stores, start, end, ask, FEW_PAIRS, UNMEASURED_PAIRS, limits)
+    if is_mvcc:
+        return _pages(stores, start, end, ask, _FIRST_LIMIT, MOST_PAIRS)
+    return _pages(stores, start, end, ask, FEW_PAIRS, UNMEASURED_PAIRS)
 
 
 def last_raw_key(stores: StoreClient, family: str, start: bytes, end: bytes) -> bytes:
@@ -75,18 +87,23 @@ def last_raw_key(stores: StoreClient, family: str, start: bytes, end: bytes) -> 
 
 
 def _pages(
-    stores: StoreClient, start: bytes, end: bytes, ask: Callable[[bytes, int], tuple[Any, Region]]
+    stores: StoreClient,
+    start: bytes,
+    end: bytes,
+    ask: Ask,
+    guess: int,
+    most: int,
+    limits: MeasuredLimits | None = None,
 ) -> Pages:
-    key, limit = start, _FIRST_LIMIT
+    """Yield the pages of a scan, whose limit starts at `guess` and can grow to `most`.
+
+    Many callers need only the first pairs, so `limits` takes over only after one full page.
+    """
+    key, is_long = start, False
     deadline = stores.pd.deadline(DEADLINE_SECONDS)
     while True:
-        try:
-            found, region = ask(key, limit)
-        except AnswerTooLargeError:
-            if limit == 1:
-                raise
-            limit = max(1, limit // 8)
-            continue
+        limit, stop = (limits.at(key) if limits and is_long else None) or (guess, end)
+        found, region = ask(key, stop, limit, False)
         pairs = list(found)
         if (failed := next(filter(_HAS_ERROR, pairs), None)) is not None:
             problem = failed.error
@@ -100,13 +117,15 @@ def _pages(
             yield keys, values
         deadline = stores.pd.deadline(DEADLINE_SECONDS)
         if len(pairs) < limit:
-            key = stores.user_key(region.end_key)
+            key = min(filter(None, (stop, stores.user_key(region.end_key))), default=b"")
             if not key or (end and key >= end):
                 return
             continue
-        key = keys[len(keys) - 1] + b"\0"
+        key, is_long = keys[len(keys) - 1] + b"\0", True
+        if end and key >= end:
+            return
         size = (len(keys.data) + len(values.data)) // len(pairs) + 1
-        limit = max(1, min(_MOST, limit * 4, _PIECE_BYTES // size))
+        guess = max(1, min(most, limit * 4, _PIECE_BYTES // size))
 
 
 def _describe_key_error(error: kvrpcpb_pb2.KeyError) -> str:

@@ -29,10 +29,6 @@ class RegionRefusedError(ClusterError):
         self.at_least = at_least
 
 
-class AnswerTooLargeError(ClusterError):
-    """The response would exceed gRPC's size limit, so the caller must request fewer keys."""
-
-
 _CHANGED = (
     "epoch_not_match",
     "region_not_found",

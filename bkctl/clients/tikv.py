@@ -6,6 +6,7 @@ request may therefore be executed twice.
 
 from __future__ import annotations
 
+import copy
 import threading
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable
@@ -15,7 +16,7 @@ from msgspec import Struct
 
 from bkctl.clients.messages import context_of, read_region
 from bkctl.clients.pd import PdClient, StoreInfo, describe_rpc_error
-from bkctl.clients.refusals import AnswerTooLargeError, RegionRefusedError, refusal_of
+from bkctl.clients.refusals import RegionRefusedError, refusal_of
 from bkctl.codec import memcomparable
 from bkctl.codec.proto import errorpb_pb2, import_service_pb2, kvrpcpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
@@ -85,12 +86,18 @@ class StoreClient:
         self.pd = pd
         self.bypassed = set() if bypassed is None else bypassed
         self._is_background = is_background
-        self._api_version = api_version
+        self.api_version = api_version
         self.is_encoded = api_version == API_V2 or not is_raw
         self._regions = RegionCache()
         self._stores: dict[int, StoreInfo] = {}
         self._services: dict[tuple[str, str], Services] = {}
         self._lock = threading.Lock()
+
+    def for_records(self) -> StoreClient:
+        """Return a client with the same caches, whose keys are those of API V1's MVCC records."""
+        client = copy.copy(self)
+        client.is_encoded = False
+        return client
 
     def region_key(self, key: bytes) -> bytes:
         """Encode a user key as a Region boundary. The empty key stays empty."""
@@ -182,7 +189,7 @@ class StoreClient:
         import grpc
 
         peer = region.leader or _first_to_ask(region)
-        request.context.CopyFrom(context_of(region, peer, self._api_version))
+        request.context.CopyFrom(context_of(region, peer, self.api_version))
         request.context.resolved_locks.extend(tuple(self.bypassed))
         if isinstance(request, kvrpcpb_pb2.ScanRequest):
             request.end_key = _MODE_ENDS.get(request.end_key, request.end_key)
@@ -195,8 +202,6 @@ class StoreClient:
             cause = describe_rpc_error(e)
             problem = f"region {region.id}: store {peer.store_id} does not answer ({cause})"
             code = e.code().name if isinstance(e, grpc.Call) else ""
-            if code == "RESOURCE_EXHAUSTED":
-                raise AnswerTooLargeError(problem) from None
             if code in FINAL_CODES or "IncompatibleApiVersion" in problem:
                 raise ClusterError(problem) from None
             self._forget(region, peer.store_id)
@@ -217,7 +222,8 @@ class StoreClient:
         if found is None:
             stores = {store.id: store for store in self.pd.stores()}
             with self._lock:
-                self._stores = stores
+                self._stores.clear()
+                self._stores.update(stores)
             found = stores.get(store_id)
         if found is None:
             raise RegionRefusedError(

@@ -43,8 +43,8 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
 
 _BATCH = 8192
 _VALUE_BYTES = 4 << 20
-# A new scan costs about as much as reading this many unwanted values.
-_MOST_SKIPPED = 256
+# A new scan costs about as much as reading this many unwanted values, or bytes.
+_MOST_SKIPPED, _MOST_SKIPPED_BYTES = 256, 512 << 10
 
 
 class ClusterHistory:
@@ -173,10 +173,13 @@ class _Cursor:
         """Return the first key-value pair at or after `key`. Calls must not seek backward."""
         if self._pair is None or self._pair[0] >= key:
             return self._pair
+        skipped = 0
         for pair in islice(self._pairs, _MOST_SKIPPED):
             if pair[0] >= key:
                 self._pair = pair
                 return pair
+            if (skipped := skipped + len(pair[1])) > _MOST_SKIPPED_BYTES:
+                break
         self._pairs = pairs_of(self._scan.pages(self._family, key, self._upper))
         self._pair = next(self._pairs, None)
         return self._pair

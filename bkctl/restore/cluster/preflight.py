@@ -129,7 +129,9 @@ class Reader(Struct, frozen=True):
             stores = StoreClient(self.pd, api_version, is_raw=layout.has_plain_keys)
             for keys in KeySet.of([mode]).within(KeyRange(start, end)).ranges:
                 if layout.is_raw:
-                    yield from raw_pages(stores, family, keys.start_key, keys.end_key)
+                    yield from raw_pages(
+                        stores, family, keys.start_key, keys.end_key, is_mvcc=False
+                    )
                 else:
                     yield from pages_at(stores, self.ts, keys.start_key, keys.end_key)
 

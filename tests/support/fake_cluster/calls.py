@@ -15,6 +15,8 @@ from tests.support.fake_cluster.state import Refused, State, Store
 
 _Response = TypeVar("_Response")
 _EARLY = frozenset({Fault.SPLIT, Fault.MERGE, Fault.MOVE_LEADER, Fault.MOVE_PEER})
+# TiKV sends an answer of any size, so bkctl must never ask for one that is this large.
+_HARMFUL_BYTES = 32 << 20
 LATE = frozenset({Fault.LATE_SPLIT, Fault.LATE_MOVE})
 
 
@@ -72,7 +74,13 @@ class Calls:
                 if region and drawn & _EARLY:
                     self.state.change(region, drawn & _EARLY)
                 _refuse_if(drawn, region, self.store)
-                return work(drawn)
+                response = work(drawn)
+                size = response.ByteSize()
+                self.state.largest_answer = max(self.state.largest_answer, size)
+                if size > _HARMFUL_BYTES:
+                    name = type(response).__name__
+                    self.state.findings.append(f"a {name} takes {size:,} bytes of TiKV's memory")
+                return response
         except Refused as refused:
             return refuse(refused.error)
 

@@ -39,8 +39,8 @@ from tests.support.fake_cluster.serving import TikvService
 from tests.support.fake_cluster.state import State, Store
 from tests.support.fake_cluster.web import Front, WebServer
 
-# Like TiKV, accept requests of any size, and limit responses to 10 MiB.
-_OPTIONS = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", 10 << 20)]
+# Like TiKV, accept requests and send responses of any size.
+_OPTIONS = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
 
 _Reader = Callable[[StoreData, Region], dict[bytes, bytes]]
 
@@ -64,8 +64,8 @@ class Cluster:
     stores behave like the release `version`. With `has_raft`, they record their applied indexes,
     and have the debug service.
 
-    Leaving the block fails if a request would have made TiKV panic or lose data, unless the test
-    has removed that entry from `findings`.
+    Leaving the block fails if a request would have made TiKV panic, lose data or build a very large
+    answer, unless the test has removed that entry from `findings`.
     """
 
     def __init__(

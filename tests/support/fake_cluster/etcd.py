@@ -21,7 +21,8 @@ class KeyService(KVServicer):
             for key, value in sorted(self._placement.etcd.items())
             if request.key <= key < request.range_end
         ]
-        return RangeResponse(kvs=found[: request.limit], more=len(found) > request.limit)
+        limit = request.limit or len(found)
+        return RangeResponse(kvs=found[:limit], more=len(found) > limit)
 
 
 class LeaseService(LeaseServicer):

@@ -20,7 +20,6 @@ SCHEDULERS = (
     "balance-leader-scheduler",
     "balance-region-scheduler",
 )
-_MAX_SCAN = 128 * 1024
 
 
 @dataclass(slots=True)
@@ -142,9 +141,8 @@ class PlacementService(PDServicer):
         self, request: pdpb_pb2.ScanRegionsRequest, context: grpc.ServicerContext
     ) -> pdpb_pb2.ScanRegionsResponse:
         known = self._regions("ScanRegions", request.header, context)
-        limit = min(request.limit, _MAX_SCAN) if request.limit > 0 else _MAX_SCAN
         with self._state.lock:
-            found = known.scan(request.start_key, request.end_key, limit)
+            found = known.scan(request.start_key, request.end_key, request.limit)
         regions = [
             pdpb_pb2.Region(region=region.message(), leader=region.leader.message())
             for region in found

@@ -209,6 +209,11 @@ class TikvService(TikvServicer):
         self, request: kvrpcpb_pb2.RawChecksumRequest, context: grpc.ServicerContext
     ) -> kvrpcpb_pb2.RawChecksumResponse:
         def work(_drawn: frozenset[Fault]) -> kvrpcpb_pb2.RawChecksumResponse:
+            ours, asked = self._state.api_version, request.context.api_version
+            for keys in request.ranges:
+                ends = keys.start_key, keys.end_key
+                if problem := problem_with(ours, asked, "raw_checksum", *ends, is_raw=True):
+                    return kvrpcpb_pb2.RawChecksumResponse(error=problem)
             region = self._state.region_for(self._store, request.context)
             total, count, size = checksum(
                 pair

@@ -83,6 +83,7 @@ class State:
         self.cut_off: set[int] = set()
         self.asked_regions: list[int] = []
         self.checksum_requests = []
+        self.largest_answer = 0
         self._last_ts = 0
         for region in regions:
             self.record(region)

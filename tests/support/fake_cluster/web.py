@@ -20,6 +20,7 @@ from tests.support.fake_cluster.state import State, Store
 
 _GRPC_BEGINS = b"PRI"
 _PIECE = 1 << 16
+_MOST_REGIONS = 10_240
 
 
 class WebServer:
@@ -201,7 +202,8 @@ def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -
         return _regions(list(state.regions))
     if path == "regions/key":
         start = query.get("key", "").encode("latin-1")
-        return _regions(state.regions.scan(start, b"", int(query.get("limit", "16"))))
+        limit = min(int(query.get("limit", "16")), _MOST_REGIONS)
+        return _regions(state.regions.scan(start, b"", limit))
     raise LookupError(path)
 
 

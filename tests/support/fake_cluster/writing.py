@@ -35,10 +35,13 @@ from tests.support.fake_cluster.records import (
     split_version,
     versioned,
 )
-from tests.support.fake_cluster.state import State, Store
+from tests.support.fake_cluster.regions import Region
+from tests.support.fake_cluster.state import Refused, State, Store
 from tests.support.fake_cluster.transactions import Denied, Ending
 
 _SHORT = 255
+# TiKV's default `max-key-size` and `raft-entry-max-size`.
+_MOST_KEY_BYTES, _MOST_ENTRY_BYTES = 8 << 10, 8 << 20
 _Response = TypeVar("_Response")
 
 
@@ -72,7 +75,7 @@ class WritingCalls:
                 except Denied as denied:
                     errors.append(denied.error)
             if not errors:
-                self._state.write(region, ending.changes)
+                self._propose(region, ending.changes)
             return PrewriteResponse(errors=errors)
 
         def refuse(error: errorpb_pb2.Error) -> PrewriteResponse:
@@ -121,13 +124,20 @@ class WritingCalls:
                 in_region = encode_key(key) if self._state.api_version == V2 else key
                 self._state.check_key(in_region, region)
             family = request.cf or "default"
-            self._state.write(region, [Change(family, key, value) for key, value in found])
+            self._propose(region, [Change(family, key, value) for key, value in found])
             return response()
 
         def refuse(error: errorpb_pb2.Error) -> _Response:
             return response(region_error=error)
 
         return self._calls.answer(method, request.context.region_id, context, work, refuse)
+
+    def _propose(self, region: Region, changes: list[Change]) -> None:
+        size = sum(len(each.key) + len(each.value or b"") for each in changes)
+        if size > _MOST_ENTRY_BYTES:
+            error = errorpb_pb2.RaftEntryTooLarge(region_id=region.id, entry_size=size)
+            raise Refused("raft entry is too large", raft_entry_too_large=error)
+        self._state.write(region, changes)
 
     def _record(self, key: bytes, value: bytes | None, expiry: int) -> tuple[bytes, bytes | None]:
         """Return the stored key and value of a RawKV write; only API V2 stores deletes."""
@@ -141,8 +151,11 @@ class WritingCalls:
         return b"z" + key, value
 
     def _misfit(
-        self, context: kvrpcpb_pb2.Context, command: str, keys: Iterable[bytes], *, is_raw: bool
+        self, context: kvrpcpb_pb2.Context, command: str, keys: list[bytes], *, is_raw: bool
     ) -> str | None:
+        size = max((len(key if is_raw else encode_key(key)) for key in keys), default=0)
+        if size > _MOST_KEY_BYTES:
+            return f"Error(KeyTooLarge {{ size: {size}, limit: {_MOST_KEY_BYTES} }})"
         ours, asked = self._state.api_version, context.api_version
         found = (problem_with(ours, asked, command, key, is_raw=is_raw) for key in keys)
         return next(filter(None, found), None)

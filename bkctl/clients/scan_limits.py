@@ -1,0 +1,105 @@
+"""Choose the limits of a scan's requests, so that no answer has more than a few MiB.
+
+TiKV limits an answer only by the requested number of pairs, and builds all of it in memory. The
+pairs read so far do not tell the size of the next ones. So the next keys are listed without their
+values, and a RawChecksum request adds up what the default CF has for them, which TiKV does without
+keeping or caching it. All other values have at most 255 bytes.
+
+A wrong measurement changes the size of an answer, and never the pairs that the scan finds.
+
+Source: `scan`, `raw_scan` and `raw_checksum` in TiKV's src/storage/mod.rs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from bkctl.clients.tikv import API_V2, StoreClient
+from bkctl.codec.proto.kvrpcpb_pb2 import KeyRange, RawChecksumRequest, RawScanRequest
+from bkctl.regions.region import Region
+
+FEW_PAIRS = 4
+"""The number of values that need no measuring. By default, TiKV accepts up to 8 MiB for each."""
+
+UNMEASURED_PAIRS = 128
+"""The highest limit where RawChecksum cannot reach the values, as for transactions in API V2."""
+
+MOST_PAIRS = 4096
+"""The highest limit of all. It bounds the keys and the short values of an answer."""
+
+_FIRST_LISTED = 256
+_WANTED_BYTES, _MOST_BYTES = 4 << 20, 8 << 20
+
+Ask = Callable[[bytes, bytes, int, bool], tuple[Any, Region]]
+"""Sends a scan request with a start key, an end key, a limit and `key_only`; returns the pairs."""
+
+
+class MeasuredLimits:
+    """The limits for one scan up to `end`, of transactional data or of RawKV's default CF."""
+
+    def __init__(self, stores: StoreClient, ask: Ask, end: bytes, *, is_raw: bool) -> None:
+        self._stores, self._ask, self._end, self._is_raw = stores, ask, end, is_raw
+        self._raw = stores if is_raw else stores.for_records()
+        self._can_measure = is_raw or stores.api_version != API_V2
+        self._count = _FIRST_LISTED
+        self._checked_until: bytes | None = None
+        self._is_short = False
+
+    def at(self, key: bytes) -> tuple[int, bytes] | None:
+        """Return the limit and the end key of a request from `key`, or None if TiKV cannot tell."""
+        until = self._checked_until
+        if self._can_measure and not self._is_raw and (until is None or b"" < until <= key):
+            self._check_region(key)
+        if not self._can_measure:
+            return None
+        if self._is_short:
+            limit, self._count = self._count, min(MOST_PAIRS, 4 * self._count)
+            return limit, self._checked_until or b""
+        return self._measure(key)
+
+    def _check_region(self, key: bytes) -> None:
+        """Find out whether the rest of the Region has hardly any long values, like an index."""
+        start, end = map(self._stores.region_key, (key, self._end))
+        request = RawScanRequest(start_key=start, end_key=end, limit=FEW_PAIRS + 1, key_only=True)
+        answer, region = self._raw.scan(lambda store: store.tikv.RawScan, request)
+        # A cluster with API V2 accepts TiDB's API V1 requests, but no such RawKV request.
+        self._can_measure = not any(each.HasField("error") for each in answer.kvs)
+        self._is_short = len(answer.kvs) <= FEW_PAIRS
+        ends = self._end, self._stores.user_key(region.end_key)
+        self._checked_until = min(filter(None, ends), default=b"")
+
+    def _measure(self, key: bytes) -> tuple[int, bytes] | None:
+        asked = self._count
+        listed, _ = self._ask(key, self._end, asked, True)
+        count, size = len(listed), 0
+        while count:
+            last = listed[count - 1]
+            if not (last_key := last.key or last.error.locked.key):
+                return 1, self._end  # The request for that pair reports the error.
+            if (measured := self._size(key, last_key + b"\0")) is None:
+                self._can_measure = False
+                return None
+            size = measured
+            if size <= _MOST_BYTES or count == 1:
+                break
+            asked = count = max(1, count * _WANTED_BYTES // size)
+        fitting = count * _WANTED_BYTES // size if size else MOST_PAIRS
+        self._count = max(1, min(MOST_PAIRS, 4 * asked, fitting))
+        # An answer that is not full tells the scan that the Region has no more.
+        return min(asked, count + 1), self._end
+
+    def _size(self, start: bytes, end: bytes) -> int | None:
+        """Return the bytes of a range in the default CF, with all versions, or None on an error."""
+        if not self._is_raw:
+            start, end = map(self._stores.region_key, (start, end))
+        size = 0
+        while True:
+            request = RawChecksumRequest(ranges=[KeyRange(start_key=start, end_key=end)])
+            answer, region = self._raw.call(start, lambda store: store.tikv.RawChecksum, request)
+            if answer.error:
+                return None
+            # The Region may have been split since its keys were listed.
+            size, start = size + answer.total_bytes, self._raw.user_key(region.end_key)
+            if not start or start >= end:
+                return size

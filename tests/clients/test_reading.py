@@ -1,0 +1,119 @@
+"""A scan's answers stay small whatever the sizes of the values, and short values cost no more."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from bkctl.clients import scan_limits
+from bkctl.clients.pd import PdClient
+from bkctl.clients.reading import pages_at, pairs_of, raw_pages
+from bkctl.clients.tikv import API_V2, StoreClient
+from bkctl.errors import ClusterError
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.records import Lock
+
+MOST_BYTES = 128 << 10
+
+
+@pytest.fixture(autouse=True)
+def small_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan_limits, "_WANTED_BYTES", MOST_BYTES // 2)
+    monkeypatch.setattr(scan_limits, "_MOST_BYTES", MOST_BYTES)
+
+
+def _pairs(*runs: tuple[int, int], prefix: bytes = b"t") -> dict[bytes, bytes]:
+    sizes = [size for count, size in runs for _ in range(count)]
+    return {prefix + b"%05d" % n: bytes([n % 251]) * size for n, size in enumerate(sizes)}
+
+
+def _commit(cluster: Cluster, pairs: dict[bytes, bytes]) -> None:
+    for key, value in pairs.items():
+        cluster.commit(key, 10, 20, value)
+
+
+def _count_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    calls, draw = Counter[str](), cluster.faults.draw
+
+    def counting(method: str, store_id: int) -> frozenset[Fault]:
+        calls[method] += bool(store_id)
+        return draw(method, store_id)
+
+    monkeypatch.setattr(cluster.faults, "draw", counting)
+    return calls
+
+
+@pytest.mark.parametrize("kind", ["transactional", "records", "raw"])
+@pytest.mark.parametrize("small", [10, 300])
+@pytest.mark.parametrize("bounds", [(), (b"t00400",)])
+def test_large_values_after_small_ones_come_in_small_answers(
+    tmp_path: Path, kind: str, small: int, bounds: tuple[bytes, ...]
+) -> None:
+    pairs = _pairs((400, small), (60, 20_000), (300, small), (20, 30_000))
+    with Cluster(tmp_path, stores=1, bounds=bounds, is_raw=kind == "raw") as cluster:
+        if kind == "raw":
+            for key, value in pairs.items():
+                cluster.put_raw(key, value)
+        else:
+            _commit(cluster, pairs)
+        with PdClient(cluster.pd_address) as pd:
+            if kind == "transactional":
+                pages = pages_at(StoreClient(pd), 30, b"", b"")
+            else:
+                pages = raw_pages(StoreClient(pd, is_raw=True), "default", b"", b"")
+            found = [value for _, value in pairs_of(pages)]
+        assert found == [each for each in pairs.values() if kind != "records" or len(each) > 255]
+        assert cluster.state.largest_answer < MOST_BYTES + (8 << 10)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_measuring_loses_no_pair_while_regions_change(tmp_path: Path, seed: int) -> None:
+    draw = random.Random(seed)
+    runs = [(draw.randint(1, 40), draw.choice((0, 10, 300, 20_000))) for _ in range(20)]
+    pairs = _pairs(*runs)
+    bounds = sorted(draw.sample([*pairs], 6))
+    with Cluster(tmp_path, bounds=bounds, seed=seed) as cluster, PdClient(cluster.pd_address) as pd:
+        _commit(cluster, pairs)
+        for key in pairs:
+            cluster.state.may_split_at(b"z" + cluster.state.bound(key))
+        cluster.faults.often(0.1, Fault.SPLIT, Fault.MERGE, Fault.MOVE_LEADER)
+        start, end = draw.choice((b"", bounds[0])), draw.choice((b"", bounds[-1], b"u"))
+        found = list(pairs_of(pages_at(StoreClient(pd), 30, start, end)))
+        assert found == [each for each in pairs.items() if start <= each[0] < (end or b"u")]
+
+
+def test_short_values_are_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pairs = _pairs((3000, 100), (2, 300), (2000, 100))
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        _commit(cluster, pairs)
+        calls = _count_calls(cluster, monkeypatch)
+        assert dict(pairs_of(pages_at(StoreClient(pd), 30, b"t", b"u"))) == pairs
+        assert +calls == {"KvScan": 4, "RawScan": 1}
+
+
+@pytest.mark.parametrize(("prefix", "asked"), [(b"t", 0), (b"x", API_V2)])
+def test_transactional_data_in_api_v2_is_read_with_a_low_limit(
+    tmp_path: Path, prefix: bytes, asked: int
+) -> None:
+    pairs = _pairs((700, 300), prefix=prefix)
+    with Cluster(tmp_path, stores=1, api_version=API_V2) as cluster:
+        _commit(cluster, pairs)
+        with PdClient(cluster.pd_address) as pd:
+            pages = list(pages_at(StoreClient(pd, asked), 30, prefix, prefix + b"9"))
+    assert dict(pairs_of(iter(pages))) == pairs
+    assert max(len(keys) for keys, _ in pages) == scan_limits.UNMEASURED_PAIRS
+
+
+def test_a_lock_on_the_last_listed_key_blocks_the_scan(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.clients.reading.DEADLINE_SECONDS", 0.0)
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        _commit(cluster, _pairs((20, 300)))
+        cluster.lock(b"t1", Lock("P", b"t1", 25, short_value=b"new"))
+        with pytest.raises(ClusterError, match="key 7431 is locked since 25"):
+            list(pages_at(StoreClient(pd), 30, b"t", b"u"))
