@@ -44,7 +44,8 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
 _BATCH = 8192
 _VALUE_BYTES = 4 << 20
 # A new scan costs about as much as reading this many unwanted values, or bytes.
-_MOST_SKIPPED, _MOST_SKIPPED_BYTES = 256, 512 << 10
+_MOST_SKIPPED = 256
+_MAX_SKIPPED_BYTES = 512 << 10
 
 
 class ClusterHistory:
@@ -178,7 +179,7 @@ class _Cursor:
             if pair[0] >= key:
                 self._pair = pair
                 return pair
-            if (skipped := skipped + len(pair[1])) > _MOST_SKIPPED_BYTES:
+            if (skipped := skipped + len(pair[1])) > _MAX_SKIPPED_BYTES:
                 break
         self._pairs = pairs_of(self._scan.pages(self._family, key, self._upper))
         self._pair = next(self._pairs, None)
