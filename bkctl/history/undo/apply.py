@@ -28,7 +28,14 @@ from bkctl.history.undo.literals import NULL, bytes_literal
 from bkctl.history.undo.locks import LockedError, UndoLocks, lock_of, running
 from bkctl.history.undo.marks import MARK
 from bkctl.history.undo.multi_row import merged, merged_check, similar_steps
-from bkctl.history.undo.steps import Action, Conflict, StatementGroup, Step, UndoPlan
+from bkctl.history.undo.steps import (
+    Action,
+    Conflict,
+    StatementGroup,
+    Step,
+    UndoPlan,
+    in_transactions,
+)
 from bkctl.tidb.schema.ddl import quoted
 
 _SORTED_GROUPS = 16_384
@@ -152,8 +159,7 @@ class UndoApplier:
                 continue
             groups = chain.from_iterable(batches)
             while some := sorted(islice(groups, _SORTED_GROUPS), key=self._guards_of):
-                for first in range(0, len(some), _MOST_ROWS):
-                    yield some[first : first + _MOST_ROWS]
+                yield from in_transactions(some)
 
     def _action_of(self, batch: Sequence[StatementGroup]) -> Action | None:
         """Return a batch's statement kind if it can be sorted by foreign key checks, or None.

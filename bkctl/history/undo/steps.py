@@ -6,7 +6,7 @@ import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
-from itertools import chain
+from itertools import chain, groupby
 from typing import TypeVar
 
 import msgspec
@@ -136,6 +136,20 @@ class StatementGroup(Struct, frozen=True):
     id: int
     size: int
     has_checks: bool
+    stored_bytes: int
+
+
+def in_transactions(groups: Iterable[StatementGroup]) -> Iterator[list[StatementGroup]]:
+    """Divide statement groups into batches that are small enough for one transaction."""
+    batch, steps, total = list[StatementGroup](), 0, 0
+    for group in groups:
+        batch.append(group)
+        steps, total = steps + group.size, total + group.stored_bytes
+        if steps >= _PAGE_STEPS or total >= _PAGE_BYTES:
+            yield batch
+            batch, steps, total = [], 0, 0
+    if batch:
+        yield batch
 
 
 class UndoPlan:
@@ -240,18 +254,14 @@ class UndoPlan:
         order = "< ? ORDER BY id DESC" if backward else "> ? ORDER BY id"
         last = 1 << 62 if backward else 0
         while True:
-            batch, steps, total = list[StatementGroup](), 0, 0
             rows = self.database.execute(f"SELECT * FROM groups WHERE id {order}", (last,))
-            for id, size, has_checks, used in rows:
-                if batch and id >> _NUMBER_BITS != last >> _NUMBER_BITS:
-                    break
-                batch.append(StatementGroup(id, size, bool(has_checks)))
-                last, steps, total = id, steps + size, total + used
-                if steps >= _PAGE_STEPS or total >= _PAGE_BYTES:
-                    break
+            groups = (StatementGroup(id, size, bool(has), used) for id, size, has, used in rows)
+            _, alike = next(groupby(groups, lambda each: each.id >> _NUMBER_BITS), (0, groups))
+            batch = next(in_transactions(alike), None)
             rows.close()
             if not batch:
                 return
+            last = batch[-1].id
             yield batch
 
     def pages(

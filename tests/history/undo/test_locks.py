@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from bkctl.clients.sql import StatementRejectedError
-from bkctl.history.undo import apply, locks
+from bkctl.history.undo import apply, locks, steps
 from tests.history.undo.world import World
 
 CHILDREN = [(n, n % 3 + 1) for n in range(100, 700)]
@@ -91,6 +91,14 @@ def test_idle_table_is_reverted_in_growing_multi_row_statements_without_a_pause(
     assert (len(world.log), max(rows_per_transaction(world))) == (7, 200)
     assert {len(each.statements) for each in world.log} == {4}
     assert all(one.end == other.start for one, other in pairwise(world.log))
+
+
+def test_rows_that_are_sorted_by_their_parents_are_limited_by_bytes_too(world, monkeypatch):
+    monkeypatch.setattr(
+        steps, "_PAGE_BYTES", 30 * next(world.plan(world.accident).groups()).stored_bytes
+    )
+    assert (world.undo(world.accident).is_exact, world.table("child")) == (True, CHILDREN)
+    assert max(rows_per_transaction(world)) == 30
 
 
 def test_transactions_are_small_from_the_start_if_clients_use_a_related_table(world):
