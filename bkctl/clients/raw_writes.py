@@ -13,6 +13,8 @@ from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
 
 _REQUEST_KEYS = 1024
+# A request is one Raft entry, which TiKV limits, so a larger value is sent alone.
+_LARGE_VALUE = 1 << 20
 
 
 class RawChange(Struct, frozen=True):
@@ -45,7 +47,9 @@ def write_raw(stores: StoreClient, family: str, changes: Sequence[RawChange]) ->
     def delete(batch: Sequence[RawChange]) -> kvrpcpb_pb2.RawBatchDeleteRequest:
         return kvrpcpb_pb2.RawBatchDeleteRequest(keys=[each.key for each in batch], cf=family)
 
-    _ask(stores, puts, lambda store: store.tikv.RawBatchPut, put)
+    large = ([each] for each in puts if len(each.value or b"") > _LARGE_VALUE)
+    for some in ([each for each in puts if len(each.value or b"") <= _LARGE_VALUE], *large):
+        _ask(stores, some, lambda store: store.tikv.RawBatchPut, put)
     _ask(stores, deletes, lambda store: store.tikv.RawBatchDelete, delete)
 
 
