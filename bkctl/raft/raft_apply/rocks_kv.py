@@ -25,7 +25,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from bkctl.errors import BkctlError, CorruptionError
+from bkctl.errors import BkctlError, CorruptionError, UnsupportedStoreError
 from bkctl.process.files.reads import is_dir
 from bkctl.process.host_errors import rocksdb_host_failure, rocksdb_message
 from bkctl.sst.check.validation import validate_sst
@@ -105,7 +105,7 @@ class RocksKv:
             scan = MergedScan(tables, family, start_key, end_key, SEEK_CHUNK)
             yield from iter(scan.take, None)
         except UnreadableError as e:
-            raise CorruptionError(
+            raise UnsupportedStoreError(
                 f"{self._source}: cannot apply the Raft log to a store with Titan blob files: {e}"
             ) from None
         except BkctlError:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import BkctlError, CorruptionError, ReadError, StorageError
+from bkctl.errors import BkctlError, CorruptionError, ReadError, StorageError, UnsupportedStoreError
 from bkctl.process.host_errors import read_failure
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.datadir.column_families import BLOB_FAMILY
@@ -231,10 +231,13 @@ class ColumnScan:
                 raise read_failure("the store", self._why, StorageError) from None
             if isinstance(self._why, ReadError):
                 raise self._why from None
-            raise CorruptionError(
+            message = (
                 f"{self._why}; RocksDB cannot read this range either, because it has "
                 "values in Titan blob files"
-            ) from None
+            )
+            if isinstance(self._why, UnreadableError):
+                raise UnsupportedStoreError(f"{message}; back up the cluster with br") from None
+            raise CorruptionError(message) from None
         if not records:
             return None
         keys, values = zip(*records, strict=True)

@@ -18,7 +18,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from bkctl.errors import BkctlError, CorruptionError, ShortageError, StoreReadError
+from bkctl.errors import (
+    BkctlError,
+    CorruptionError,
+    ShortageError,
+    StoreReadError,
+    UnsupportedStoreError,
+)
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan import default_cf_values as long_values
@@ -289,7 +295,9 @@ def test_data_that_only_rocksdb_reads_is_an_error_alongside_blob_indexes(tmp_pat
     store.close()
     with (
         opened(tmp_path / "store") as view,
-        pytest.raises(CorruptionError, match=r"\.sst: .*holds range deletions, .*; .*Titan blob"),
+        pytest.raises(
+            UnsupportedStoreError, match=r"\.sst: .*holds range deletions, .*; .*Titan blob"
+        ),
     ):
         scan(view, 0, 30)
 
