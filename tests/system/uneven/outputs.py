@@ -14,10 +14,10 @@ from typing import Any
 from examples import read_backup
 
 Values = tuple[str | None, ...]
-_SQL_VALUE = re.compile(r"'([^']*)'|(NULL)|(-?\d+)")
+_SQL_VALUE = re.compile(r"[xX]?'[^']*'|NULL|-?\d+")
 
 
-def chain_pairs(backup: Path) -> dict[bytes, bytes]:
+def chain_pairs(backup: Path, secret: bytes) -> dict[bytes, bytes]:
     """Return the pairs that a restore of the backup and its bases would give.
 
     This starts RocksDB's threads.
@@ -27,7 +27,7 @@ def chain_pairs(backup: Path) -> dict[bytes, bytes]:
     pairs: dict[str, bytes | None] = {}
     for each, wanted in reversed(chain.items()):
         with ExitStack() as stack:
-            pairs.update(read_backup.records(each, wanted, b"", stack))
+            pairs.update(read_backup.records(each, wanted, secret, stack))
     return {bytes.fromhex(key): value for key, value in pairs.items() if value is not None}
 
 
@@ -49,7 +49,7 @@ def exported_rows(folder: Path, table: str, kind: str) -> Iterator[Values]:
 
             columns = parquet.read_table(path).to_pydict().values()
             rows: Any = zip(*columns, strict=True)
-            yield from (tuple(None if each is None else str(each) for each in row) for row in rows)
+            yield from (tuple(map(_as_text, row)) for row in rows)
         elif kind == "csv":
             csv.field_size_limit(1 << 30)
             _, *rows = csv.reader(path.read_text().splitlines())
@@ -57,8 +57,17 @@ def exported_rows(folder: Path, table: str, kind: str) -> Iterator[Values]:
         else:
             for line in path.read_text().splitlines():
                 if line.startswith("("):
-                    found = _SQL_VALUE.findall(line)
-                    yield tuple(None if null else text or number for text, null, number in found)
+                    yield tuple(map(_of_literal, _SQL_VALUE.findall(line)))
+
+
+def _of_literal(literal: str) -> str | None:
+    if literal[0] in "xX":
+        return bytes.fromhex(literal[2:-1]).decode()
+    return None if literal == "NULL" else literal.strip("'")
+
+
+def _as_text(value: object) -> str | None:
+    return value.decode() if isinstance(value, bytes) else None if value is None else str(value)
 
 
 def changed_rows(lines: str) -> Iterator[tuple[str, str, int, int, Values | None, Values | None]]:

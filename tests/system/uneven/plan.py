@@ -18,6 +18,8 @@ class Plan:
     - `min_blob_size` is Titan's setting, or 0 without Titan.
     - With `resumes`, the busy night's backup fails on a lock before the workload, and is resumed
       after it.
+    - With `has_raft_log`, the newest writes are only in the Raft log, instead of in the WAL.
+    - With `leaves_locks`, a large transaction's client dies after committing its primary key.
     """
 
     seed: int
@@ -29,6 +31,9 @@ class Plan:
     flushes: int
     resumes: bool
     checks: tuple[str, ...]
+    has_raft_log: bool
+    leaves_locks: bool
+    encrypts_backups: bool
 
     def __str__(self) -> str:
         words = [
@@ -38,6 +43,9 @@ class Plan:
             "encrypted" * self.is_encrypted,
             f"night={self.busy_night} flushes={self.flushes}",
             "resume" * self.resumes,
+            "raft-log" * self.has_raft_log,
+            "locks" * self.leaves_locks,
+            "crypter" * self.encrypts_backups,
             *self.checks,
         ]
         return " ".join(filter(None, words))
@@ -56,4 +64,7 @@ def plan_of(seed: int) -> Plan:
         flushes=rng.choice([0, 1, 1, 3, 20]),
         resumes=rng.random() < 0.35,
         checks=tuple(sorted(rng.sample(CHECKS, 2), key=CHECKS.index)),
+        has_raft_log=rng.random() < 0.4,
+        leaves_locks=rng.random() < 0.3,
+        encrypts_backups=rng.random() < 0.25,
     )

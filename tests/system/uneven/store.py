@@ -18,6 +18,8 @@ from tests.store.titan import blob_writer
 from tests.store.titan.blob_writer import BlobFileWriter, string, varint
 from tests.store.titan.titan_store import MANIFEST, _change_kinds
 from tests.system.uneven.model import Version
+from tests.system.uneven.plan import Plan
+from tests.system.uneven.raft_log import CONF_VER, Records, write_raft_log
 from tests.tidb.made import eb
 
 DEFAULT, LOCK, WRITE, RAFT = FAMILIES = range(4)
@@ -26,14 +28,15 @@ _CLUSTER_ID = 7017629392171242369
 
 
 class Store:
-    """A store in `folder`. Unless `min_blob_size` is 0, Titan takes values from that size."""
+    """A store in `folder`, of the kind that `plan` describes."""
 
-    def __init__(self, tikvgen: Path, folder: Path, min_blob_size: int, is_encrypted: bool) -> None:
+    def __init__(self, tikvgen: Path, folder: Path, plan: Plan) -> None:
         self.path = folder / "store"
         self._master, self._db = folder / "master", self.path / "db"
         self._db.mkdir(parents=True)
-        self.encryption = EncryptedStore(self.path) if is_encrypted else None
-        self._min_blob_size = min_blob_size
+        self.encryption = EncryptedStore(self.path) if plan.is_encrypted else None
+        self._min_blob_size = min_blob_size = plan.min_blob_size
+        self._has_raft_log, self._applied = plan.has_raft_log, 5
         self._blob_indexes: set[bytes] = set()
         self._blob_edits = [blob_writer.next_file(2)]
         if min_blob_size:
@@ -41,7 +44,7 @@ class Store:
             (self._db / "titandb" / "CURRENT").write_text(f"{MANIFEST}\n")
         self._command = [tikvgen, self._master, "script", "none" if min_blob_size else "lz4"]
         self._start()
-        self._memtable: dict[tuple[int, bytes], bytes | None] = {}
+        self._memtable: Records = {}
         self._memtable[DEFAULT, b"\x01\x01"] = _number(1, _CLUSTER_ID) + _number(2, 1)
         self._region_ids: dict[bytes, int] = {}
 
@@ -56,11 +59,8 @@ class Store:
 
     def add(self, versions: Iterable[Version]) -> None:
         for key, kind, start_ts, commit_ts, value, _ in versions:
-            data_key, record = b"z" + eb(key), kind + varint(start_ts)
-            if len(value) > SHORT_VALUE_MAX:
-                self._memtable[DEFAULT, data_key + _suffix(start_ts)] = value
-            elif kind == b"P":
-                record += b"v%c%s" % (len(value), value)
+            data_key = b"z" + eb(key)
+            record = kind + varint(start_ts) + self._put_value(data_key, kind, start_ts, value)
             self._memtable[WRITE, data_key + _suffix(commit_ts)] = record
 
     def remove(self, versions: Iterable[Version], *, only_values: bool = False) -> None:
@@ -72,10 +72,11 @@ class Store:
             if not only_values:
                 self._memtable[WRITE, data_key + _suffix(version.commit_ts)] = None
 
-    def lock(self, key: bytes, start_ts: int) -> None:
-        """Prewrite a delete of `key`, as its transaction's primary."""
-        lock = b"D" + varint(2 * len(key)) + key + varint(start_ts) + varint(3000)
-        self._memtable[LOCK, b"z" + eb(key)] = lock
+    def prewrite(self, versions: Iterable[Version], primary: bytes) -> None:
+        for key, kind, start_ts, _, value, _ in versions:
+            data_key = b"z" + eb(key)
+            lock = kind + varint(2 * len(primary)) + primary + varint(start_ts) + varint(3000)
+            self._memtable[LOCK, data_key] = lock + self._put_value(data_key, kind, start_ts, value)
 
     def unlock(self, key: bytes) -> None:
         self._memtable[LOCK, b"z" + eb(key)] = None
@@ -84,7 +85,7 @@ class Store:
         """Split the Regions at `keys`."""
         for key in (b"", *map(eb, keys)):
             self._region_ids.setdefault(key, 2 + 2 * len(self._region_ids))
-        epoch = _number(1, 5) + _number(2, len(self._region_ids))
+        epoch = _number(1, CONF_VER) + _number(2, len(self._region_ids))
         for start, end in pairwise([*sorted(self._region_ids), b""]):
             region_id = self._region_ids[start]
             peer = _number(1, region_id + 1) + _number(2, 1)
@@ -105,8 +106,11 @@ class Store:
             self._send(b"C", family, b"%d" % level, b"%d" % file_size)
 
     def publish(self) -> None:
-        """Bring the data directory up to date. What was not flushed is in its WAL."""
-        self._write()
+        """Bring the data directory up to date. What was not flushed is in its WAL or Raft log."""
+        if self._has_raft_log:
+            self._write_through_raft()
+        else:
+            self._write()
         self._send(b"L", DEFAULT)
         self._input.flush()
         with_values = self._output.readline().decode().split()
@@ -129,6 +133,28 @@ class Store:
             self._encrypt(f"titandb/{MANIFEST}")
         if self.encryption:
             self.encryption.write_file_dict()
+
+    def _put_value(self, data_key: bytes, kind: bytes, start_ts: int, value: bytes) -> bytes:
+        """Write a long value, or return the field of a write record or a lock with a short one."""
+        if len(value) <= SHORT_VALUE_MAX:
+            return b"v%c%s" % (len(value), value) if kind == b"P" else b""
+        self._memtable[DEFAULT, data_key + _suffix(start_ts)] = value
+        return b""
+
+    def _write_through_raft(self) -> None:
+        """Write the memtable's data only to the Raft log, and keep it for the next write."""
+        unapplied = {place: value for place, value in self._memtable.items() if place[1] >= b"z"}
+        for place in unapplied:
+            del self._memtable[place]
+        engine = self.path / "raft-engine"
+        states = write_raft_log(engine, self._region_ids, self._applied, unapplied)
+        self._applied += len(unapplied)
+        self._memtable.update({(RAFT, key): state for key, state in states.items()})
+        self._write()
+        self._memtable = unapplied
+        if self.encryption:
+            for path in sorted(engine.iterdir()):
+                self.encryption.encrypt(f"{engine.name}/{path.name}")
 
     def _start(self) -> None:
         pipe = subprocess.PIPE

@@ -16,12 +16,13 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from tests.store.at_rest import EncryptedStore
 from tests.system.rescue import forks
 from tests.system.uneven import outputs
 from tests.system.uneven.model import DATABASE, FIRST_TS, Model, Version
 from tests.system.uneven.plan import Plan, plan_of
 from tests.system.uneven.store import SHORT_VALUE_MAX, Store
-from tests.system.uneven.workloads import WORKLOADS, Application
+from tests.system.uneven.workloads import WORKLOADS, Application, one_transaction
 
 _NIGHTS = 3
 _LOCKED_KEY = b"y"
@@ -36,13 +37,21 @@ class Trial:
         self._rng = Random(f"trial {plan.seed}")
         self._model = Model()
         self._application = Application(self._model, Random(f"data {plan.seed}"))
-        self._store = Store(tikvgen, folder, plan.min_blob_size, plan.is_encrypted)
+        self._store = Store(tikvgen, folder, plan)
         self._stored = self._commands = 0
         self._safe_point = FIRST_TS
         self._ends: list[int] = []
+        self._locked: set[bytes] = set()
         self._reading: list[object] = ["--priority", "normal"]
         if self._store.encryption:
             self._reading += ["--master-key", self._store.encryption.key_file]
+        self._scale = 0.08 if plan.has_small_batches else 1
+        self._secret = bytes(range(32)) if plan.encrypts_backups else b""
+        self._repository: list[object] = ["--storage", "repo"]
+        if self._secret:
+            EncryptedStore.write_key_file(folder / "backup.key", self._secret)
+            self._repository += ["--crypter.method", "aes256-ctr"]
+            self._repository += ["--crypter.key-file", "backup.key"]
 
     def play(self) -> None:
         self._store.split([_LOCKED_KEY])
@@ -75,16 +84,18 @@ class Trial:
             store.remove(sorted(garbage - set(self._model.garbage(self._safe_point))))
             self._safe_point = safe_point
             self._store_versions(rng.choice([0, 1]))
+        if plan.leaves_locks and night == _NIGHTS - 1:
+            self._leave_locks()
         self._model.commit()
         end_ts = self._model.commit()
-        words = ["backup", "--db", "store", *self._reading, "--storage", "repo"]
+        words = ["backup", "--db", "store", *self._reading, *self._repository]
         words += ["--name", f"night{night}", "--end-ts", end_ts, "--jobs", rng.choice([1, 1, 2])]
         words += ["--gc-safe-point", self._safe_point, *(["--incremental"] if night else [])]
         words += ["--compression", rng.choice(["zstd", "zstd", "lz4"])]
         if is_busy and plan.resumes:
-            store.lock(_LOCKED_KEY, end_ts - 1)
+            store.prewrite([Version(_LOCKED_KEY, b"D", end_ts - 1, 0)], _LOCKED_KEY)
             store.publish()
-            self._run(*words, exits=4)
+            self._run(*words, "--no-resolve-locks", exits=4)
             store.unlock(_LOCKED_KEY)
             self._busy_hours()
             words.append("--resume")
@@ -97,9 +108,17 @@ class Trial:
         self._judge_backup(f"night{night}")
 
     def _busy_hours(self) -> None:
-        scale = 0.08 if self._plan.has_small_batches else 1
-        WORKLOADS[self._plan.workload](self._application, scale)
+        WORKLOADS[self._plan.workload](self._application, self._scale)
         self._store_versions(self._plan.flushes)
+
+    def _leave_locks(self) -> None:
+        one_transaction(self._model, self._rng, self._scale)
+        new, self._stored = self._model.versions[self._stored :], len(self._model.versions)
+        primary, *secondaries = (each for each in new if each.row)
+        self._store.add([*(each for each in new if not each.row), primary])
+        self._store.prewrite(secondaries, primary.key)
+        self._locked = {each.key for each in (primary, *secondaries)}
+        self._store_versions(self._rng.choice([0, 1]))
 
     def _store_versions(self, flushes: int) -> None:
         """Write the model's new versions, and perhaps split and compact."""
@@ -118,26 +137,29 @@ class Trial:
     def _judge_backup(self, name: str) -> None:
         backup = self._folder / "repo" / name
         pairs = [(key, each.value) for key, each in self._model.visible(self._ends[-1]).items()]
-        self._apart(lambda: _assert_same(name, outputs.chain_pairs(backup).items(), pairs))
+        secret = self._secret
+        self._apart(lambda: _assert_same(name, outputs.chain_pairs(backup, secret).items(), pairs))
+        if secret:
+            return  # sstsum does not decrypt.
         report = json.loads((backup / "report.json").read_text())
         told = [report["total_kvs"], report["total_bytes"], int(report["crc64xor"], 16)]
         totals = outputs.file_totals(self._sstsum, backup)
         assert told == totals, f"{name} reports the totals {told}, but its files have {totals}"
 
     def _merge(self) -> None:
-        self._run("merge", "--storage", "repo", "--name", "merged")
+        self._run("merge", *self._repository, "--name", "merged")
         self._judge_backup("merged")
 
     def _verify(self) -> None:
-        self._run("verify", "--storage", "repo", "--level", "rows")
+        self._run("verify", *self._repository, "--level", "rows")
         self._compare(exits=0)
 
     def _compare(self, exits: int) -> None:
         store = ["--against", "store", *self._reading, "--gc-safe-point", self._safe_point]
-        self._run("verify", f"night{_NIGHTS - 1}", "--storage", "repo", *store, exits=exits)
+        self._run("verify", f"night{_NIGHTS - 1}", *self._repository, *store, exits=exits)
 
     def _export(self) -> None:
-        for source in (["--storage", "repo"], ["--db", "store", *self._reading]):
+        for source in (self._repository, ["--db", "store", *self._reading]):
             times = [ts for ts in self._ends if "repo" in source or ts >= self._safe_point]
             at, kind = self._rng.choice(times[-2:]), self._rng.choice(["csv", "sql", "parquet"])
             to = self._folder / f"export-{source[1]}"
@@ -150,9 +172,15 @@ class Trial:
             for name in self._model.tables
             for row in outputs.exported_rows(folder, f"{DATABASE}.{name}", kind)
         ]
-        rows = (each.row for each in self._model.visible(ts).values() if each.row)
+        visible = self._model.visible(ts)
+        rows = (each.row for each in visible.values() if each.row)
         wanted = [(table.name, (str(handle), *after)) for table, handle, _, after in rows]
         _assert_same(folder.name, found, wanted)
+        pairs = (row[:2] for row in outputs.exported_rows(folder, "tikv.pairs", kind))
+        others = [
+            (key.hex().upper(), each.value.decode()) for key, each in visible.items() if key >= b"x"
+        ]
+        _assert_same(f"{folder.name}, outside tables", pairs, others)
 
     def _changes(self) -> None:
         model, end_ts = self._model, self._ends[-1]
@@ -165,7 +193,7 @@ class Trial:
         _assert_same("the changes in the store", found, wanted)
 
         times = ["--start-ts", self._ends[0], "--end-ts", end_ts]
-        lines = self._run("changes", "--storage", "repo", *times, "--format", "jsonl")
+        lines = self._run("changes", *self._repository, *times, "--format", "jsonl")
         rows = {}
         for table, _, _, _, before, after in outputs.changed_rows(lines):
             rows.setdefault((table, (before or after)[0]), [before, after])[1] = after
@@ -192,6 +220,7 @@ class Trial:
         model, rng, store = self._model, self._rng, self._store
         visible, saved = model.visible(model.ts), model.visible(self._ends[-1])
         rows = [each for key, each in saved.items() if each.row and visible.get(key) is each]
+        rows = [each for each in rows if each.key not in self._locked]
         loss = rng.choice(["row", "entry", "value"])
         if loss == "value":
             lost = rng.choice([each for each in rows if len(each.value) > SHORT_VALUE_MAX])

@@ -129,6 +129,16 @@ class Application:
         self._model.commit()
 
 
+def one_transaction(model: Model, rng: Random, scale: float) -> None:
+    """Write a few thousand rows at once, with a long key and a large value among them."""
+    table = model.table("imported", has_text_key=True)
+    keys = [f"{n:05}" for n in range(round(2500 * scale))]
+    large = rng.choice(keys)
+    for key in (*keys, rng.choice(keys).ljust(LONGEST_INDEXED, "0")):
+        model.set_row(table, key, (key[-1] * (40_000 if key == large else rng.choice([9, 300])),))
+    model.commit()
+
+
 WORKLOADS: dict[str, Callable[[Application, float], None]] = {
     name: method for name, method in vars(Application).items() if not name.startswith("_")
 }
