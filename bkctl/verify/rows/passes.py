@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 
 from bkctl.codec.strings import U64, ByteStrings
+from bkctl.errors import BkctlError
 from bkctl.mvcc.entries.entry_values import merge_values
 from bkctl.mvcc.entries.table_boundaries import by_part
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
@@ -123,8 +124,9 @@ class Summing(_Pass):
                 others = np.arange(len(keys)) != e.row
                 keys, values = keys.take(others), values.take(others)
             except Exception as e:  # noqa: BLE001
-                # The doctor would take a failed range for one that a backup cannot read.
-                self._totals.errors[table.model.id] = f"cannot check table {table.model.id}: {e!r}"
+                # The doctor must still print its rescue command, which does not run this check.
+                why = str(e) if isinstance(e, BkctlError) else describe_bug(e)
+                self._totals.errors[table.model.id] = f"cannot check table {table.model.id}: {why}"
                 return
             else:
                 return
