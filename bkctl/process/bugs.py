@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import traceback
 from collections.abc import Iterator
+from pathlib import Path
 
 _SUBJECT = "bkctl_subject"
 _MAX_SUMMARY = 300
@@ -29,14 +30,24 @@ class WorkerBugError(Exception):
         """Return `error` in a form that can be sent to another process or machine."""
         if isinstance(error, WorkerBugError):
             return error
-        summary = f"{type(error).__name__}: {error}".removesuffix(": ")[:_MAX_SUMMARY]
-        subject = getattr(error, _SUBJECT, "")
-        message = f"a worker process hit a bug in bkctl{subject and f' at {subject}'} ({summary})"
-        return cls(message, "".join(traceback.format_exception(error)))
+        return cls(_headline(error), "".join(traceback.format_exception(error)))
 
     def on_host(self, prefix: str) -> WorkerBugError:
         """Return this error with `prefix`, which names its host, before the message."""
         return WorkerBugError(f"{prefix}{self.message}", self.traceback)
+
+
+def _headline(error: Exception) -> str:
+    summary = f"{type(error).__name__}: {error}".removesuffix(": ")[:_MAX_SUMMARY]
+    subject = getattr(error, _SUBJECT, "")
+    return f"a worker process hit a bug in bkctl{subject and f' at {subject}'} ({summary})"
+
+
+def describe_bug(error: Exception) -> str:
+    """Return the report of a worker's bug with its traceback, as one line."""
+    frames = traceback.extract_tb(error.__traceback__)
+    calls = " > ".join(f"{Path(e.filename).name}:{e.lineno} {e.name}" for e in frames)
+    return f"{_headline(error)}; report it with this traceback: {calls}"
 
 
 @contextlib.contextmanager

@@ -19,6 +19,7 @@ from bkctl.errors import BkctlError
 from bkctl.mvcc.entries.entry_values import merge_values
 from bkctl.mvcc.entries.table_boundaries import by_part
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
+from bkctl.process.bugs import describe_bug
 from bkctl.source.consumer import RangeSummary
 from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.verify.rows.fingerprints import IndexBatch, Rows
@@ -123,6 +124,8 @@ class Summing(_Pass):
                 undecodable.setdefault(part, []).append(example)
                 others = np.arange(len(keys)) != e.row
                 keys, values = keys.take(others), values.take(others)
+            except MemoryError:
+                raise
             except Exception as e:  # noqa: BLE001
                 # The doctor must still print its rescue command, which does not run this check.
                 why = str(e) if isinstance(e, BkctlError) else describe_bug(e)

@@ -190,6 +190,8 @@ def test_a_failure_of_the_check_does_not_hide_the_command(
     found = done.document
     assert (done.code, found["expected_exit_code"], found["total_kvs"]) == (code, 0, 12)
     assert "it broke" in found["notes"][0]
+    is_bug = re.search(r"a bug in bkctl .* traceback: .*passes\.py:\d+ take", found["notes"][0])
+    assert bool(is_bug) == (error is IndexError)
 
 
 def test_stores_are_checked_on_their_hosts(tmp_path):
