@@ -18,7 +18,7 @@ from tests.support.small_batches.sitecustomize import VARIABLE
 _SHRUNK = """
 backup.incremental.lineage _READ_CHUNK_BYTES:64
 codec.batch_join _PADDED_BYTES:256
-codec.crc64 _LONG:16 _CACHED:2048
+codec.crc64 _LONG:16 _CACHED:4096
 codec.json_struct _SHORT_BYTES
 codec.json_text _RUN_BYTES:64
 codec.proto.strict _SMALL
