@@ -45,9 +45,12 @@ class MeasuredLimits:
         self._count = _FIRST_LISTED
         self._checked_until: bytes | None = None
         self._is_short = False
+        self._heavy_end, self._heavy_limit = b"", FEW_PAIRS
 
     def at(self, key: bytes) -> tuple[int, bytes] | None:
         """Return the limit and the end key of a request from `key`, or None if TiKV cannot tell."""
+        if key < self._heavy_end:
+            return self._heavy_limit, self._end
         until = self._checked_until
         if self._can_measure and not self._is_raw and (until is None or b"" < until <= key):
             self._check_region(key)
@@ -84,6 +87,11 @@ class MeasuredLimits:
             if size <= _MOST_BYTES or count == 1:
                 break
             asked = count = max(1, count * _WANTED_BYTES // size)
+            if size > 4 * _MOST_BYTES and not self._is_raw:
+                # This may be one key's old versions, which each closer look would read again.
+                self._heavy_end, self._heavy_limit = last_key + b"\0", min(FEW_PAIRS, count)
+                self._count = count
+                return self._heavy_limit, self._end
         fitting = count * _WANTED_BYTES // size if size else MOST_PAIRS
         self._count = max(1, min(MOST_PAIRS, 4 * asked, fitting))
         # An answer that is not full tells the scan that the Region has no more.

@@ -117,3 +117,24 @@ def test_a_lock_on_the_last_listed_key_blocks_the_scan(
         cluster.lock(b"t1", Lock("P", b"t1", 25, short_value=b"new"))
         with pytest.raises(ClusterError, match="key 7431 is locked since 25"):
             list(pages_at(StoreClient(pd), 30, b"t", b"u"))
+
+
+def test_old_versions_of_a_hot_key_are_measured_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pairs, hot = _pairs((300, 300)), b"t00200"
+    sizes: list[int] = []
+    measure = scan_limits.MeasuredLimits._size
+
+    def recording(limits: scan_limits.MeasuredLimits, start: bytes, end: bytes) -> int | None:
+        sizes.append(measure(limits, start, end) or 0)
+        return sizes[-1]
+
+    monkeypatch.setattr(scan_limits.MeasuredLimits, "_size", recording)
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        _commit(cluster, pairs)
+        pairs[hot] = bytes(20_000)
+        for ts in range(30, 130, 2):
+            cluster.commit(hot, ts, ts + 1, pairs[hot])
+        assert dict(pairs_of(pages_at(StoreClient(pd), 200, b"t", b"u"))) == pairs
+    assert sum(size > MOST_BYTES for size in sizes) == 1
