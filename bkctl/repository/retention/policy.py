@@ -192,6 +192,7 @@ def judge(
             *_kept_for_tables(backups, policy, was_dropped),
             *_kept_as_intact(chains, backups, policy, was_dropped),
             *_kept_for_months(backups, policy, now),
+            *_kept_for_last_writes(backups),
         ):
             if backup.name not in reasons:
                 reasons[backup.name], warnings[backup.name] = [why], warning
@@ -256,6 +257,20 @@ def _kept_as_intact(
         for backup, why in _kept_by_rules(intact, policy):
             yield backup, f"{why}, of the intact backups", ""
         yield from _kept_for_tables(intact, policy, was_dropped)
+
+
+def _kept_for_last_writes(
+    newest_first: list[BackupSummary],
+) -> Iterator[tuple[BackupSummary, str, str]]:
+    """Yield the last backup of stopped stores, if it ends after the group's newest backup.
+
+    After a crash, it can have an earlier recovery point, but the only copy of the last writes.
+    The result is (backup, reason for keeping it, warning).
+    """
+    newest = newest_first[0]
+    later = (each for each in newest_first if each.facts.stopped and each.as_of > newest.as_of)
+    if last := max(later, key=lambda each: each.as_of, default=None):
+        yield last, f"the stopped stores may have had newer writes than {newest.name}", ""
 
 
 def _kept_for_months(

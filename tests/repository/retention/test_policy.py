@@ -80,6 +80,14 @@ def test_daily_backups_of_an_idle_store_count_as_separate_days() -> None:
     assert kept(nights, RetentionPolicy(daily=3)) == ["1", "3", "4", "5"]
 
 
+def test_the_last_backup_of_a_crashed_cluster_stays_until_a_later_one_is_complete() -> None:
+    """The crash came so soon after a backup that the stores prove only an earlier time."""
+    facts = {"through": ts(1.99), "stopped": True, "created": START.timestamp() + 4 * HOUR}
+    crashed = [backup(f"crashed {end}", None, end, **facts) for end in (3, 4)]
+    assert kept([*fulls(1, 2), *crashed], RetentionPolicy(daily=1)) == ["2", "crashed 4"]
+    assert kept([*fulls(1, 2, 5), *crashed], RetentionPolicy(daily=1)) == ["5"]
+
+
 def test_days_weeks_and_months_without_a_backup_do_not_count() -> None:
     backups = fulls(0, 24 * 40, 24 * 41, 24 * 90)
     assert kept(backups, RetentionPolicy(daily=3)) == ["960", "984", "2160"]
