@@ -59,8 +59,8 @@ class OpenStore(Protocol):
         """The last modification time of the store's files, in Unix seconds; 0 if unknown."""
 
     @property
-    def lineage(self) -> Lineage | None:
-        """The history of the store's SST files up to the snapshot, or None if it is unavailable."""
+    def lineage(self) -> Lineage:
+        """The history of the store's SST files up to the snapshot."""
 
     def run_on_host(self, function: Callable[..., _T], *args: object) -> _T:
         """Call a picklable function with the snapshot and `args`, on the store's machine."""

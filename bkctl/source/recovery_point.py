@@ -182,8 +182,7 @@ def _inherited_ts(reading: Reading) -> int:
     base = reading.base
     sequences = {each.store_id: each.lineage.last_sequence for each in base.lineages}
     has_advanced = all(
-        source.lineage is not None
-        and source.ident.store_id in sequences
+        source.ident.store_id in sequences
         and source.lineage.last_sequence >= sequences[source.ident.store_id]
         for source in reading.stores.sources
     )
@@ -210,8 +209,7 @@ def is_older_than_base(stores: Stores, base: BaseBackup) -> bool:
     """
     base_sequences = {each.store_id: each.lineage.last_sequence for each in base.lineages}
     return any(
-        source.lineage is not None
-        and source.lineage.last_sequence < base_sequences.get(source.ident.store_id, 0)
+        source.lineage.last_sequence < base_sequences.get(source.ident.store_id, 0)
         for source in stores.sources
     )
 

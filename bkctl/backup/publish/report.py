@@ -143,16 +143,18 @@ def _contents(setup: BackupSetup, result: RunResult) -> tuple[ContentDigest, ...
 
 
 def capture_lineages(setup: BackupSetup) -> tuple[StoreLineage, ...]:
-    """Record the current RocksDB state of each local store, for the next incremental backup.
+    """Record the current RocksDB state of each store, for the next incremental backup.
 
     That backup compares the state with the store to determine what was written in between.
     """
     if setup.scope.is_raw:
         return ()
     return tuple(
-        StoreLineage(source.ident.store_id, capture_lineage(source))
+        StoreLineage(
+            source.ident.store_id,
+            capture_lineage(source) if isinstance(source, Source) else source.lineage,
+        )
         for source in setup.stores.sources
-        if isinstance(source, Source)
     )
 
 

@@ -140,7 +140,6 @@ class RemoteSource:
     if the store has a Raft log. The other attributes are set by `finish`.
     """
 
-    lineage = None
     _is_lost = False
     _sent_spans: Sequence[tuple[bytes, bytes]] = ()
 
@@ -231,6 +230,7 @@ class RemoteSource:
         self.is_live, self.is_encrypted = facts.is_live, facts.is_encrypted
         self.is_ttl_known, self.is_log_ignored = facts.is_ttl_known, facts.is_log_ignored
         self.written_at, self.flashbacks = facts.written_at, facts.flashbacks
+        self.lineage = facts.lineage
         self.warnings = tuple(self.agent.prefix + each for each in facts.warnings)
 
     def follow(self, other: RemoteSource) -> None:

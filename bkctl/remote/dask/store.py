@@ -29,6 +29,7 @@ from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.storage.url import RELAY
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
+from bkctl.store.format.version_state import Lineage
 from bkctl.store.open_store import SourceOptions
 from bkctl.store.titan.manifest import BlobFileMeta
 
@@ -55,6 +56,7 @@ class RemoteStoreFacts(Struct, frozen=True):
     live_files: tuple[LiveFile, ...]
     blob_files: tuple[BlobFileMeta, ...]
     written_at: float
+    lineage: Lineage
     warnings: tuple[str, ...]
 
 
@@ -189,6 +191,7 @@ class WorkerStore:
             live_files=source.live_files(),
             blob_files=source.blob_files,
             written_at=source.written_at,
+            lineage=structs.replace(source.lineage, files={}),
             warnings=source.warnings,
         )
 

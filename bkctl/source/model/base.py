@@ -49,7 +49,7 @@ class BaseBackup(Struct, frozen=True):
     def mark(self) -> tuple[int, StoreMark] | None:
         """The ID and MANIFEST position of the store that the base backup read.
 
-        It is None unless that backup read exactly one local store.
+        It is None unless that backup read exactly one store.
         """
         stores = () if self.chain is None else self.chain.last.lineages
         return (stores[0].store_id, StoreMark.of(stores[0].lineage)) if len(stores) == 1 else None

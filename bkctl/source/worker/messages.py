@@ -159,7 +159,7 @@ class ScanTask(Struct, frozen=True):
     - `lists_folder`: the directory for key lists; without one, no state of SST files is recorded.
     - `oldest_history_ts`: see `bkctl.mvcc.scan.changed_scan.Recorder`.
     - `reads_all`: whether the recorded states of SST files are ignored, so that all are read.
-    - `base_mark`: if the base backup read one local store, its ID and its position then.
+    - `base_mark`: if the base backup read one store, its ID and its position then.
     - `has_free_core`: whether there are fewer workers than CPU cores.
     - `bypassed`: the start_ts of transactions that are known not to commit by `end_ts`.
     - `writes_checkpoints`: whether a resumed run may skip the finished ranges.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 from bkctl.codec.tso import compose
 from bkctl.source import recovery_point
 from examples.tikv_store import TikvStore
+from tests.remote.topology.test_backup_hosts import deployed
 from tests.support.console import Outcome, bkctl
 
 _HOUR = 3600
@@ -83,6 +85,30 @@ def test_incremental_backup_right_after_a_crash_becomes_latest(crashed: Path) ->
     latest = bkctl("scan", "--storage", crashed / "repo", "--json")
     assert [bytes.fromhex(pair["key"]) for pair in latest.document["pairs"]] == [b"early", b"late"]
     assert "ends later" not in latest.stderr
+
+
+@pytest.mark.thorough
+def test_a_backup_over_ssh_tells_a_crashed_store_from_an_older_copy(tmp_path: Path) -> None:
+    with TikvStore(tmp_path / "store") as store:
+        store.set_regions([(2, b"", b"", 3)])
+    shutil.copytree(tmp_path / "store", tmp_path / "copy")
+    with TikvStore(tmp_path / "store") as store:
+        put(store, b"early", b"1", ago(30))
+    night = "backup", "--storage", tmp_path / "repo", "--incremental"
+    with deployed(tmp_path / "home", [tmp_path / "store"]) as run:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(recovery_point, "IN_FLIGHT", 0)
+            scheduled = run(*night, "--end-ts", "-20s").document
+        with TikvStore(tmp_path / "store") as store:
+            put(store, b"late", b"2", ago(10))
+        last = run(*night)
+        assert last.document["complete_through"] >= scheduled["complete_through"]
+        assert "older copy" not in last.stderr
+        latest = bkctl("scan", "--storage", tmp_path / "repo", "--json").document
+        assert [bytes.fromhex(pair["key"]) for pair in latest["pairs"]] == [b"early", b"late"]
+        shutil.rmtree(tmp_path / "store")
+        (tmp_path / "copy").rename(tmp_path / "store")
+        assert "older copy" in run(*night).stderr
 
 
 def test_latest_names_a_later_backup_that_it_skips(crashed: Path) -> None:
