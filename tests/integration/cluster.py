@@ -27,6 +27,35 @@ _PATIENCE = 600
 _POLL_INTERVAL = 0.2
 PANIC = re.compile(rb"(?m)^(?:panic: |fatal error: |.*\[(?:FATAL|PANIC)\]|.* panicked at ).*")
 PANICS = "panic-when-unexpected-key-or-data = true"
+_SMALL_MACHINE = """
+    # By default, each store takes 45% of the machine's memory.
+    storage.block-cache.capacity = "128MB"
+    # By default, each store fills 5% of the disk with a placeholder.
+    storage.reserve-space = "0"
+    # With the defaults, TiKV starts only if it may open 123,880 files.
+    rocksdb.max-open-files = 512
+    raftdb.max-open-files = 256
+"""
+_SMALL_DATA = """
+    server.grpc-concurrency = 1
+    raftstore.capacity = "20GB"
+    raftstore.pd-heartbeat-tick-interval = "2s"
+    raftstore.pd-store-heartbeat-tick-interval = "2s"
+    raftstore.region-split-check-diff = "512KB"
+    coprocessor.region-split-size = "2MB"
+    coprocessor.region-max-size = "3MB"
+    gc.ratio-threshold = 0.9
+    log-backup.max-flush-interval = "10s"
+    log-backup.min-ts-interval = "2s"
+    raftdb.defaultcf.write-buffer-size = "2MB"
+    rocksdb.defaultcf.titan.min-blob-size = "1KB"
+    rocksdb.defaultcf.write-buffer-size = "1MB"
+    rocksdb.defaultcf.max-bytes-for-level-base = "4MB"
+    rocksdb.defaultcf.target-file-size-base = "1MB"
+    rocksdb.writecf.write-buffer-size = "1MB"
+    rocksdb.writecf.max-bytes-for-level-base = "4MB"
+    rocksdb.writecf.target-file-size-base = "1MB"
+"""
 RUNNING: list[Cluster] = []
 """The clusters whose `with` block is open. Every test ends with a check of their servers."""
 
@@ -43,12 +72,14 @@ def wait_for(what: str, ask: Callable[[], object], check: Callable[[], None], lo
 
 @dataclass(frozen=True)
 class Settings:
-    """The settings of a test cluster. Its memtables and Regions are always small."""
+    """The settings of a test cluster. Its memtables and Regions are small, unless `defaults`."""
 
     stores: int = 1
     replicas: int = 0
     """The number of replicas of each Region, if not every store has one."""
     pds: int = 1
+    defaults: bool = False
+    """Whether TiKV keeps all defaults that a small machine allows, also for its engines."""
     tls: bool = False
     """Whether all servers require a client certificate with one common name."""
     titan: bool = False
@@ -321,31 +352,14 @@ class Cluster:
             {self._tls_config(*tls_keys, table="security.")}
             server.addr = "{self.address(name)}"
             server.status-addr = "127.0.0.1:{self._second_ports[name]}"
-            server.grpc-concurrency = 1
             storage.data-dir = {json.dumps(str(self.home / name))}
-            storage.reserve-space = "0"
-            storage.block-cache.capacity = "128MB"
-            raftstore.capacity = "20GB"
-            raftstore.pd-heartbeat-tick-interval = "2s"
-            raftstore.pd-store-heartbeat-tick-interval = "2s"
-            raftstore.region-split-check-diff = "512KB"
-            coprocessor.region-split-size = "2MB"
-            coprocessor.region-max-size = "3MB"
-            gc.ratio-threshold = 0.9
-            log-backup.max-flush-interval = "10s"
-            log-backup.min-ts-interval = "2s"
-            raft-engine.enable = {json.dumps(settings.raft_engine)}
-            raftdb.max-open-files = 256
-            raftdb.defaultcf.write-buffer-size = "2MB"
-            rocksdb.max-open-files = 512
-            rocksdb.titan.enabled = {json.dumps(settings.titan)}
-            rocksdb.defaultcf.titan.min-blob-size = "1KB"
+            {_SMALL_MACHINE}
         """
-        for family in ("defaultcf", "writecf"):
+        if not settings.defaults:
             config += f"""
-                rocksdb.{family}.write-buffer-size = "1MB"
-                rocksdb.{family}.max-bytes-for-level-base = "4MB"
-                rocksdb.{family}.target-file-size-base = "1MB"
+                {_SMALL_DATA}
+                raft-engine.enable = {json.dumps(settings.raft_engine)}
+                rocksdb.titan.enabled = {json.dumps(settings.titan)}
             """
         if settings.encrypted:
             config += f"""

@@ -13,6 +13,14 @@ from tests.integration.cluster import Cluster
 _KV_DB, _FORCE_BOTTOMMOST = 1, 1
 
 
+def flush(cluster: Cluster) -> None:
+    """Flush the memtables of all stores, by compacting a range that has no keys."""
+    for name in cluster.store_names:
+        for family in (b"default", b"write", b"lock", b"raft"):
+            request = _message({1: _KV_DB, 2: family, 4: b"\0", 5: 1})
+            _call(cluster.address(name), "/debugpb.Debug/Compact", request)
+
+
 def compact(cluster: Cluster) -> None:
     """Flush and compact all stores, as `tikv-ctl compact` does."""
     for name in cluster.store_names:

@@ -35,7 +35,6 @@ class ControlMachine:
             program = Path(single_file).resolve()
             hosts.program.unlink()  # The first command copies it there.
         (programs / "bkctl").symlink_to(program)
-        (programs / "br").symlink_to(cluster.release.program("br"))
         self._environment = {"HOME": str(self.home), "PATH": f"{programs}:/usr/bin:/bin"}
 
     def run(self, line, *, code=0, answer=""):
@@ -87,7 +86,9 @@ def user(release, tmp_path_factory):
         workload.prepare(cluster)
         br(cluster, "log", "start", "--task-name", "test", "-s", cluster.home / "log")
         with hosts_of(cluster, names_pd=True) as (hosts, _):
-            yield ControlMachine(cluster, hosts)
+            user = ControlMachine(cluster, hosts)
+            (user.home / "bin/br").symlink_to(release.program("br"))
+            yield user
 
 
 def test_the_trial(user):
