@@ -42,7 +42,7 @@ def pd(monkeypatch):
         assert (stores.pd, ts) == (pd, 5)
         return pages(visible, start, end)
 
-    def raw_pages(stores, family, start, end):
+    def raw_pages(stores, family, start, end, *, is_mvcc=True):
         assert (stores.pd, stores.is_encoded) == (pd, False)
         return pages(records if family == "write" else {}, start, end)
 

@@ -74,7 +74,7 @@ def decoded(documents: dict[int, Any], batches: list[PairBatch]) -> Iterator[Dec
         found = SimpleNamespace(document=documents.get(table_id), physical_names=NAMES)
         return found if table_id in documents else None
 
-    found_tables = SimpleNamespace(names=TableNames())
+    found_tables = SimpleNamespace(names=TableNames(), problem="")
     chain: Any = SimpleNamespace(table=table, end_ts=1, found_tables=found_tables)
     return RowReader(chain, lambda *_: None).read(batches)
 
