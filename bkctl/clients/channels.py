@@ -36,6 +36,8 @@ class Channels:
         """Import gRPC, which starts no thread. Raise UsageError if it is not installed."""
         # bkctl's own errors report what the gRPC core would log to stderr.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+        # gRPC's own resolver ignores nsswitch.conf, and waits for DNS for a name in /etc/hosts.
+        os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
         try:
             import grpc  # noqa: F401
         except ImportError:
