@@ -17,12 +17,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import AccessError, CorruptionError, SourceError, StoreReadError
-from bkctl.raft.lending import share_entries
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replayed_store import RaftSource
-from bkctl.raft.replica_selection import Election, check_idents
-from bkctl.raft.stores import Stores, combined_store_options, no_raft_log, open_stores
+from bkctl.raft.replica_selection import check_idents
+from bkctl.raft.stores import Stores, combined_store_options, elect_replicas, open_stores
 from bkctl.store.datadir.damage import UncertainKeys
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -286,14 +285,12 @@ def _elect(
             lambda n: opened.enter_context(RaftSource(options[n], is_cancelled, is_led=True)),
             numbers,
         )
-        replayers, replays = [], [opened.enter_context(ExitStack()) for _ in sources]
-        for number, source in enumerate(sources):
-            with _blaming(number):
-                if (replayer := replays[number].enter_context(source.replaying())) is None:
-                    raise no_raft_log(source.path)
-                replayers.append(replayer)
-        share_entries(replayers, [str(source.path) for source in sources], each)
-        choices = Election(replayers, allow_minority=allow_minority, each=each).hold()
+        replays = [opened.enter_context(ExitStack()) for _ in sources]
+        replayers = each(lambda n: replays[n].enter_context(sources[n].replaying()), numbers)
+        paths = [source.path for source in sources]
+        choices = elect_replicas(
+            replayers, paths, each, borrows=True, allow_minority=allow_minority
+        )
         for number, source in enumerate(sources):
             with _blaming(number):
                 replays[number].close()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from msgspec import structs
 from msgspec.structs import replace
@@ -18,13 +18,13 @@ from msgspec.structs import replace
 from bkctl.errors import DamagedStoreError, SourceError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.process.threads import Threads
-from bkctl.raft.lending import share_entries
+from bkctl.raft.lending import LogOwner, share_entries
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.regions import ClusterRegions, cluster_regions
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.replica_choice import Choice, accept_proved, is_by_proof
-from bkctl.raft.replica_selection import ATTEMPTS, CandidateStore, Election
+from bkctl.raft.replica_selection import ATTEMPTS, CandidateStore, Each, Election, Renew
 from bkctl.store.datadir.proof import Proof
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -250,17 +250,53 @@ class LocalStores(Stores):
                     led[0].finish()
                 else:
                     self._elect(led[0], self.own[0])
-            elif len(led) == len(own):
-                each = partial(_for_each_store, jobs)
-                if own[0].options.borrows:
-                    share_entries(led, [str(source.path) for source in own], each)
-                election = Election(led, allow_minority=self.allow_minority, each=each)
-                # A renewal starts subprocesses, which is left to this thread.
-                self.choices = election.hold(renew, partial(_for_each_store, 1))
-            elif len(own) > 1 or self._elect is not None:
-                raise no_raft_log(own[replayers.index(None)].path)
+            elif led or len(own) > 1 or self._elect is not None:
+                self.choices = elect_replicas(
+                    replayers,
+                    [source.path for source in own],
+                    partial(_for_each_store, jobs),
+                    borrows=own[0].options.borrows,
+                    allow_minority=self.allow_minority,
+                    renew=renew,
+                    # A renewal starts subprocesses, which is left to this thread.
+                    each_renewal=partial(_for_each_store, 1),
+                )
         for source in self.own:
             source.finish_opening()
+
+
+class LoggedStore(CandidateStore, LogOwner, Protocol):
+    """A local or remote store that has a Raft log, which has not been applied yet."""
+
+
+def elect_replicas(
+    stores: Sequence[LoggedStore | None],
+    paths: Sequence[Path],
+    each: Each,
+    *,
+    borrows: bool,
+    allow_minority: bool,
+    renew: Renew = lambda number: None,
+    each_renewal: Each | None = None,
+) -> dict[int, Choice]:
+    """Apply the Raft logs of local or remote stores, and return the selected replicas by Region ID.
+
+    `paths` name the stores in messages. With `borrows`, they first exchange the entries that they
+    lack. See `Election` for the other parameters.
+
+    None in `stores` stands for a store without a Raft log. Its DamagedStoreError is raised through
+    `each`, which attributes it to that store, before any other store is changed.
+    """
+
+    def with_log(number: int) -> LoggedStore:
+        if (store := stores[number]) is None:
+            raise no_raft_log(paths[number])
+        return store
+
+    logged = each(with_log, range(len(stores)))
+    if borrows:
+        share_entries(logged, list(map(str, paths)), each)
+    return Election(logged, allow_minority=allow_minority, each=each).hold(renew, each_renewal)
 
 
 def _for_each_store(jobs: int, ask: Callable[[int], _T], numbers: Sequence[int]) -> list[_T]:

@@ -25,11 +25,9 @@ from bkctl.errors import (
     WorkerDiedError,
 )
 from bkctl.process.threads import Threads
-from bkctl.raft.lending import share_entries
 from bkctl.raft.replica_choice import Choice
-from bkctl.raft.replica_selection import Each, Election, Renew
 from bkctl.raft.spread import spread_over_stores
-from bkctl.raft.stores import Stores, combined_store_options, no_raft_log
+from bkctl.raft.stores import Stores, combined_store_options, elect_replicas, no_raft_log
 from bkctl.remote.dask.cluster_file import ClusterStore
 from bkctl.remote.dask.locks import RemoteLockDecisions
 from bkctl.remote.dask.remote import RemoteAgent, RemoteSource, close_agents, difference
@@ -192,7 +190,7 @@ class RemoteOpener:
             self._drop(stores[number].id)
             sources[number] = start(number)
             if not sources[number].has_log:
-                raise no_raft_log(Path(stores[number].label))
+                raise no_raft_log(_named_path(sources[number]))
             return sources[number]
 
         with Threads(len(stores)) as threads:
@@ -201,9 +199,20 @@ class RemoteOpener:
                 return list(threads.map(lambda n: self._ask(stores[n], partial(ask, n)), numbers))
 
             sources = each(start, range(len(stores)))
-            if borrows and is_several:
-                self._share_entries(sources, each)
-            choices = _elect(sources, each, renew, allow_minority)
+            if is_several or sources[0].has_log:
+                elected = elect_replicas(
+                    [source if source.has_log else None for source in sources],
+                    list(map(_named_path, sources)),
+                    each,
+                    borrows=borrows and is_several,
+                    allow_minority=allow_minority,
+                    renew=renew,
+                )
+                surveys = [source.replica_statuses for source in sources]
+                choices = spread_over_stores(elected, surveys, [e.ident.store_id for e in sources])
+            else:
+                self._ask(stores[0], sources[0].finish)
+                choices = None
         readers = []
         for number, store in enumerate(stores):
             source = self._started.pop(store.id)
@@ -230,17 +239,6 @@ class RemoteOpener:
     def stores_of(self, readers: Sequence[Readers]) -> RemoteStores:
         """Combine separately opened remote stores into one object, which can close them all."""
         return RemoteStores(self._scheduler, readers, None, allow_minority=False)
-
-    def _share_entries(self, sources: Sequence[RemoteSource], each: Each) -> None:
-        """Pass each store the Raft entries that it lacks and another store has."""
-        for source in sources:
-            if not source.has_log:
-                store = source.agent.store
-                self._drop(store.id)
-                raise StoreFailedError(store, no_raft_log(store.location))
-        for source in sources:
-            source.is_finished = True  # Its entries depend on the stores of this selection.
-        share_entries(sources, [source.agent.store.label for source in sources], each)
 
     def close(self) -> None:
         """Stop the agents whose stores are not in use."""
@@ -297,19 +295,9 @@ def _find_workers(
         pause.wait(_PAUSE_SECONDS)
 
 
-def _elect(
-    sources: Sequence[RemoteSource], each: Each, renew: Renew, minority: bool
-) -> dict[int, Choice] | None:
-    without_log = [source for source in sources if not source.has_log]
-    if not without_log:
-        choices = Election(sources, allow_minority=minority, each=each).hold(renew)
-        surveys = [source.replica_statuses for source in sources]
-        return spread_over_stores(choices, surveys, [source.ident.store_id for source in sources])
-    for source in sources:
-        source.finish()
-    if len(sources) > 1:
-        raise no_raft_log(without_log[0].path)
-    return None
+def _named_path(source: RemoteSource) -> Path:
+    """Return the store's name and directory, for messages."""
+    return Path(f"{source.agent.prefix}{source.agent.store.path}")
 
 
 def open_source(

@@ -188,6 +188,7 @@ class RemoteSource:
         return self._read[1]
 
     def log_ends(self) -> tuple[int, dict[int, LogEnd]]:
+        self.is_finished = True  # Its entries will depend on the stores of this selection.
         return self.agent.ask(WorkerStore.log_ends)
 
     def lend(

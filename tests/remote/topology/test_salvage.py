@@ -115,6 +115,18 @@ def test_the_hosts_save_as_much_as_local_stores(hosts, tmp_path, damage):
     assert "TiKV 127.0.0.1:20160: " in str(remote.document["repairs"])
 
 
+def test_a_store_without_a_raft_log_is_named_and_the_others_are_read(hosts, tmp_path):
+    stores = make_stores(tmp_path)
+    shutil.rmtree(stores[2] / "raft-engine")
+    hosts.add(stores)
+    options = "--name", "x", "--end-ts", END_TS, "--jobs", 1
+    done = run(hosts, "backup", "--storage", tmp_path / "remote", *options)
+    assert done.code == 0, done.stderr
+    assert dict(pairs_of(tmp_path / "remote", "x")) == ROWS
+    assert f"TiKV 127.0.0.1:20162: {stores[2]}: no Raft log was found" in done.stderr
+    assert "20160" not in done.stderr
+
+
 def doubts(report):
     return [
         [(each["start_key"], each["end_key"]) for each in report.get(kind, ())]
