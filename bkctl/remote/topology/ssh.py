@@ -11,16 +11,14 @@ from typing import Any
 import asyncssh
 from msgspec import Struct
 
-from bkctl.codec.saved_text import decode_text
 from bkctl.errors import BkctlError, UsageError
 from bkctl.process.files.ownership import open_output
-from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
+from bkctl.remote.topology.known_hosts import KnownHosts
 from bkctl.remote.topology.login import Login
 from bkctl.remote.topology.topology_file import Host
 
 _SYSTEM_KNOWN_HOSTS = Path("/etc/ssh/ssh_known_hosts")
-_MAX_FILE_BYTES = 16 << 20
 _CONNECT_SECONDS = 20
 _KEEPALIVE_SECONDS = 15
 
@@ -38,16 +36,16 @@ class SshClient(Struct, frozen=True):
 
     login: Login
     keys: tuple[asyncssh.SSHKeyPair, ...]
-    known_hosts: asyncssh.SSHKnownHosts
+    known_hosts: KnownHosts
 
     @classmethod
     def load(cls, login: Login) -> SshClient:
         """Read the private key and the known host keys; raise UsageError if a file is unusable."""
-        known_hosts = asyncssh.SSHKnownHosts()
+        known_hosts = KnownHosts()
         system_files = [_SYSTEM_KNOWN_HOSTS] if login.known_hosts is None else []
         for path in (login.known_hosts_file, *system_files):
             if os.path.exists(path):
-                _load_known_hosts(path, known_hosts)
+                known_hosts.load(path)
         return cls(login, () if login.key is None else _load_key(login.key), known_hosts)
 
     async def connect(self, host: Host) -> asyncssh.SSHClientConnection:
@@ -63,7 +61,7 @@ class SshClient(Struct, frozen=True):
                 host.name,
                 host.ssh_port,
                 username=self.login.user,
-                known_hosts=self.known_hosts,
+                known_hosts=self.known_hosts.keys,
                 client_factory=lambda: host_keys,
                 preferred_auth="publickey",
                 agent_forwarding=False,
@@ -108,12 +106,20 @@ class _HostKeyCheck(asyncssh.SSHClient):
         login = self._client.login
         file, self.shown_key = login.known_hosts_file, f" ({key.get_fingerprint()})"
         pattern = host if port == 22 else f"[{host}]:{port}"
-        if any(self._client.known_hosts.match(host, addr, None if port == 22 else port)):
+        known_hosts, other_port = self._client.known_hosts, None if port == 22 else port
+        if known_hosts.has_key_of(host, addr, other_port):
             remove = shlex.join(["ssh-keygen", "-f", str(file), "-R", pattern])
             self.refusal = (
                 f"its SSH host key differs from the one in {file}. If the host "
                 f"was reinstalled, skip it with --exclude-host, or remove the old key with: "
                 f"{remove}"
+            )
+            return False
+        if place := known_hosts.skipped_line_about(host, addr, other_port, key):
+            self.is_unknown = True
+            self.refusal = (
+                f"its SSH host key cannot be checked, because {place} is malformed. Correct or "
+                "remove that line"
             )
             return False
         if not login.accepts_new_hosts:
@@ -133,15 +139,6 @@ class _HostKeyCheck(asyncssh.SSHClient):
             self.refusal = f"cannot record its SSH host key in {file}: {os_error_reason(e)}"
             return False
         return True
-
-
-def _load_known_hosts(path: Path, known_hosts: asyncssh.SSHKnownHosts) -> None:
-    try:
-        known_hosts.load(decode_text(read_small(path, _MAX_FILE_BYTES)))
-    except OSError as e:
-        raise UsageError(f"cannot read the SSH host keys in {path}: {os_error_reason(e)}") from None
-    except ValueError as e:
-        raise UsageError(f"{path} is not a valid known_hosts file: {str(e)[:200]}") from None
 
 
 def _load_key(path: Path) -> tuple[asyncssh.SSHKeyPair, ...]:
