@@ -6,13 +6,17 @@ stores' files only if no TiKV runs, because a store that comes back would let a 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from bkctl.errors import ClusterError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.security import Tls
+
+if TYPE_CHECKING:
+    from bkctl.clients.pd import PdClient
 
 _ANSWER_SECONDS, _PD_SECONDS, _THREADS = 2.0, 10.0, 32
 _OF_JOINT_CONFIGURATIONS = ("Voter", "IncomingVoter"), ("Voter", "DemotingVoter")
@@ -70,9 +74,8 @@ def fetch_outage(urls: str, tls: Tls | None, down: Collection[int] = ()) -> Outa
     if not ((doubtful := fetch_store_states(urls, tls).doubtful) or down):
         return None
     try:
-        with PdClient(urls, tls, seconds=_PD_SECONDS) as pd, pd.threads(_THREADS, "outage") as pool:
-            answers = pool.map(lambda e: pd.channels.answers(e, _ANSWER_SECONDS), doubtful.values())
-            down = {*down, *(n for n, answer in zip(doubtful, answers, strict=True) if not answer)}
+        with PdClient(urls, tls, seconds=_PD_SECONDS) as pd:
+            down = {*down, *_silent_among(pd, doubtful)}
             regions = (
                 (
                     KeyRange(each.start_key, each.end_key),
@@ -86,3 +89,22 @@ def fetch_outage(urls: str, tls: Tls | None, down: Collection[int] = ()) -> Outa
             return outage_among(regions, down)
     except (ClusterError, UsageError):
         return None
+
+
+def find_silent_stores(urls: str, tls: Tls | None) -> set[int]:
+    """Return the IDs of the stores that do not answer this machine; none if PD does not answer."""
+    from bkctl.clients.pd import PdClient
+    from bkctl.clients.store_states import fetch_store_space
+
+    try:
+        addresses = {n: each.address for n, each in fetch_store_space(urls, tls).items()}
+        with PdClient(urls, tls, seconds=_PD_SECONDS) as pd:
+            return _silent_among(pd, addresses)
+    except (ClusterError, UsageError):
+        return set()
+
+
+def _silent_among(pd: PdClient, addresses: Mapping[int, str]) -> set[int]:
+    with pd.threads(_THREADS, "outage") as pool:
+        answers = pool.map(lambda e: pd.channels.answers(e, _ANSWER_SECONDS), addresses.values())
+        return {n for n, answer in zip(addresses, answers, strict=True) if not answer}

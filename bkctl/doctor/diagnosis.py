@@ -75,6 +75,11 @@ class Diagnosis(Struct, frozen=True):
         return self.rescue is None and any(store.is_denied for store in self.stores)
 
     @property
+    def expected_exit_code(self) -> int | None:
+        """The backup's exit code, or None if there is no backup or it depends on locks that end."""
+        return None if self.rescue is None or self.rescue.waits_for_locks else self.trial.exit_code
+
+    @property
     def is_well(self) -> bool:
         """Whether no store is damaged, and together they have all of the cluster's data."""
         return (

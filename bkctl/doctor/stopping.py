@@ -3,6 +3,7 @@
 The locks of unfinished transactions are resolved by a cluster that serves, or from the files of one
 that is stopped. A partial outage allows neither. A store that systemd keeps restarting is seen in
 either state, so it counts as running only if it has run throughout the diagnosis, or for minutes.
+A store that hangs looks like one that runs, so only PD can tell whether such a cluster serves.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.outage import Outage, fetch_outage
+from bkctl.clients.outage import Outage, fetch_outage, find_silent_stores
 from bkctl.clients.store_states import fetch_store_states
 from bkctl.doctor.diagnosis import Diagnosis
 from bkctl.security import Tls
@@ -24,8 +25,10 @@ _DISCONNECTED_SECONDS = 22
 _NO_PD = "PD does not answer. Unless the cluster still serves your applications"
 _NO_HURRY = ". Most Regions still serve, so the report will also offer a backup that stops nothing"
 _LOCKS_WITHOUT_PD = (
-    "transactions hold locks on the running TiKV. If they remain, the backup exits with code 4; "
-    "then add --pd with PD's address, or stop TiKV on all stores if the cluster is down"
+    "transactions hold locks on the running TiKV, and the files do not show whether it serves or "
+    "hangs. If the cluster serves your applications, stop nothing, and back up with --pd. If it "
+    "does not, stop TiKV on all stores, and kill any that hangs; the last command below then "
+    "resolves the locks from the files"
 )
 _MAY_LOSE_LESS = (
     "the lost keys include those that transactions have locked; run the doctor again after you "
@@ -63,15 +66,20 @@ class ClusterWatch:
                 notify(str(found) + _NO_HURRY * found.serves_most)
 
     def conclude(self, diagnosis: Diagnosis) -> tuple[Diagnosis, Stopping | None]:
-        """Return the diagnosis as it applies after the advised stop, and that advice, if any."""
+        """Return the diagnosis as it applies after the advised stop, and that advice, if any.
+
+        The backup still `waits_for_locks` only if nothing is known to end them.
+        """
         if (rescue := diagnosis.rescue) is None or rescue.is_raw:
             return diagnosis, None
         notes = diagnosis.notes
-        if (stopping := self._find(diagnosis)) is None:
-            notes += (_LOCKS_WITHOUT_PD,) if rescue.waits_for_locks and self._pd is None else ()
-        else:
+        if (stopping := self._find(diagnosis)) is not None or self._pd is not None:
+            # With PD, a backup waits by default, but gives up sooner if an outage begins.
             rescue = replace(rescue, waits_for_locks=False)
-            notes += (_MAY_LOSE_LESS,) if diagnosis.trial.lost and diagnosis.trial.running else ()
+        if rescue.waits_for_locks:
+            notes += (_LOCKS_WITHOUT_PD,)
+        if stopping is not None and diagnosis.trial.lost and diagnosis.trial.running:
+            notes += (_MAY_LOSE_LESS,)
         return replace(diagnosis, rescue=rescue, notes=notes), stopping
 
     def _find(self, diagnosis: Diagnosis) -> Stopping | None:
@@ -90,7 +98,9 @@ class ClusterWatch:
         outage = fetch_outage(self._pd, self._tls, down)
         unseen = started_at.keys() - {e.ident.store_id for e in diagnosis.stores if e.ident}
         left = self._began_at + _DISCONNECTED_SECONDS - time.monotonic()
-        if not outage and unseen and left > 0 and fetch_outage(self._pd, self._tls, down | unseen):
-            time.sleep(left)  # Only PD can tell whether those hosts are down, or cut off from here.
-            outage = fetch_outage(self._pd, self._tls, down)
+        if not outage and left > 0:
+            doubtful = (unseen | find_silent_stores(self._pd, self._tls)) - down
+            if doubtful and fetch_outage(self._pd, self._tls, down | doubtful):
+                time.sleep(left)  # Only PD can tell whether they are down, or cut off from here.
+                outage = fetch_outage(self._pd, self._tls, down)
         return Stopping.of(outage)

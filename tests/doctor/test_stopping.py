@@ -1,8 +1,10 @@
 """In a partial outage, the doctor and the backup say what to stop, and never stop too much."""
 
 import fcntl
+import json
 import shlex
 import time
+from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest import mock
 
@@ -10,8 +12,11 @@ import pytest
 
 from bkctl.clients.outage import Outage, fetch_outage, outage_among
 from bkctl.clients.store_states import StoreStates
+from bkctl.commands.backup.options import BackupOptions
+from bkctl.commands.doctor.command_line import backup_arguments, through_pd
 from bkctl.doctor import stopping
 from bkctl.doctor.diagnosis import Diagnosis, Rescue
+from bkctl.doctor.restart import PdAccess
 from bkctl.doctor.trial import Trial
 from bkctl.keys import ALL_KEYS
 from bkctl.source.locks import OnlineCluster, Timeout
@@ -73,6 +78,60 @@ def test_pd_gets_the_time_to_notice_hosts_that_have_just_died(tmp_path, monkeypa
     with Cluster(tmp_path, stores=3) as cluster:
         watch = stopping.ClusterWatch(cluster.pd_address, None, pytest.fail)
         assert "first stop TiKV" in str(watch.conclude(Diagnosis((), Rescue(()), Trial()))[1])
+
+
+@pytest.mark.parametrize(
+    ("dead", "silent", "hung", "is_advised"),
+    [
+        ({1}, {2}, {2}, True),
+        (set(), {1, 2}, {1, 2}, True),
+        (set(), {2}, {2}, False),
+        ({1}, {2, 3}, set(), False),  # A firewall hides stores that serve.
+    ],
+)
+def test_pd_gets_the_time_to_notice_stores_that_have_just_hung(
+    tmp_path, monkeypatch, dead, silent, hung, is_advised
+):
+    def notice(seconds):
+        for each in dead | hung:
+            cluster.state.stores[each].state_name = "Disconnected"
+
+    monkeypatch.setattr(stopping, "time", SimpleNamespace(monotonic=lambda: 0, sleep=notice))
+    checks = tuple(
+        SimpleNamespace(ident=SimpleNamespace(store_id=n), is_running=n not in dead)
+        for n in (1, 2, 3)
+    )
+    with Cluster(tmp_path, stores=3) as cluster:
+        for each in dead | silent:
+            cluster.stop_store(each)
+        watch = stopping.ClusterWatch(cluster.pd_address, None, pytest.fail)
+        found, advice = watch.conclude(Diagnosis(checks, Rescue((), waits_for_locks=True), Trial()))
+    assert (advice is not None, found.expected_exit_code) == (is_advised, 0)
+
+
+@pytest.mark.parametrize("running", [2, pytest.param(3, marks=pytest.mark.thorough)])
+def test_without_pd_nothing_is_promised_for_stores_that_may_hang(tmp_path, running):
+    extract(REAL / "txn-three/stores.tar.zst", tmp_path)
+    options = "--db", tmp_path / "tikv*", "--storage", tmp_path / "repo", "--priority", "normal"
+    with ExitStack() as held:
+        for number in range(1, running + 1):
+            lock = held.enter_context(open(tmp_path / f"tikv{number}/db/LOCK", "a"))
+            fcntl.lockf(lock, fcntl.LOCK_EX)
+        advice = json.loads(process("doctor", *options, "--jobs", 1, "--json").stdout)
+        report = process("doctor", *options, "--jobs", 1).stdout
+    assert (advice["expected_exit_code"], advice["stop_first"]) == (None, None)
+    assert " --pd http://127.0.0.1:" in advice["online_command"]
+    assert "--wait-locks" not in advice["online_command"]
+    assert advice["online_command"] in report
+    assert "Expect exit code" not in report
+    assert "publishes nothing, and exits with code 4" in report
+    assert process(*advice["arguments"]).returncode == 0
+
+
+def test_the_backup_through_pd_has_the_certificates_of_tikv():
+    pd = PdAccess(("https://a:1", "https://b:1"), ("/ca", "/cert", "/key"))
+    command = " ".join(backup_arguments(through_pd(BackupOptions(), pd), "last"))
+    assert "--pd https://a:1,https://b:1 --ca /ca --cert /cert --key /key" in command
 
 
 @pytest.mark.thorough

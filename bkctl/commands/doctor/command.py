@@ -19,6 +19,7 @@ from bkctl.commands.doctor.command_line import (
     backup_options,
     export_arguments,
     new_directory,
+    through_pd,
     with_settings,
 )
 from bkctl.commands.framework.config_file import skip_unusable, value_origin
@@ -203,6 +204,9 @@ def doctor(
             commands = replace(commands, stop=remote.stop_command(diagnosis.stores))
         if stopping is not None and stopping.serves_most:
             online = backup_arguments(replace(backup, skip_damaged=True), destination)
+            commands = replace(commands, online=with_settings(ctx, online))
+        if diagnosis.rescue.waits_for_locks and remote is None and restart.pd.urls:
+            online = backup_arguments(through_pd(backup, restart.pd), destination)
             commands = replace(commands, online=with_settings(ctx, online))
         if diagnosis.trial.names is not None:
             export = export_arguments(backup, new_directory("rescued-tables", paths))

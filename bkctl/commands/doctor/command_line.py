@@ -21,11 +21,13 @@ from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Repository
 from bkctl.commands.options.store import Recovery, SourceAccess
 from bkctl.commands.options.time_range import Window
+from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.restore.export_options import ExportOptions
 from bkctl.process.surroundings import working_directory
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Rescue
+    from bkctl.doctor.restart import PdAccess
 
 _LOCK_WAIT = "10m"
 
@@ -60,6 +62,12 @@ def backup_options(rescue: Rescue, access: SourceAccess, store_id: int | None) -
         store_id=store_id,
         raw=RawOfVersion(raw=rescue.is_raw),
     )
+
+
+def through_pd(options: BackupOptions, pd: PdAccess) -> BackupOptions:
+    """Return the backup `options` with which the cluster of `pd` resolves the locks."""
+    files = dict(zip(("ca", "cert", "key"), map(Path, pd.tls_files), strict=False))
+    return replace(options, pd=",".join(pd.urls), tls=TlsOptions(**files), locks=LockOptions())
 
 
 def _log_dirs(by_store: Sequence[tuple[Path, Path | None]]) -> list[Path] | None:

@@ -110,7 +110,7 @@ def diagnosis_document(
         "reason": diagnosis.reason or None,
         "command": backup and shell_command(backup),
         "arguments": backup,
-        "expected_exit_code": backup and trial.exit_code,
+        "expected_exit_code": diagnosis.expected_exit_code,
         "stop_first": commands.stopping and str(commands.stopping),
         "stop_command": commands.stop,
         "online_command": commands.online and shell_command(commands.online),
@@ -199,16 +199,23 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
     if verdict := _verdict(diagnosis):
         page.line(verdict)
     print_restart(page, restart)
-    _print_commands(page, trial, commands, commands.backup)
+    _print_commands(page, diagnosis, commands, commands.backup)
 
 
-def _print_commands(page: Page, trial: Trial, commands: Commands, backup: Sequence[str]) -> None:
+def _print_commands(
+    page: Page, diagnosis: Diagnosis, commands: Commands, backup: Sequence[str]
+) -> None:
+    trial = diagnosis.trial
     if commands.stopping is not None:
         page.line("")
         page.line(f"{commands.stopping}{':' if commands.stop else '.'}")
         if commands.stop:
             page.line(f"  {page.bold(commands.stop)}")
-    if commands.online is not None:
+    if commands.online is not None and commands.stopping is None:
+        page.line("")
+        page.line("If the cluster serves your applications, run this. It resolves the locks:")
+        page.line(f"  {shell_command(commands.online)}")
+    elif commands.online is not None:
         page.line(
             "Most Regions still serve. To stop nothing, run this instead. It omits and lists the "
             "keys that unfinished transactions have locked, and then exits with code 8:"
@@ -227,9 +234,14 @@ def _print_commands(page: Page, trial: Trial, commands: Commands, backup: Sequen
         outcome = "the backup has only the keys on these stores"
     at_least = "at least " if trial.outcome.errors else ""
     page.line("")
-    page.line(
-        f"This command saves {at_least}{amount}. Expect exit code {trial.exit_code}: {outcome}."
-    )
+    if diagnosis.expected_exit_code is None:
+        page.line(f"If the locks end, or after TiKV is stopped, this saves {at_least}{amount}.")
+        page.line(f"The exit code is then {trial.exit_code}: {outcome}.")
+        page.line("If they remain, it waits for them, publishes nothing, and exits with code 4.")
+    else:
+        page.line(
+            f"This command saves {at_least}{amount}. Expect exit code {trial.exit_code}: {outcome}."
+        )
     page.line(f"  {page.bold(shell_command(backup))}")
 
 
