@@ -29,6 +29,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError, ReadError, StorageError
 from bkctl.process.shortage import NoThreadError
 from bkctl.process.threads import Threads
+from bkctl.storage.on_host import this_host
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -142,8 +143,10 @@ def failure(url: str, name: str, what: str, check: str) -> StorageError:
     """Build a StorageError that says what went wrong with the object `name` in the storage `url`.
 
     `what` describes the problem, such as "cannot be read". `check` advises the user, such as "check
-    the network".
+    the network". On a topology's host, the message names that host.
     """
+    if host := this_host().name:
+        what = f"{what} on host {host}"
     return StorageError(_line(url, name, what, check))
 
 

@@ -29,8 +29,16 @@ from bkctl.remote.topology.credentials import create_credentials, dask_security
 from bkctl.remote.topology.host_functions import FUNCTIONS
 from bkctl.remote.topology.host_shell import EXIT_SECONDS, REPLY_SECONDS, HostShell
 from bkctl.remote.topology.installation import Installer, InstallPlan
-from bkctl.remote.topology.protocol import LOOPBACK, Credentials, Greeting, WorkerSettings
+from bkctl.remote.topology.protocol import (
+    LOOPBACK,
+    READY_WITH_TUNNELS,
+    Credentials,
+    Greeting,
+    StorageAccess,
+    WorkerSettings,
+)
 from bkctl.remote.topology.ssh import HostDownError, SshClient, UnknownHostError
+from bkctl.remote.topology.storage_access import proxy_addresses, with_tunnels
 from bkctl.remote.topology.topology_file import Host
 from bkctl.storage.relay import RELAY_VARIABLE, RelayServer
 
@@ -50,6 +58,7 @@ class DeploymentRequest(Struct, frozen=True):
     - `resources`: returns the Dask resources of a host's worker, given the host and its core count.
     - `environment`: environment variables for the workers.
     - `relay`: the server through which the workers can reach directories on this machine.
+    - `access`: the proxy and other settings that the workers may need for buckets.
     """
 
     hosts: Sequence[Host]
@@ -59,6 +68,7 @@ class DeploymentRequest(Struct, frozen=True):
     environment: Mapping[str, str]
     work_dir: Path | None
     relay: RelayServer
+    access: StorageAccess = StorageAccess()
 
 
 class Deployment(Struct, frozen=True):
@@ -184,6 +194,11 @@ class _Session:
             relay = await connection.forward_remote_port(LOOPBACK, 0, LOOPBACK, request.relay.port)
             scheduler = await connection.forward_remote_port(LOOPBACK, 0, LOOPBACK, scheduler_port)
             contact = await connection.forward_local_port(LOOPBACK, 0, LOOPBACK, self.greeting.port)
+            tunnels = {
+                address: await connection.forward_remote_port(LOOPBACK, 0, *address)
+                for address in proxy_addresses(request.access)
+            }
+            ports = {address: tunnel.get_port() for address, tunnel in tunnels.items()}
             settings = WorkerSettings(
                 str(self.host),
                 credentials,
@@ -192,8 +207,11 @@ class _Session:
                 request.resources(self.host, self.greeting.cores),
                 {**request.environment, RELAY_VARIABLE: request.relay.access_at(relay.get_port())},
                 None if request.work_dir is None else str(request.work_dir),
+                with_tunnels(request.access, ports),
             )
-            await shell.ask_worker(json.encode(settings))
+            if await shell.ask_worker(json.encode(settings)) != READY_WITH_TUNNELS:
+                for tunnel in tunnels.values():
+                    tunnel.close()
 
     async def close(self) -> None:
         """Tell the worker to exit, wait for it, and close the connection with its tunnels."""

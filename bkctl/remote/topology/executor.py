@@ -23,6 +23,7 @@ from bkctl.remote.dask.remote import RemoteAgent, close_agents, for_agent
 from bkctl.remote.dask.scheduler import RESOURCE, Scheduler, WorkerLostError, import_dask
 from bkctl.remote.dask.store import WorkerStore
 from bkctl.remote.topology.login import Login
+from bkctl.remote.topology.storage_access import storage_access
 from bkctl.remote.topology.topology_file import Host, Instance, Topology
 from bkctl.storage.relay import RelayServer
 from bkctl.storage.url import StorageSpec
@@ -234,6 +235,7 @@ def topology_executor(
             _storage_environment(storages),
             cluster.work_dir,
             relay,
+            storage_access(storages),
         )
         deployment = stack.enter_context(deployed(request))
         down = list(deployment.down.values())

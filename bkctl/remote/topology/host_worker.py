@@ -24,6 +24,7 @@ from bkctl.errors import BkctlError
 from bkctl.process.capacity import cores
 from bkctl.process.folders import PrivateFolder
 from bkctl.remote.topology import protocol
+from bkctl.remote.topology.host_access import set_up_access
 from bkctl.remote.topology.protocol import LOOPBACK, Greeting, WorkerSettings
 
 _CLOSING_SECONDS = 5.0
@@ -47,7 +48,9 @@ def main(required_modules: Sequence[str]) -> int:
     work_dir = None if settings.work_dir is None else Path(settings.work_dir)
     try:
         with PrivateFolder("bkctl-worker-", work_dir) as folder:
-            asyncio.run(_serve(settings, greeting.port, folder))
+            uses_tunnels = set_up_access(settings.name, settings.access, folder)
+            ready = protocol.READY_WITH_TUNNELS if uses_tunnels else protocol.READY
+            asyncio.run(_serve(settings, greeting.port, folder, ready))
     except (BkctlError, OSError, RuntimeError) as e:
         # The coordinator shows the last line of stderr as the reason why the worker exited.
         sys.stderr.write(f"{e.__cause__ or e}\n")
@@ -89,7 +92,7 @@ def _wait_until_disconnected() -> None:
         pass
 
 
-async def _serve(settings: WorkerSettings, port: int, folder: Path) -> None:
+async def _serve(settings: WorkerSettings, port: int, folder: Path, ready: str) -> None:
     from bkctl.remote.dask.scheduler import import_dask, run_in_daemon_thread
     from bkctl.remote.topology.credentials import dask_security
 
@@ -112,7 +115,7 @@ async def _serve(settings: WorkerSettings, port: int, folder: Path) -> None:
         local_directory=str(folder),
     )
     sys.path.remove(worker.local_directory)  # Another user may own the work directory.
-    running = asyncio.ensure_future(_run(worker))
+    running = asyncio.ensure_future(_run(worker, ready))
     await asyncio.wait([disconnected, running], return_when=asyncio.FIRST_COMPLETED)
     if running.done():
         running.result()
@@ -137,8 +140,8 @@ def _with_few_heartbeats(base: Any) -> Any:
     return Worker
 
 
-async def _run(worker: Any) -> None:
+async def _run(worker: Any, ready: str) -> None:
     await worker
     worker.http_server.stop()  # Dask's HTTP server has no authentication
-    _reply(protocol.READY)
+    _reply(ready)
     await worker.finished()

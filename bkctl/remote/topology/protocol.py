@@ -18,6 +18,7 @@ COMMAND = "__worker"
 """The hidden bkctl command that runs the temporary worker."""
 PREFIX = "bkctl-worker: "
 READY = "ready"
+READY_WITH_TUNNELS = "ready, and using the tunnels to the proxy"
 LOOPBACK = "127.0.0.1"
 HEARTBEAT_SECONDS = 5.0
 SILENCE_SECONDS = 120.0
@@ -46,6 +47,32 @@ class Credentials(Struct, frozen=True):
     key: str
 
 
+class Bucket(Struct, frozen=True):
+    """The parts of a cloud storage's URL."""
+
+    scheme: str
+    name: str
+    prefix: str
+    options: tuple[tuple[str, str], ...]
+
+
+class StorageAccess(Struct, frozen=True):
+    """The settings with which the coordinator reaches `buckets`, and which a host may need too.
+
+    - `certificates`: CA certificates (PEM) by the URL option `ca`, or "" for the default.
+    - `profile`, `no_proxy`: the values of AWS_PROFILE and NO_PROXY.
+    - `proxies`: the proxies' URLs, by "http", "https" or "all".
+    - `tunneled`: the same, with the host's loopback ports that SSH forwards to the proxies.
+    """
+
+    buckets: tuple[Bucket, ...] = ()
+    certificates: dict[str, str] = {}
+    profile: str = ""
+    proxies: dict[str, str] = {}
+    tunneled: dict[str, str] = {}
+    no_proxy: str = ""
+
+
 class WorkerSettings(Struct, frozen=True):
     """The settings of a host's Dask worker.
 
@@ -63,3 +90,4 @@ class WorkerSettings(Struct, frozen=True):
     resources: dict[str, int]
     environment: dict[str, str]
     work_dir: str | None
+    access: StorageAccess

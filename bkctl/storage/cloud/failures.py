@@ -6,6 +6,8 @@ text is never included. The service's own message is included, shortened to one 
 
 from __future__ import annotations
 
+import os
+import re
 import socket
 import ssl
 import time
@@ -15,8 +17,12 @@ from urllib.parse import urlsplit
 
 from bkctl.errors import StorageError
 from bkctl.storage.base import DeniedError, TransientError, UnavailableError, failure
+from bkctl.storage.cloud.options import CA_VARIABLES, ca_variable
+from bkctl.storage.on_host import this_host
 
 _LONGEST_PAUSE = 120.0
+_TUNNEL_STATUS = re.compile(r"Tunnel connection failed: (\d{3})")
+_CHECK_PROXY = "check the proxy in HTTPS_PROXY or HTTP_PROXY, and whether NO_PROXY should apply"
 
 TRANSIENT_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
 CHECK_KEY = "check that the object's encryption key is enabled, and may be used"
@@ -26,6 +32,7 @@ _CHECKS = {
     401: "check the credentials",
     403: "check that these credentials may list, read, write and delete in this bucket",
     404: "check the bucket's name and the endpoint",
+    407: "check the user and password in the proxy's URL",
     408: "check the network",
     411: "check that the endpoint is an object storage service",
     412: (
@@ -39,6 +46,7 @@ _WHAT = {
     401: "credentials are missing or refused",
     403: "permission denied",
     404: "no such bucket",
+    407: "the proxy refuses the login",
     429: "too many requests",
 }
 
@@ -108,20 +116,47 @@ def network_failure(
 ) -> StorageError:
     """Build the error for a request that received no response or an incomplete one."""
     host = urlsplit(endpoint).netloc.rpartition("@")[2] or endpoint
-    reason, check, is_final = _network_reason(error)
+    reason, check, is_final = _network_reason(url, error)
+    if problem := this_host().proxy_problem:
+        check = f"{check}. With the control machine's proxy, the host got: {problem}"
     line = failure(url, name, f"{what} ({host}: {reason})", check)
     return line if is_final else TransientError(str(line))
 
 
-def _network_reason(error: BaseException) -> tuple[str, str, bool]:
+def _network_reason(url: str, error: BaseException) -> tuple[str, str, bool]:
+    """Return the reason for a network failure, the advice, and whether a retry is useless."""
     chain = tuple(_chain(error))
+    for e in chain:
+        if isinstance(e, ssl.SSLCertVerificationError):
+            detail = _shortened(getattr(e, "verify_message", None) or "")
+            reason = "its certificate is not trusted" + (f": {detail}" if detail else "")
+            return reason, _certificate_advice(url), True
+        if isinstance(e, OSError) and (found := _TUNNEL_STATUS.match(str(e))):
+            check = _CHECKS[407] if found[1] == "407" else _CHECK_PROXY
+            return f"the proxy answers with status {found[1]}", check, False
+    reason, check, is_final = _connection_reason(chain)
+    if any("Proxy" in type(e).__name__ for e in chain):
+        return f"no connection through the proxy: {reason}", _CHECK_PROXY, is_final
+    return reason, check, is_final
+
+
+def _certificate_advice(url: str) -> str:
+    """Return the advice for an untrusted certificate, given the CA settings that are in use."""
+    if re.search("[?&]ca=", url):
+        source = "the file in the option ca"
+    elif "" in this_host().ca_files:
+        source = "the control machine's CA file"
+    else:
+        source = ca_variable() or ""
+    if source:
+        return f"check the certificate's host name and dates, and that its CA is in {source}"
+    if name := next(filter(os.environ.get, CA_VARIABLES), None):
+        return f"correct {name}, because {_shortened(os.environ[name])} is not a file"
+    return "for a private CA add the option ca=FILE, or set SSL_CERT_FILE"
+
+
+def _connection_reason(chain: tuple[BaseException, ...]) -> tuple[str, str, bool]:
     names = {type(e).__name__ for e in chain}
-    if any(isinstance(e, ssl.SSLCertVerificationError) for e in chain):
-        return (
-            "its certificate is not trusted",
-            "for a private CA add the option ca=FILE, or set SSL_CERT_FILE",
-            True,
-        )
     if any(isinstance(e, socket.gaierror) for e in chain) or "NameResolutionError" in names:
         return "host name not found", "check the endpoint and DNS", False
     if any(isinstance(e, ConnectionRefusedError) for e in chain):

@@ -16,11 +16,13 @@ from bkctl.codec.size import parse_size
 from bkctl.errors import UsageError
 from bkctl.security import system_ca_file
 from bkctl.storage.cloud.retention import retention_option
+from bkctl.storage.on_host import this_host
 from bkctl.storage.spec import StorageSpec
 
 MAX_CHUNK_SIZE = 1 << 30
 DEFAULT_TIMEOUT = 20.0
 MAX_CONNECT_TIMEOUT = 5.0
+CA_VARIABLES = ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE")
 
 
 def check_options(spec: StorageSpec) -> None:
@@ -70,19 +72,31 @@ def ca_option(spec: StorageSpec) -> str:
 
     The order of preference is the `ca` option, environment variables such as SSL_CERT_FILE, the
     system's trust store, and certifi. Each client library would otherwise use its own bundle, which
-    contains no private CA.
+    contains no private CA. A topology's host also trusts what is configured on the coordinator.
     """
+    sent = this_host().ca_files.get(spec.option("ca") or "")
+    return sent or configured_ca(spec) or system_ca_file()
+
+
+def configured_ca(spec: StorageSpec) -> str | None:
+    """Return the path of the CA certificates that the URL or a variable names, or None."""
     ca_file = spec.option("ca")
     if ca_file is not None and not os.path.isfile(ca_file):
         raise UsageError(
             f"{spec.display}: the file {ca_file} in the option ca does not exist or is not a "
             "regular file; specify the path of a PEM certificate"
         )
-    variables = map(os.environ.get, ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE"))
-    for path in (ca_file, *variables):
-        if path and os.path.isfile(path):
-            return path
-    return system_ca_file()
+    return ca_file or os.environ.get(ca_variable() or "")
+
+
+def ca_variable() -> str | None:
+    """Return the name of the first variable for CA certificates that names a file, or None."""
+    return next((name for name in CA_VARIABLES if os.path.isfile(os.environ.get(name, ""))), None)
+
+
+def default_ca() -> str:
+    """Return the path of this machine's CA certificates for a URL without the option `ca`."""
+    return os.environ.get(ca_variable() or "") or system_ca_file()
 
 
 def endpoint_option(spec: StorageSpec) -> str | None:

@@ -80,7 +80,7 @@ def open_client(spec: StorageSpec) -> S3Client:
             "s3", region_name=region, endpoint_url=endpoint, config=config, verify=ca_option(spec)
         )
     except ProfileNotFound as e:
-        check = "check the option profile and ~/.aws/config"
+        check = "check the option profile or AWS_PROFILE, and ~/.aws/config"
         raise failure(spec.display, "", "the AWS profile does not exist", check) from e
     except CredentialRetrievalError as e:
         raise credentials_unavailable_error(spec.display, "", "the storage cannot be opened") from e

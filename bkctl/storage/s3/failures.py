@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -30,6 +31,7 @@ from bkctl.storage.cloud.failures import (
     network_failure,
     status_failure,
 )
+from bkctl.storage.on_host import this_host
 
 _TRANSIENT_CODES = frozenset(
     {
@@ -115,6 +117,8 @@ def reporting(url: str, endpoint: str, name: str, what: str, check: str = "") ->
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the URL option profile, or "
             "the URL options access-key and secret-access-key"
         )
+        if profile := this_host().profile or os.environ.get("AWS_PROFILE"):
+            check = f"set up the AWS profile {profile} with credentials on that machine"
         raise failure(url, name, f"{what} (there are no credentials)", check) from e
     except CredentialRetrievalError as e:
         raise credentials_unavailable_error(url, name, what) from e

@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bkctl.errors import StorageError, UsageError
+from bkctl.storage.cloud.options import CA_VARIABLES
 from bkctl.storage.url import open_storage, parse_storage
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.storage.refusals import retrying
@@ -74,6 +75,8 @@ def encrypted(upstream: str, authority: Path) -> Iterator[FaultProxy]:
 def test_a_private_ca_is_configured_the_same_way_for_every_cloud(
     kind: str, endpoints: Endpoints, authority: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    for name in CA_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
     with encrypted(endpoints[kind], authority) as proxy:
         url = url_of(kind, proxy.endpoint, uuid4().hex)
         storage, clock = retrying(url)
