@@ -3,6 +3,7 @@
 import json
 import random
 import shlex
+import signal
 import threading
 from contextlib import ExitStack, contextmanager
 
@@ -20,6 +21,7 @@ from tests.integration.tools import exported_rows, run_bkctl
 pytestmark = pytest.mark.cluster
 
 # A store is running, looping, stopped, or unreachable and dead; a hidden one runs without SSH.
+# A frozen one hangs: its process is alive, and holds its files.
 _WITH_PD = "rss", "rrs", "rls", "rll", "lss", "rsu", "rrl", "rru", "lll", "ruu", "sss", "hss"
 _WITHOUT_PD = "rss", "rrr", "rrs", "rls", "lss", "lls", "rsu", "rlu", "lsu", "rru", "ssu", "luu"
 OUTAGES = [
@@ -68,6 +70,43 @@ def stop_as_tiup(cluster, command, running, unreachable):
     names = {e for e in cluster.store_names if option == "-R" or cluster.address(e) in value}
     assert not names & unreachable, "TiUP fails on a host that it cannot reach"
     cluster.kill(names & running)
+
+
+@pytest.mark.parametrize(
+    ("source", "states"),
+    [("db", "rfs"), ("db", "rrf"), ("db", "rff"), ("topology", "rfs"), ("topology", "rrf")],
+)
+def test_the_advice_works_with_a_store_that_hangs(cluster, tmp_path, source, states):
+    def stores(wanted):
+        return {name for name, state in zip(order, states, strict=True) if state == wanted}
+
+    order = random.Random(source + states).sample(cluster.store_names, 3)
+    serves, frozen = len(stores("r")) >= 2, stores("f")
+    cluster.start()
+    with ExitStack() as stack:
+        options = cluster.db_options
+        if source == "topology":
+            _, options = stack.enter_context(hosts_of(cluster, names_pd=True))
+        transfers = stack.enter_context(workload.Transfers(cluster))
+        leave_locks(cluster, f"u-{source}-{states}".encode())
+        transfers.kill_cluster(stores("s"))
+        try:
+            for name in frozen:
+                cluster.send_signal(name, signal.SIGSTOP)
+            options += "--storage", tmp_path, "--priority", "normal"
+            done = run_bkctl("doctor", *options, "--json")
+            advice = json.loads(done.stdout)
+            assert advice["expected_exit_code"] == (None if source == "db" else 0), done.stdout
+            assert bool(advice["stop_first"]) == (source == "topology" and not serves), done.stdout
+            if not serves:
+                cluster.kill(stores("r") | frozen)
+                frozen = set()
+            command = advice["online_command" if serves and source == "db" else "command"]
+            acknowledged = list(transfers.acknowledged)
+            run_bkctl(*shlex.split(command)[1:])
+        finally:
+            cluster.kill(["tidb", *frozen])
+    workload.assert_has_transfers(exported_rows("--storage", tmp_path), acknowledged)
 
 
 @pytest.mark.parametrize(("states", "pd"), OUTAGES)
