@@ -35,6 +35,7 @@ _CAUSES = {
         "After a large import or a restore, take a full backup instead"
     ),
 }
+_ROUTINE = ChainRead.NO_DIGEST, ChainRead.MOVED
 _DESPITE_HOLD = (
     f"{_REWRITTEN}, although a service safe point is set. If this repeats, check whether it "
     "expires before the next backup, or the application ignores it"
@@ -45,12 +46,13 @@ def explain_cost(setup: BackupSetup, result: RunResult) -> Cost | None:
     """Return why an incremental backup has read the chain or saved ranges in full."""
     if setup.base.chain is None:
         return None
-    downloads = ""
+    downloads, is_routine = "", False
     if setup.scope.is_raw and not setup.scope.has_plain_keys:
         downloads = "RawKV data is always compared with the chain. Full backups download nothing"
     for cause, _ in Counter(result.chain_reads).most_common(1):
         is_held = cause is ChainRead.REWRITTEN and setup.request.holds_gc_afterwards
         downloads = _DESPITE_HOLD if is_held else _CAUSES[cause]
+        is_routine = cause in _ROUTINE
     uploads = result.no_base
     if uploads and setup.request.storage.is_archive:
         uploads = "the chain is in an archive storage class, and cannot be read for a comparison"
@@ -58,4 +60,4 @@ def explain_cost(setup: BackupSetup, result: RunResult) -> Cost | None:
         uploads += ". Keep the current chain in a class that can be read at once"
         if not (setup.request.holds_gc_afterwards or setup.scope.is_raw):
             uploads += ", or hold GC between backups with --pd and --gc-ttl 25h"
-    return Cost(setup.base.chain.full_size, downloads, uploads)
+    return Cost(setup.base.chain.full_size, downloads, uploads, is_routine)

@@ -171,11 +171,15 @@ class StoreSequence(Struct, frozen=True):
 
 
 class Cost(Struct, frozen=True):
-    """The size of a chain's full backup, and the explanations for a costly incremental backup."""
+    """The size of a chain's full backup, and the explanations for a costly incremental backup.
+
+    `is_download_routine` means that the cause of the download has ended, and needs no remedy.
+    """
 
     full_size: int
     download_cause: str
     upload_cause: str
+    is_download_routine: bool = False
 
 
 class Report(Struct, frozen=True):

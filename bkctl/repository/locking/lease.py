@@ -161,7 +161,7 @@ class RepositoryLock:
         dead = parse_holder(seen)
         self._notify(
             f"{self._storage.url}: took over the lock of {dead.describe()}, which is no longer "
-            "running and left its repository lock behind; no action is needed"
+            "running and left its repository lock behind. Find out why that run died"
         )
         return True
 

@@ -10,8 +10,11 @@ from itertools import pairwise
 
 import pytest
 
+from bkctl.backup.publish import cost as causes
 from bkctl.codec.cipher import random_cipher
+from bkctl.commands.backup import cost
 from bkctl.mvcc.scan import changed_files
+from bkctl.mvcc.scan.changed_scan import ChainRead
 from bkctl.repository.catalog import cache
 from bkctl.repository.read import file_index
 from bkctl.source.scan.rescan import Rescan
@@ -254,3 +257,14 @@ def test_download_after_a_move_to_another_store_is_not_blamed_on_gc(site, monkey
     (note,) = site.night(rewrites=True)["cost_notes"]
     assert "Regions have moved" in note
     assert "GC" not in note
+
+
+@pytest.mark.parametrize("cause", ChainRead)
+def test_a_download_is_a_warning_only_if_it_has_a_remedy(site, monkeypatch, cause):
+    site.night()
+    warnings = []
+    monkeypatch.setattr(causes, "Counter", lambda reads: Counter([cause]))
+    monkeypatch.setattr(cost, "_WARNED_BYTES", 1)
+    monkeypatch.setattr(cost.log, "warning", lambda event, message: warnings.append(message))
+    (note,) = site.night(rewrites=True)["cost_notes"]
+    assert warnings == ([] if note.endswith("nothing needs to be done") else [note])
