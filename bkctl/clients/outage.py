@@ -104,6 +104,21 @@ def find_silent_stores(urls: str, tls: Tls | None) -> set[int]:
         return set()
 
 
+def find_hung_stores(urls: str, tls: Tls | None, running: Collection[int]) -> set[int]:
+    """Return those of the stores with a `running` TiKV that answer neither PD nor this machine."""
+    from bkctl.clients.pd import PdClient
+    from bkctl.clients.store_states import fetch_store_states
+
+    doubtful = {n: e for n, e in fetch_store_states(urls, tls).doubtful.items() if n in running}
+    if not doubtful:
+        return set()
+    try:
+        with PdClient(urls, tls, seconds=_PD_SECONDS) as pd:
+            return _silent_among(pd, doubtful)
+    except (ClusterError, UsageError):
+        return set()
+
+
 def _silent_among(pd: PdClient, addresses: Mapping[int, str]) -> set[int]:
     with pd.threads(_THREADS, "outage") as pool:
         answers = pool.map(lambda e: pd.channels.answers(e, _ANSWER_SECONDS), addresses.values())

@@ -11,6 +11,7 @@ from bkctl.source.model.key_coverage import Cover, compute_coverage, limited_to,
 from bkctl.source.plan.absent_stores import (
     absent_store_warnings,
     describe_absent_stores,
+    describe_hung_stores,
     describe_stopped_stores,
     outage_of_stores,
 )
@@ -39,6 +40,7 @@ __all__ = [
     "chosen_notes",
     "compute_coverage",
     "describe_absent_stores",
+    "describe_hung_stores",
     "describe_repairs",
     "describe_stopped_stores",
     "digest_of_keys",

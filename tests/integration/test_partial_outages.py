@@ -80,6 +80,9 @@ def test_the_advice_works_with_a_store_that_hangs(cluster, tmp_path, source, sta
     def stores(wanted):
         return {name for name, state in zip(order, states, strict=True) if state == wanted}
 
+    def is_missed(name):
+        return cluster.ask_pd(f"store/{cluster.store_id(name)}")["store"]["state_name"] != "Up"
+
     order = random.Random(source + states).sample(cluster.store_names, 3)
     serves, frozen = len(stores("r")) >= 2, stores("f")
     cluster.start()
@@ -103,7 +106,10 @@ def test_the_advice_works_with_a_store_that_hangs(cluster, tmp_path, source, sta
                 frozen = set()
             command = advice["online_command" if serves and source == "db" else "command"]
             acknowledged = list(transfers.acknowledged)
-            run_bkctl(*shlex.split(command)[1:])
+            if serves:
+                cluster.wait_for("PD to miss the store", lambda: is_missed(*frozen))
+            said = run_bkctl(*shlex.split(command)[1:], "--warnings-only").stderr
+            assert ("answers neither PD nor this machine" in said) == serves, said
         finally:
             cluster.kill(["tidb", *frozen])
     workload.assert_has_transfers(exported_rows("--storage", tmp_path), acknowledged)

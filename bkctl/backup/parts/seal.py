@@ -62,6 +62,7 @@ from bkctl.source.planning import (
     chosen_notes,
     compute_coverage,
     describe_absent_stores,
+    describe_hung_stores,
     describe_stopped_stores,
     limited_to,
     plan_regions,
@@ -497,10 +498,12 @@ class _Sealing:
         return SealOutcome(report, runs, can_take_over)
 
     def _describe_store_problems(self, quorum: Quorum) -> Iterator[str]:
-        """Yield a warning for each store that is missing or stopped, or whose run has died."""
+        """Yield a warning for each missing, stopped or hung store, and each run that has died."""
         is_live = {state.store_id: state.is_live for state in self._all}
         yield from describe_absent_stores(quorum.choices, is_live)
         yield from describe_stopped_stores(is_live)
+        if self._confirmer is not None:
+            yield from describe_hung_stores(is_live, self._confirmer.request.cluster)
         for store_id in is_live:
             if self._folder.read_report(store_id) is None:
                 yield f"the backup on store {store_id} stopped before it had finished its share"

@@ -31,7 +31,12 @@ from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.source.model.context import ReadPlan
 from bkctl.source.outcome import failures_to_errors, outcome_of, refusal_outcome
-from bkctl.source.planning import absent_store_warnings, describe_stopped_stores, outage_of_stores
+from bkctl.source.planning import (
+    absent_store_warnings,
+    describe_hung_stores,
+    describe_stopped_stores,
+    outage_of_stores,
+)
 from bkctl.source.prover import proof_notes
 from bkctl.source.recovery_point import has_last_writes, with_recovery_points
 from bkctl.source.results import RunResult
@@ -121,10 +126,11 @@ def require_report_fits(read: ReadPlan) -> None:
 
 
 def describe_store_problems(setup: BackupSetup) -> tuple[str, ...]:
-    """Return warnings about the stores that are missing or stopped."""
+    """Return warnings about the stores that are missing, stopped or hung."""
     is_live = {source.ident.store_id: source.is_live for source in setup.stores.sources}
     warnings = *absent_store_warnings(setup.stores), *describe_stopped_stores(is_live)
     request = setup.request
+    warnings += describe_hung_stores(is_live, request.cluster)
     # With PD, the command has said it before it opened the stores.
     is_news = not (request.cluster or request.skips_damaged or setup.scope.is_raw)
     outage = outage_of_stores(setup.stores) if is_news else None

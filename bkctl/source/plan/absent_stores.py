@@ -1,16 +1,17 @@
-"""Name the stores of a cluster that a backup did not read, or whose TiKV was stopped."""
+"""Name the stores of a cluster that a backup did not read, or whose TiKV was stopped or hung."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
-from bkctl.clients.outage import Outage, outage_among
+from bkctl.clients.outage import Outage, find_hung_stores, outage_among
 from bkctl.keys import KeyRange
 
 if TYPE_CHECKING:
     from bkctl.raft.replica_choice import Choice
     from bkctl.raft.stores import Stores
+    from bkctl.source.locks import OnlineCluster
     from bkctl.source.model.context import Reading
 
 
@@ -42,6 +43,21 @@ def describe_stopped_stores(is_live: Mapping[int, bool]) -> tuple[str, ...]:
         f"TiKV is not running on store {store_id}, although it runs on other stores of the cluster"
         for store_id in sorted(is_live)
         if not is_live[store_id]
+    )
+
+
+def describe_hung_stores(
+    is_live: Mapping[int, bool], cluster: OnlineCluster | None
+) -> tuple[str, ...]:
+    """Return a warning for each store whose TiKV runs but does not answer; only PD can tell."""
+    running = {store_id for store_id in is_live if is_live[store_id]}
+    # Without a settled TSO, PD may be down, and asking it again would only delay the backup.
+    if cluster is None or cluster.settled is None or not running:
+        return ()
+    return tuple(
+        f"TiKV is running on store {store_id}, but answers neither PD nor this machine. Unless it "
+        "is just starting, it hangs; check its host and disk, and restart it"
+        for store_id in sorted(find_hung_stores(cluster.pd, cluster.tls, running))
     )
 
 

@@ -6,9 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.source.plan.absent_stores import describe_stopped_stores
+from bkctl.clients.settled_tso import SettledTso
+from bkctl.source.locks import OnlineCluster
+from bkctl.source.plan.absent_stores import describe_hung_stores, describe_stopped_stores
 from tests.source.plan.test_assignment import END_TS, KEYS, corrupt, make_stores
 from tests.support.console import bkctl
+from tests.support.fake_cluster.cluster import Cluster
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
@@ -18,6 +21,17 @@ def test_a_store_is_stopped_only_next_to_running_ones() -> None:
     assert not describe_stopped_stores({1: True, 2: True})
     (warning,) = describe_stopped_stores({1: True, 2: False})
     assert "not running on store 2" in warning
+
+
+def test_a_running_store_hangs_only_if_pd_and_this_machine_miss_it(tmp_path: Path) -> None:
+    with Cluster(tmp_path, stores=4) as cluster:
+        for each in (1, 2, 3):
+            cluster.stop_store(each)
+        for each in (1, 2, 4):
+            cluster.state.stores[each].state_name = "Down"
+        online = OnlineCluster(cluster.pd_address, settled=SettledTso(1, 1))
+        (warning,) = describe_hung_stores({1: False, 2: True, 3: True, 4: True}, online)
+    assert "running on store 2, but answers neither" in warning
 
 
 @pytest.mark.thorough
