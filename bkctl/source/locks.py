@@ -39,6 +39,8 @@ _LONGEST_PAUSE = 5.0
 _POLL_SECONDS = 0.2
 _PD_SECONDS = ELECTION_SECONDS
 _STOP_REMEDY = "; if the cluster is down, stop TiKV on all stores, and run the command again"
+WITHOUT_PD = "if the whole cluster is down, run the command again, with no --pd"
+"""The remedy if the stores are stopped and PD does not answer; --topology then goes without PD."""
 _NOT_APPLIED = "; the cluster has resolved the lock, but this store has not applied that yet"
 
 Ask = Callable[[Sequence[RangeFailure]], list[RangeFailure | None]]
@@ -165,10 +167,17 @@ class OnlineCluster(Struct, frozen=True):
         return self.bypassed.setdefault(end_ts, set())
 
     def is_stopped(self) -> bool:
-        """Return whether PD confirms that too few stores are running for any Region to serve."""
+        """Return whether no Region can serve, given that the stores being read are stopped.
+
+        PD must confirm it, because they may be copies. If PD is down too, it suffices that this run
+        has seen them running.
+        """
         from bkctl.clients.store_states import fetch_store_states
 
-        if fetch_store_states(self.pd, self.tls).are_all_stopped:
+        states = fetch_store_states(self.pd, self.tls)
+        if states.started_at is None:
+            return bool(self.seen_running)
+        if states.are_all_stopped:
             return True
         return (outage := self.outage()) is not None and outage.regions == outage.total
 

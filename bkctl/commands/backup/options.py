@@ -369,7 +369,8 @@ class BackupOptions(OptionGroup, frozen=True):
             if waits is None
             else Timeout(waits, is_chosen=bool(self.locks.wait_locks)),
             resolve_locks=resolves_locks,
-            resolves_if_stopped=bool(dask) and self.locks.resolve_locks is None and not raw.raw,
+            resolves_if_stopped=self.locks.resolve_locks is None
+            and not (raw.raw or self.parts.part),
             cluster=cluster,
             allow_gaps=self.allow_gaps,
             compares_replicas=self.compare_replicas,

@@ -84,6 +84,11 @@ class RetryGate:
         """
         return self._decide(freed, freed, is_last, is_freed=True)
 
+    def is_any_running(self, locked: Sequence[RangeFailure]) -> bool:
+        """Return whether TiKV runs on any store now. What else the stores show is remembered."""
+        self._look(locked)
+        return self._is_any_running
+
     def _decide(
         self,
         locked: Sequence[RangeFailure],

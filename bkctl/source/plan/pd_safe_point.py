@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bkctl.errors import ClusterError, UsageError
+from bkctl.source.locks import WITHOUT_PD
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
 
 if TYPE_CHECKING:
@@ -20,12 +21,22 @@ if TYPE_CHECKING:
 def record_safe_point(request: SourceRequest, stores: Stores) -> None:
     """Set `pd_safe_point` of the new snapshots `stores`, if GC can have changed them.
 
-    Raise ClusterError if the service GC safe point was lost, or if PD has stopped answering and
+    Raise ClusterError if the service GC safe point was lost or PD has stopped answering, and
     TiDB's own record of the safe point cannot take its place.
     """
     cluster, hold = request.cluster, request.gc_hold
-    if hold is not None:
-        hold.confirm()
+    is_stopped = not any(each.is_live for each in stores.sources)
+    try:
+        if hold is not None:
+            hold.confirm()
+    except ClusterError as e:
+        if not is_stopped:
+            raise
+        # PD can have stopped with the stores. TiDB records a safe point before GC removes anything.
+        stores.pd_safe_point = stored_safe_point(stores)
+        if stores.pd_safe_point is None:
+            raise ClusterError(f"{e}; {WITHOUT_PD}") from None
+        return
     if cluster is None or request.scope.of_version(stores.ident.api_version).has_plain_keys:
         return
     cluster.seen_running.update(each.ident.store_id for each in stores.sources if each.is_live)
@@ -40,4 +51,5 @@ def record_safe_point(request: SourceRequest, stores: Stores) -> None:
         if stores.pd_safe_point is None and (hold is not None or cluster.settled is not None):
             raise ClusterError(
                 f"cannot check that GC has kept the versions in the store snapshot: {e}"
+                + f"; {WITHOUT_PD}" * is_stopped
             ) from None

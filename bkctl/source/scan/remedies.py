@@ -19,7 +19,15 @@ from bkctl.process.events import Routine
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import Span, span_of
 from bkctl.source.dispatch.retry_gate import RetryGate
-from bkctl.source.locks import Again, AskCluster, Timeout, pause_for, resolve_locks, wait_for_locks
+from bkctl.source.locks import (
+    Again,
+    AskCluster,
+    Timeout,
+    joined,
+    pause_for,
+    resolve_locks,
+    wait_for_locks,
+)
 from bkctl.source.plan.absent_stores import find_outage
 from bkctl.source.plan.open_stores import can_repair
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
@@ -34,7 +42,8 @@ if TYPE_CHECKING:
     from bkctl.store.datadir.store_ident import StoreIdent
 
 _CLEANUP_PAUSES = (1, 4, 15, 60, 220)
-_RESTART_SECONDS = 60.0
+_RESTART_SECONDS, _PD_POLL_SECONDS = 60.0, 2.0
+_STOPPED = "TiKV has stopped on all stores, so the locked ranges are read from the stopped stores"
 
 
 def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Remedy]:
@@ -136,12 +145,13 @@ class _LockWait:
 
     These are the locks that the workers could not decide from the snapshots. The first option asks
     the cluster to resolve them, and the second waits for their transactions to end. The time for
-    waiting is shared by all ranges.
+    waiting is shared by all ranges. If all stores stop meanwhile, their files decide the locks.
     """
 
     def __init__(self, rescan: Rescan) -> None:
         self._rescan, self._timeout = rescan, rescan.reading.request.wait_locks
         self._given_up: set[Span] = set()
+        self._has_read_stopped = False
 
     def treats(self, failure: RangeFailure) -> bool:
         return failure.kind == LOCKED and span_of(failure.backup_range) not in self._given_up
@@ -149,25 +159,64 @@ class _LockWait:
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         reading, context = self._rescan.reading, self._rescan.context
         request, stores, end_ts = reading.request, reading.stores, reading.scope.end_ts
-        if (outage := self._lasting_outage(failed)) is not None:
-            self._given_up.update(span_of(each.backup_range) for each in failed)
-            failures = [
-                replace(each, message=f"{each.message.removesuffix(LOCK_REMEDY)}; {outage.advice}")
-                for each in failed
-            ]
-            return RunResult(failures=failures, cancelled=context.is_cancelled())
         watches = [context.executor.watch_locks(source) for source in stores.sources]
         ask = cluster_asker(request, stores.ident, end_ts, context.notify, context.is_cancelled)
         gate = open_gate(watches, request, end_ts, ask, partial(stores_of, stores))
-
-        def retried(ranges: list[BackupRange]) -> RunResult:
-            return self._rescan(ranges, gate.stores)
-
+        result = RunResult(failures=failed)
         with contextlib.closing(gate):
-            result, self._timeout = retry_locked(
-                failed, retried, gate, ask, self._timeout, context.is_cancelled
-            )
-        self._given_up.update(span_of(e.backup_range) for e in result.failures if e.kind == LOCKED)
+            # The stores can stop before the wait or during it.
+            for step in (self._read_stopped, partial(self._wait, ask), self._read_stopped):
+                if (locked := _locked(result)) and not result.cancelled:
+                    others = [each for each in result.failures if each.kind != LOCKED]
+                    result = joined(result, step(locked, gate), others)
+        self._given_up.update(span_of(each.backup_range) for each in _locked(result))
+        return result
+
+    def _read_stopped(self, locked: list[RangeFailure], gate: RetryGate) -> RunResult:
+        """Read the ranges from all stores, if those have stopped since their snapshots."""
+        if self._has_read_stopped or not self._has_cluster_stopped(locked, gate):
+            return RunResult(failures=locked, cancelled=self._rescan.context.is_cancelled())
+        self._has_read_stopped = True
+        self._rescan.context.notify(_STOPPED)
+        return self._rescan(ranges_of(locked))
+
+    def _has_cluster_stopped(self, locked: list[RangeFailure], gate: RetryGate) -> bool:
+        """Return whether all stores have stopped. PD gets the time to notice that."""
+        reading, context = self._rescan.reading, self._rescan.context
+        request, timeout = reading.request, self._timeout or Timeout(0)
+        was_running = any(source.is_live for source in reading.stores.sources)
+        if not (was_running and (request.resolve_locks or request.resolves_if_stopped)):
+            return False
+        deadline = timeout.clock() + _RESTART_SECONDS
+        while not (gate.is_any_running(locked) or context.is_cancelled()):
+            if request.cluster is None or request.cluster.is_stopped():
+                return True
+            if timeout.clock() >= deadline:
+                break
+            pause_for(_PD_POLL_SECONDS, timeout, context.is_cancelled)
+        return False
+
+    def _wait(
+        self, ask: AskCluster | None, locked: list[RangeFailure], gate: RetryGate
+    ) -> RunResult:
+        """Retry the ranges when their locks have gone, unless no one can resolve those."""
+        is_cancelled = self._rescan.context.is_cancelled
+        if self._has_read_stopped and not gate.is_any_running(locked):
+            return RunResult(failures=locked)
+        if (outage := self._lasting_outage(locked)) is not None:
+            failures = [
+                replace(each, message=f"{each.message.removesuffix(LOCK_REMEDY)}; {outage.advice}")
+                for each in locked
+            ]
+            return RunResult(failures=failures, cancelled=is_cancelled())
+        result, self._timeout = retry_locked(
+            locked,
+            lambda ranges: self._rescan(ranges, gate.stores),
+            gate,
+            ask,
+            self._timeout,
+            is_cancelled,
+        )
         return result
 
     def _lasting_outage(self, failed: Sequence[RangeFailure]) -> Outage | None:
@@ -191,6 +240,10 @@ class _LockWait:
                 return outage
             pause_for(seconds / 6, timeout, context.is_cancelled)
         return None
+
+
+def _locked(result: RunResult) -> list[RangeFailure]:
+    return [each for each in result.failures if each.kind == LOCKED]
 
 
 def retry_locked(

@@ -92,7 +92,10 @@ class Rescan(Struct):
             if reading.split_factor:
                 require_gc_held(reading, opened.stores)
             store_id = reading.store_id or opened.stores.ident.store_id
-            reading = replace(reading, stores=opened.stores, store_id=store_id, reads_all=True)
+            request = reading.request.for_stores(opened.stores)
+            reading = replace(
+                reading, request=request, stores=opened.stores, store_id=store_id, reads_all=True
+            )
             read = plan_reads(reading, found)
             read = refuse_lost_quorums(read, self.minority)
             usable = read.ranges
@@ -106,7 +109,11 @@ class Rescan(Struct):
             snapshots = tuple(each.snapshot for each in read.reads)
             parts = [part for _, own in split for part in own]
             task = replace(
-                self.task, snapshots=snapshots, routes=None, bypassed=bypassed_transactions(reading)
+                self.task,
+                snapshots=snapshots,
+                routes=None,
+                decides_locks=request.resolve_locks,
+                bypassed=bypassed_transactions(reading),
             )
             if reading.split_factor:
                 parts = balance_ranges(
