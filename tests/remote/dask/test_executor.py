@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
@@ -158,9 +159,10 @@ def agents_of(worker: Worker) -> list[int]:
     """Return the process IDs of a Dask worker's remote agents and of their descendants."""
     found, asked = [], [worker.process.pid]
     while asked:
-        pid = asked.pop()
-        tasks = Path(f"/proc/{pid}/task").glob("*/children")
-        children = [int(child) for each in tasks for child in each.read_text().split()]
+        pid, children = asked.pop(), []
+        for each in Path(f"/proc/{pid}/task").glob("*/children"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # A thread has ended.
+                children += map(int, each.read_text().split())
         found += children
         asked += children
     return found
