@@ -188,12 +188,13 @@ def _explain_ssl_error(error: ssl.SSLError) -> str:
 
 
 def try_tls(
-    host: str, port: int, tls: Tls | None, seconds: float, protocol: str = "h2"
+    host: str, port: int, tls: Tls | None, seconds: float, protocol: str = "h2", name: str = ""
 ) -> str | None:
     """Open a test TLS connection to a server, to find out whether TLS made a request fail.
 
     Return a message for the user that explains the TLS problem, or None if none is found. `seconds`
-    is the connection timeout, and `protocol` is the ALPN protocol to offer.
+    is the connection timeout, and `protocol` is the ALPN protocol to offer. The certificate must be
+    valid for `name`, which defaults to `host`.
     """
     import socket
 
@@ -204,7 +205,7 @@ def try_tls(
         context.set_alpn_protocols([protocol])
         with (
             socket.create_connection((host, port), seconds) as plain,
-            context.wrap_socket(plain, server_hostname=host) as connection,
+            context.wrap_socket(plain, server_hostname=name or host) as connection,
         ):
             # In TLS 1.3, the server rejects a client certificate only after the handshake.
             connection.settimeout(seconds / 4)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import threading
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
 
+from bkctl.clients.routes import route_to, target_of
 from bkctl.errors import missing_library
 from bkctl.security import Tls, try_tls
 
@@ -22,6 +22,8 @@ _OPTIONS = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_reconnect_backoff_ms", 3_000),
     ("grpc.initial_reconnect_backoff_ms", 200),
+    # This is the time limit for connecting. With 20 s, dropped packets would use up every request.
+    ("grpc.min_reconnect_backoff_ms", 5_000),
 )
 
 
@@ -51,27 +53,31 @@ class Channels:
         self.load_library()
         self._tls = tls
         self._pem = tls.read() if tls else (None, None, None)
-        self._open: dict[str, grpc.Channel] = {}
+        self._open: dict[tuple[str, str], grpc.Channel] = {}
         self._lock = threading.Lock()
 
-    def to(self, address: str) -> grpc.Channel:
+    def to(self, address: str, route: str = "") -> grpc.Channel:
         """Return the gRPC channel to an address, which is `host:port` or a URL.
 
-        The channel uses TLS if the URL starts with https:// or TLS files are configured.
+        The channel uses TLS if the URL starts with https:// or TLS files are configured. It
+        connects to `route`, which defaults to the choice of `route_to`.
         """
         import grpc
 
+        target = target_of(address)
+        route = route or route_to(target)
         with self._lock:
-            channel = self._open.get(address)
+            channel = self._open.get((address, route))
             if channel is None:
                 Channels.has_opened_any = True
-                is_secure, target = self._target(address)
+                name = [] if route == target else [("grpc.ssl_target_name_override", target)]
+                options = [*_OPTIONS, *name]
                 channel = (
-                    grpc.secure_channel(target, grpc.ssl_channel_credentials(*self._pem), _OPTIONS)
-                    if is_secure
-                    else grpc.insecure_channel(target, _OPTIONS)
+                    grpc.secure_channel(route, grpc.ssl_channel_credentials(*self._pem), options)
+                    if self._is_secure(address)
+                    else grpc.insecure_channel(route, _OPTIONS)
                 )
-                self._open[address] = channel
+                self._open[address, route] = channel
             return channel
 
     def answers(self, address: str, seconds: float) -> bool:
@@ -90,18 +96,15 @@ class Channels:
 
         Return None if TLS is not the cause.
         """
-        is_secure, target = self._target(address)
-        host, _, port = target.rpartition(":")
-        if not is_secure or not port.isdecimal():
+        target = target_of(address)
+        host, _, port = route_to(target).rpartition(":")
+        if not self._is_secure(address) or not port.isdecimal():
             return None
-        return try_tls(host.strip("[]"), int(port), self._tls, seconds)
+        name = target.rpartition(":")[0].strip("[]")
+        return try_tls(host.strip("[]"), int(port), self._tls, seconds, name=name)
 
-    def _target(self, address: str) -> tuple[bool, str]:
-        """Return whether the address uses TLS, and the address without its scheme."""
-        if "://" not in address:
-            return self._tls is not None, address
-        url = urlsplit(address)
-        return self._tls is not None or url.scheme == "https", url.netloc
+    def _is_secure(self, address: str) -> bool:
+        return self._tls is not None or address.lower().startswith("https://")
 
     def close(self) -> None:
         """Close all channels, which cancels the requests in flight."""

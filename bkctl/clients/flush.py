@@ -59,7 +59,7 @@ def flush_store(
         raise ClusterError(obstacle)
     if not owner.has_room:
         raise ClusterError("the store's volume is nearly full")
-    stub = DebugStub(pd.channels.to(store.address))
+    stub = DebugStub(pd.channel_to(store))
     try:
         metrics = stub.GetMetrics(debug_service_pb2.GetMetricsRequest(), timeout=_METRICS_SECONDS)
         _check_load(metrics.prometheus, owner.level0_limit)

@@ -153,6 +153,7 @@ class Importer:
             if code == "UNIMPLEMENTED":  # A server without the debug service cannot be asked.
                 return
             problem = problem if code == "NOT_FOUND" else describe_rpc_error(e)
+        self._stores.refuse_blocked(peer.store_id)
         self._stores.forget(peer.store_id)
         raise RegionRefusedError(
             f"region {region.id}: cannot upload an SST file to store {peer.store_id} ({problem})",
@@ -212,6 +213,7 @@ class Importer:
             # After a lost response the file exists, and a store keeps only complete files.
             if not problem or (tries and "FileExists" in problem):
                 return
+            self._stores.refuse_blocked(store_id)
             what = (
                 f"region {meta.region_id}: cannot upload an SST file to store {store_id} "
                 f"({problem})"

@@ -1,5 +1,8 @@
 """A gRPC client for PD. Requests go to the PD leader, which any member can identify.
 
+If this machine cannot reach the address that the leader advertises, they go to the leader at one of
+the specified addresses, or else to a member that forwards them. Source: `isLocalRequest` in PD.
+
 Keys are in PD's form: memcomparable in transactional and API V2 clusters, and unencoded in RawKV
 clusters of API V1.
 """
@@ -10,13 +13,15 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
+from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from msgspec import Struct
 
+from bkctl.clients import routes
 from bkctl.clients.channels import Channels
 from bkctl.clients.messages import read_region
-from bkctl.codec.proto import metapb_pb2, pdpb_pb2
+from bkctl.codec.proto import debug_service_pb2, metapb_pb2, pdpb_pb2
 from bkctl.codec.tso import compose
 from bkctl.errors import ClusterError, UsageError
 from bkctl.process import progress
@@ -36,6 +41,7 @@ DEADLINE_SECONDS = 30.0
 _POLL_SECONDS = 0.2
 _TRY_SECONDS = 10.0
 _TLS_SECONDS = 1.0
+_PROBE_SECONDS = 2.0
 _PAGE = 512
 
 
@@ -102,10 +108,12 @@ class PdClient:
                 "the expected format"
             )
         self._seconds, self._ended = seconds, threading.Event()
-        self._channels = Channels(tls)
+        self._tls, self._channels = tls, Channels(tls)
         self._lock = threading.Lock()
         self._members: tuple[str, ...] = ()
-        self._leader = ""
+        # The leader's advertised address, and the address that its requests are sent to.
+        self._leader = self._route = ""
+        self._wrong_stores: dict[tuple[int, str], str] = {}
         self._cluster_id = 0
         try:
             self._find_leader(self.deadline(min(seconds, FIRST_CONTACT_SECONDS)))
@@ -133,6 +141,16 @@ class PdClient:
         return self._cluster_id
 
     @property
+    def endpoints(self) -> str:
+        """The addresses of PD that were specified, separated by commas."""
+        return ",".join(self._endpoints)
+
+    @property
+    def tls(self) -> Tls | None:
+        """The TLS settings of the cluster."""
+        return self._tls
+
+    @property
     def members(self) -> str:
         """The addresses that PD's members advertise to clients, separated by commas."""
         return ",".join(self._members)
@@ -141,6 +159,58 @@ class PdClient:
     def channels(self) -> Channels:
         """The pool of gRPC connections, which is also used for requests to TiKV stores."""
         return self._channels
+
+    def channel_to(self, store: StoreInfo) -> grpc.Channel:
+        """Return the channel to a store. Of two addresses, it uses one at which that store answers.
+
+        Raise ClusterError if only another store does.
+        """
+        address = store.address
+        if len(routes.routes_to(address)) == 1:
+            return self._channels.to(address)
+        for route in routes.open_routes_to(address):
+            if self._wrong_store(store, route) == "":
+                return self._channels.to(address, route)
+        if other := self._wrong_stores.get((store.id, address)):
+            raise ClusterError(f"cannot connect to store {store.id} at {address}: {other}")
+        return self._channels.to(address, address)
+
+    def connection_problem(self, store: StoreInfo) -> str:
+        """Return a store's addresses and why each is of no use, or "" if one accepts connections.
+
+        A store that hangs still accepts them.
+        """
+        candidates = routes.routes_to(store.address)
+        if len(candidates) == 1:
+            if self._channels.answers(store.address, _PROBE_SECONDS):
+                return ""
+        elif any(not self._wrong_store(store, e) for e in routes.open_routes_to(store.address)):
+            return ""
+        problems = []
+        for route in candidates:
+            why = self._wrong_stores.get((store.id, route)) or routes.connection_problem(route)
+            if not why:
+                return ""
+            problems.append(f"{route} ({why})")
+        return " or ".join(problems)
+
+    def _wrong_store(self, store: StoreInfo, route: str) -> str | None:
+        """Describe the other store at `route`. Return "" if it is `store`, and None if unknown."""
+        import grpc
+
+        from bkctl.codec.proto.debug_service_pb2_grpc import DebugStub
+
+        if (store.id, route) not in self._wrong_stores:
+            stub = DebugStub(self._channels.to(store.address, route))
+            try:
+                found = stub.GetStoreInfo(debug_service_pb2.GetStoreInfoRequest(), _TRY_SECONDS)
+                owner = stub.GetClusterInfo(debug_service_pb2.GetClusterInfoRequest(), _TRY_SECONDS)
+            except grpc.RpcError:
+                return None
+            is_own = (found.store_id, owner.cluster_id) == (store.id, self._cluster_id)
+            other = f"store {found.store_id} of cluster {owner.cluster_id} answers there"
+            self._wrong_stores[store.id, route] = "" if is_own else other
+        return self._wrong_stores[store.id, route]
 
     def deadline(self, seconds: float | None = None) -> Deadline:
         """Return a retry deadline for one request, which expires early if this client shuts down.
@@ -206,12 +276,19 @@ class PdClient:
         """Return a new timestamp from PD, which is later than all that PD issued before."""
 
         def ask(pd: PDStub, timeout: float) -> pdpb_pb2.TsoResponse:
-            request = pdpb_pb2.TsoRequest(header=self._header(), count=1)
-            answers = pd.Tso(iter((request,)), timeout=timeout)
+            answered = threading.Event()
+
+            def requests() -> Iterator[pdpb_pb2.TsoRequest]:
+                yield pdpb_pb2.TsoRequest(header=self._header(), count=1)
+                if self._route != self._leader:
+                    answered.wait()  # A member that forwards drops the answer if the stream ends.
+
             try:
-                return next(answers)
+                return next(pd.Tso(requests(), timeout=timeout))
             except StopIteration:
                 raise ClusterError("PD returned no timestamp in its response") from None
+            finally:
+                answered.set()
 
         timestamp = self._ask(ask).timestamp
         return compose(timestamp.physical, timestamp.logical)
@@ -333,36 +410,49 @@ class PdClient:
 
         A response that reports an error is retried too, unless `return_errors` is set.
         """
-        from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
-
         deadline = deadline or self.deadline()
         while True:
-            answer = self.ask_leader(lambda to, timeout: send(PDStub(to), timeout), deadline)
+            answer = self.ask_leader(lambda to, timeout: send(self._stub(to), timeout), deadline)
             if return_errors or not answer.header.HasField("error"):
                 return answer
             problem = f"PD at {self._leader} rejected the request: {answer.header.error.message}"
             deadline.wait(RetryCause.UNREACHABLE, problem)
             self._find_leader(deadline)
 
+    def _stub(self, channel: grpc.Channel) -> PDStub:
+        from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
+
+        stub = PDStub(channel)
+        if self._route != (leader := self._leader):
+            for name, call in list(vars(stub).items()):
+                setattr(stub, name, partial(call, metadata=(("pd-forwarded-host", leader),)))
+        return stub
+
     def ask_leader(
         self, send: Callable[[grpc.Channel, float], _T], deadline: Deadline | None = None
     ) -> _T:
         """Send a request to the PD leader, with retries, and return the response.
 
-        The callback `send` performs the RPC, given the leader's channel and a timeout.
+        The callback `send` performs the RPC, given a channel and a timeout. The channel can be
+        that of a member that forwards, as its etcd does by itself.
         """
         import grpc
 
         deadline = deadline or self.deadline()
         while True:
-            leader = self._leader
+            leader, route = self._leader, self._route
             try:
-                answer = send(self._channels.to(leader), min(_TRY_SECONDS, max(deadline.left, 0.1)))
+                answer = send(self._channels.to(route), min(_TRY_SECONDS, max(deadline.left, 0.1)))
                 progress.made()
                 return answer
             except grpc.RpcError as e:
-                refused = self._channels.tls_problem(leader, min(_TLS_SECONDS, deadline.left))
-                problem = f"PD at {leader} does not answer ({refused or describe_rpc_error(e)})"
+                refused = self._channels.tls_problem(route, min(_TLS_SECONDS, deadline.left))
+                at = (
+                    leader
+                    if route == leader
+                    else f"{leader} (as advertised), asked through {route},"
+                )
+                problem = f"PD at {at} does not answer ({refused or describe_rpc_error(e)})"
             deadline.wait(RetryCause.UNREACHABLE, problem)
             self._find_leader(deadline)
 
@@ -374,7 +464,10 @@ class PdClient:
         """
         while True:
             problems, is_hopeless = [], not self._members
-            for endpoint in dict.fromkeys((*self._members, *self._endpoints)):
+            known = (*self._members, *self._endpoints)
+            if self._route != self._leader:
+                known = (*self._endpoints, *self._members)
+            for endpoint in routes.silent_last(dict.fromkeys(known)):
                 problem = self._ask_member(endpoint, deadline)
                 if problem is None:
                     return
@@ -396,6 +489,7 @@ class PdClient:
                 pdpb_pb2.GetMembersRequest(), timeout=min(_TRY_SECONDS, share)
             )
         except (grpc.RpcError, ValueError) as e:
+            _note_timeout(endpoint, e)
             return f"PD does not answer ({describe_rpc_error(e)})"
         if answer.header.HasField("error"):
             return answer.header.error.message
@@ -406,9 +500,49 @@ class PdClient:
             if self._cluster_id and found != self._cluster_id:
                 return f"this PD belongs to cluster {found}, not to {self._cluster_id}"
             self._cluster_id = found
-            self._leader = answer.leader.client_urls[0]
+        leader = answer.leader.client_urls[0]
+        route = self._route_to(leader, endpoint)
+        with self._lock:
+            self._leader, self._route = leader, route
             self._members = tuple(url for each in answer.members for url in each.client_urls[:1])
         return None
+
+    def _route_to(self, leader: str, member: str) -> str:
+        """Return the address for requests to `leader`, which the PD at `member` has named."""
+        import grpc
+
+        from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
+
+        if routes.target_of(leader) == routes.target_of(member):
+            return leader
+        if not routes.was_silent(leader):
+            try:
+                ask = PDStub(self._channels.to(leader)).GetMembers
+                answer = ask(pdpb_pb2.GetMembersRequest(), timeout=_PROBE_SECONDS)
+                if answer.header.cluster_id == self._cluster_id:
+                    return leader
+            except grpc.RpcError as e:
+                _note_timeout(leader, e)
+        # Only the leader of this cluster answers this request.
+        request = pdpb_pb2.GetGCSafePointRequest(header=self._header())
+        calls = {
+            each: PDStub(self._channels.to(each)).GetGCSafePoint.future(request, _PROBE_SECONDS)
+            for each in self._endpoints
+            if each != member and not routes.was_silent(each)
+        }
+        for endpoint, call in calls.items():
+            if error := call.exception():
+                _note_timeout(endpoint, error)
+            elif not call.result().header.HasField("error"):
+                return endpoint
+        return member
+
+
+def _note_timeout(address: str, error: Exception) -> None:
+    import grpc
+
+    if isinstance(error, grpc.Call) and error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+        routes.note_silent(address)
 
 
 def describe_rpc_error(error: Exception) -> str:

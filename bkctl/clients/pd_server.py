@@ -18,12 +18,13 @@ from collections.abc import Callable
 from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import unquote, urljoin, urlsplit
 
 import msgspec
 from msgspec import Struct
 
+from bkctl.clients.routes import note_silent, route_to, silent_last, target_of
 from bkctl.codec.json_text import loads
 from bkctl.errors import ClusterError, UsageError
 from bkctl.process.deadline import ELECTION_SECONDS, FIRST_CONTACT_SECONDS, Deadline, RetryCause
@@ -133,7 +134,7 @@ def _ask_in_turn(
     while True:
         attempt = Deadline(DEADLINE_SECONDS if election is None else _RETRY_SECONDS)
         errors: dict[str, ValueError] = {}
-        for number, endpoint in enumerate(endpoints):
+        for number, endpoint in enumerate(silent_last(endpoints)):
             share = attempt.left / (len(endpoints) - number)
             try:
                 return read(
@@ -203,12 +204,14 @@ def _parse(answer: bytes) -> object:
 
 def _fetch(query: _HttpRequest, seconds: float) -> bytes:
     """Return the body of a successful response; raise ValueError for any failure."""
-    from urllib3.exceptions import HTTPError, ProtocolError, SSLError
+    from urllib3.exceptions import ConnectTimeoutError, HTTPError, ProtocolError, SSLError
 
     end = time.monotonic() + seconds
     try:
         return _content(query, end)
     except (HTTPError, OSError, HTTPException) as e:
+        if type(e) is ConnectTimeoutError:  # Its subclass is for refused connections.
+            note_silent(query.url)
         left = min(_CONNECT_SECONDS, end - time.monotonic())
         refused = _diagnose_tls(query, left, isinstance(e, ProtocolError | SSLError))
         if problem := refused or tls_problem(e):
@@ -241,10 +244,17 @@ def _diagnose_tls(query: _HttpRequest, seconds: float, is_disconnected: bool) ->
     # client certificate. The handshake is therefore repeated without a request.
     if not is_disconnected or seconds <= 0:
         return None
-    at = urlsplit(query.url)
+    at, name = urlsplit(_routed(query.url)), urlsplit(query.url).hostname or ""
     if at.scheme != "https" or not at.hostname:
         return None
-    return try_tls(at.hostname, at.port or 443, query.tls, seconds, "http/1.1")
+    return try_tls(at.hostname, at.port or 443, query.tls, seconds, "http/1.1", name)
+
+
+def _routed(url: str) -> str:
+    """Return `url` with the address to connect to."""
+    target = target_of(url)
+    route = route_to(target)
+    return url if route == target else urlsplit(url)._replace(netloc=route).geturl()
 
 
 def _content(query: _HttpRequest, end: float) -> bytes:
@@ -257,12 +267,14 @@ def _content(query: _HttpRequest, end: float) -> bytes:
             raise ValueError("the address is not a URL like http://10.0.0.1:2379")
         context = (query.tls or _default_tls()).context() if scheme == "https" else None
         login = unquote(urlsplit(url).netloc.rpartition("@")[0])
+        routed = _routed(url)
+        name: dict[str, Any] = {} if routed == url else {"server_hostname": urlsplit(url).hostname}
         left = max(0.1, end - time.monotonic())
         with (
-            urllib3.PoolManager(ssl_context=context) as pool,
+            urllib3.PoolManager(ssl_context=context, **name) as pool,
             pool.request(
                 query.method,
-                url,
+                routed,
                 body=query.content,
                 headers=urllib3.make_headers(basic_auth=login or None),
                 timeout=urllib3.Timeout(connect=min(left, _CONNECT_SECONDS), read=left),

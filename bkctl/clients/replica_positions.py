@@ -90,7 +90,7 @@ class PositionReader:
         from bkctl.codec.proto.debug_service_pb2_grpc import DebugStub
 
         if store_id not in self._stubs:
-            stub = DebugStub(self._pd.channels.to(self.stores[store_id].address))
+            stub = DebugStub(self._pd.channel_to(self.stores[store_id]))
             store = stub.GetStoreInfo(debug_service_pb2.GetStoreInfoRequest(), _ANSWER_SECONDS)
             cluster = stub.GetClusterInfo(
                 debug_service_pb2.GetClusterInfoRequest(), _ANSWER_SECONDS

@@ -15,6 +15,7 @@ from functools import partial
 
 from msgspec import Struct
 
+from bkctl.clients.blocked_stores import describe_blocked, find_blocked
 from bkctl.clients.pd import PdClient, StoreInfo, describe_rpc_error
 from bkctl.clients.store_states import StoreStates, fetch_store_states
 from bkctl.codec.proto import kvrpcpb_pb2, metapb_pb2
@@ -32,6 +33,7 @@ _MOST_CLOCK_LEAD_MS = 2000
 # PD advances its TSO every 50 ms.
 _PD_TICK_MS = 100
 _WRITING = "the store is still writing an earlier transaction"
+_LOSS = "TiKV can neither resolve locks nor confirm a backup in the Regions that are led there"
 
 
 class SettledTso(Struct, frozen=True):
@@ -66,6 +68,8 @@ def take_settled_tso(
         with PdClient(endpoints, tls, seconds=_PD_SECONDS) as pd:
             ts = pd.tso()
             if may_be_past and 0 < not_before <= ts - IN_FLIGHT:
+                if blocked := find_blocked(pd, [e for e in pd.stores() if not e.is_tiflash]):
+                    notify(describe_blocked(blocked, _LOSS))
                 return SettledTso(ts - IN_FLIGHT, pd.cluster_id)
             if ts < not_before and (lead := physical_ms(not_before - ts)) <= _MOST_CLOCK_LEAD_MS:
                 pd.wait((lead + _PD_TICK_MS) / 1000)
@@ -85,7 +89,7 @@ def _settle(
 ) -> None:
     # A store that is being removed (Offline) can still lead Regions.
     left = stores = [store for store in pd.stores() if not store.is_tiflash]
-    pause, is_announced = _FIRST_PAUSE, False
+    pause, is_announced, is_examined = _FIRST_PAUSE, False, False
     with pd.threads(_MOST_THREADS, "settle") as threads:
         while True:
             asked = [(store, threads.submit(_raise_max_ts, pd, store, ts)) for store in left]
@@ -97,6 +101,12 @@ def _settle(
                 if states.are_all_stopped and len(left) == len(stores):
                     return
                 left = [store for store in left if store.id not in states.leaderless]
+                if not is_examined:
+                    is_examined = True
+                    if blocked := find_blocked(pd, [e for e in left if problems[e] != _WRITING]):
+                        is_announced = True
+                        wait = f"each run waits {physical_ms(IN_FLIGHT) // 1000} s for commits"
+                        notify(describe_blocked(blocked, f"{wait} in flight, and {_LOSS}"))
             if not left or pd.tso() >= ts + IN_FLIGHT:
                 return
             if pause >= _LONGEST_PAUSE / 2 and not is_announced:
@@ -120,8 +130,8 @@ def _raise_max_ts(pd: PdClient, store: StoreInfo, ts: int) -> str:
     context = kvrpcpb_pb2.Context(peer=metapb_pb2.Peer(store_id=store.id))
     request = kvrpcpb_pb2.ScanLockRequest(context=context, max_version=ts, limit=1)
     try:
-        answer = TikvStub(pd.channels.to(store.address)).KvScanLock(request, timeout=_TRY_SECONDS)
-    except grpc.RpcError as e:
+        answer = TikvStub(pd.channel_to(store)).KvScanLock(request, timeout=_TRY_SECONDS)
+    except (grpc.RpcError, ClusterError) as e:
         return f"the store does not answer ({describe_rpc_error(e)})"
     if answer.error.HasField("locked"):
         return _WRITING

@@ -23,6 +23,7 @@ from bkctl.security import Tls
 
 _ANSWER_SECONDS = 2.0
 _DISCONNECTED_NS = 20 * 10**9
+_STARTING_SECONDS = 30
 
 
 class _Label(Struct):
@@ -81,6 +82,23 @@ def fetch_store_states(urls: str, tls: Tls | None) -> StoreStates:
         return ask_pd(urls, "/pd/api/v1/stores", read_store_states, tls)
     except UsageError:
         return StoreStates()
+
+
+def fetch_heartbeats(urls: str, tls: Tls | None) -> dict[int, int]:
+    """Return the time of each running store's last heartbeat by ID, or {} if PD does not answer.
+
+    A store that is starting is left out, because it sends heartbeats before it opens its port.
+    """
+    try:
+        listed = ask_pd(urls, "/pd/api/v1/stores", _entries, tls)
+    except UsageError:
+        return {}
+    return {
+        store.id: store.last_heartbeat
+        for store in (each.store for each in listed)
+        if store.state_name == "Up"
+        and store.last_heartbeat > (store.start_timestamp + _STARTING_SECONDS) * 10**9
+    }
 
 
 def describe_stores(urls: str, tls: Tls | None, states: Collection[str]) -> list[str]:

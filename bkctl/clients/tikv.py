@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec import Struct
 
+from bkctl.clients.blocked_stores import describe_blocked, is_blocked
 from bkctl.clients.messages import context_of, read_region
 from bkctl.clients.pd import PdClient, StoreInfo, describe_rpc_error
 from bkctl.clients.refusals import RegionRefusedError, refusal_of
@@ -90,7 +91,7 @@ class StoreClient:
         self.is_encoded = api_version == API_V2 or not is_raw
         self._regions = RegionCache()
         self._stores: dict[int, StoreInfo] = {}
-        self._services: dict[tuple[str, str], Services] = {}
+        self._services: dict[tuple[grpc.Channel, grpc.Channel], Services] = {}
         self._lock = threading.Lock()
 
     def for_records(self) -> StoreClient:
@@ -195,6 +196,7 @@ class StoreClient:
             request.end_key = _MODE_ENDS.get(request.end_key, request.end_key)
         if self._is_background:
             request.context.priority, request.context.not_fill_cache = kvrpcpb_pb2.Low, True
+        store = self.store(peer.store_id)
         services = self.services_of(peer.store_id)
         try:
             response = method(services)(request, timeout=timeout)
@@ -204,6 +206,8 @@ class StoreClient:
             code = e.code().name if isinstance(e, grpc.Call) else ""
             if code in FINAL_CODES or "IncompatibleApiVersion" in problem:
                 raise ClusterError(problem) from None
+            if is_blocked(store) and self.pd.region_of(region.start_key).leader == peer:
+                raise ClusterError(describe_blocked([store])) from None
             self._forget(region, peer.store_id)
             if (other := _next_to_ask(region, peer)) is not None:
                 self._regions.add(_led_by(region, other))
@@ -239,15 +243,23 @@ class StoreClient:
         from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
         store = self.store(store_id)
-        addresses = store.address, store.import_address
-        services = self._services.get(addresses)
+        reads = imports = self.pd.channel_to(store)
+        if store.import_address != store.address:
+            imports = self.pd.channels.to(store.import_address)
+        services = self._services.get((reads, imports))
         if services is None:
-            reads, imports = map(self.pd.channels.to, addresses)
             services = Services(
                 TikvStub(reads), ImportSSTStub(imports), BackupStub(reads), DebugStub(reads)
             )
-            self._services[addresses] = services
+            self._services[reads, imports] = services
         return services
+
+    def refuse_blocked(self, store_id: int) -> None:
+        """Raise ClusterError if a store is blocked, so that a failed request is not retried."""
+        with self._lock:
+            store = self._stores.get(store_id)
+        if store is not None and is_blocked(store):
+            raise ClusterError(describe_blocked([store]))
 
     def forget(self, store_id: int) -> None:
         """Drop the store's cached address and all cached Regions, so that PD is asked again."""

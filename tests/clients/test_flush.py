@@ -23,7 +23,7 @@ def flush(sent, version="8.5.1", files=3, limit=20, throttle=0, has_levels=True,
             return lambda request, timeout: sent.append(request)
         return lambda request, timeout: SimpleNamespace(prometheus=metrics)
 
-    pd = SimpleNamespace(channels=SimpleNamespace(to=lambda _: SimpleNamespace(unary_unary=method)))
+    pd = SimpleNamespace(channel_to=lambda _: SimpleNamespace(unary_unary=method))
     store = StoreInfo(1, "", "", "", version, is_up=True, is_tiflash=False)
     flush_store(pd, store, Owner(1, "kv1", limit, has_levels, has_room), lambda: False)
 

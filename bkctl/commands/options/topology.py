@@ -164,12 +164,14 @@ class TopologyOptions(OptionGroup, frozen=True):
         """
         if self.topology is None:
             return None
+        from bkctl.clients.routes import use_alternatives
         from bkctl.remote.topology.executor import RemoteCluster
         from bkctl.remote.topology.login import Login
         from bkctl.remote.topology.selection import select_instances
         from bkctl.remote.topology.topology_file import read_topology
 
         listed = read_topology(self.topology)
+        use_alternatives(listed.alternatives)
         topology = select_instances(
             listed,
             self.exclude_host or (),

@@ -15,6 +15,7 @@ from itertools import chain, islice
 from pathlib import Path
 
 from bkctl.clients.api_version import api_version_of
+from bkctl.clients.blocked_stores import check_stores
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import Pages, Pairs, pairs_of, raw_pages
 from bkctl.clients.settled_tso import take_settled_tso
@@ -219,6 +220,7 @@ def cluster_history(
     """
     check_safe_point(gc_safe_point, start_ts)
     with PdClient(endpoints, tls) as pd:
+        check_stores(pd, notify)
         if (version := api_version_of(pd)) not in (None, API_V1):
             raise UsageError(
                 f"--pd {endpoints}: cannot read changes from a cluster with API "

@@ -135,6 +135,7 @@ def running_cluster(
     if endpoints is None:
         yield None
         return
+    from bkctl.clients.blocked_stores import check_stores
     from bkctl.clients.log_task import read_task_ranges
     from bkctl.clients.pd import PdClient
     from bkctl.clients.reading import pairs_of, raw_pages
@@ -144,6 +145,7 @@ def running_cluster(
         if pd.cluster_id != log.cluster_id:
             yield None
             return
+        check_stores(pd, lambda message: None)  # A read from a blocked store reports it.
         stores = StoreClient(pd, is_raw=True)
 
         def commits(keys: KeyRange, after_ts: int) -> Commits:

@@ -18,12 +18,14 @@ import os
 import posixpath
 import re
 import shlex
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
 
+from bkctl.clients.routes import Alternatives, target_of
 from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError, missing_library
 from bkctl.process.files.ownership import check_found
@@ -36,6 +38,11 @@ _HOST = re.compile(r"(?!-)([\w-]{1,63}\.)*[\w-]{1,63}\.?", re.ASCII)
 _TRUE = frozenset({"true", "yes", "y", "on"})
 _FALSE = frozenset({"false", "no", "n", "off", ""})
 _CLUSTER_NAME = re.compile(r"[\w-][\w.-]*", re.ASCII)
+_PORTS = (
+    ("pd_servers", "client_port", 2379, "advertise_client_addr"),
+    ("tikv_servers", "port", 20160, "advertise_addr"),
+    ("tikv_servers", "status_port", 20180, "advertise_status_addr"),
+)
 
 
 class Instance(Struct, frozen=True):
@@ -70,6 +77,7 @@ class Topology(Struct, frozen=True):
     - `pd`: the client addresses of PD, separated by commas, or None if the file lists none.
     - `uses_tls`: whether the cluster's components require TLS.
     - `cluster_dir`: TiUP's directory for the cluster if the file is its meta.yaml, or None.
+    - `alternatives`: the addresses of PD and TiKV on their `manage_host`.
     """
 
     path: Path
@@ -78,6 +86,7 @@ class Topology(Struct, frozen=True):
     pd: str | None
     uses_tls: bool
     cluster_dir: Path | None
+    alternatives: Alternatives
 
     def stop_command(self, nodes: Sequence[str] = ()) -> str:
         """Return the TiUP command that stops TiKV, on all instances or only on `nodes`."""
@@ -117,7 +126,21 @@ def read_topology(argument: str) -> Topology:
         ",".join(pd) or None,
         uses_tls,
         path.parent if is_meta else None,
+        _alternatives(spec, path),
     )
+
+
+def _alternatives(spec: dict[str, Any], path: Path) -> Alternatives:
+    """Pair each advertised address with its address on the host that SSH logs in to."""
+    pairs: set[tuple[str, str]] = set()
+    for role, port_key, default, advertised_key in _PORTS:
+        for server in _servers(spec, role, path):
+            port = server.port(port_key, default)
+            advertised = target_of(server.text(advertised_key)) or _address(server.host(), port)
+            pairs.add((advertised, _address(server.host("manage_host"), port)))
+    # An address that stands for several servers is a gateway's, and leads to one of them at most.
+    uses = Counter(address for pair in pairs for address in pair)
+    return tuple(sorted(pair for pair in pairs if all(uses[address] == 1 for address in pair)))
 
 
 def _locate(argument: str) -> Path:

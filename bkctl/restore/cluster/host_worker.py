@@ -12,7 +12,9 @@ from typing import Any
 
 from msgspec import Struct
 
+from bkctl.clients.blocked_stores import Blocked, adopt_blocked
 from bkctl.clients.pd import PdClient
+from bkctl.clients.routes import Alternatives, use_alternatives
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.process import heartbeat
@@ -32,6 +34,7 @@ class Target(Struct, frozen=True):
     - `pd`: the addresses of PD.
     - `rate_limit`: this host's share of the limit, in bytes per second.
     - `deadline`: how many seconds to retry a Region that rejects data.
+    - `alternatives`, `blocked`: how the control machine reaches the servers, for its own workers.
     """
 
     pd: str
@@ -40,6 +43,8 @@ class Target(Struct, frozen=True):
     layout: Layout
     rate_limit: int | None
     deadline: float
+    alternatives: Alternatives = ()
+    blocked: Blocked = ()
 
 
 class HostContext(Struct, frozen=True):
@@ -103,6 +108,9 @@ def _throttle(target: Target, work_dir: Path) -> Callable[[int], None] | None:
 
 @lru_cache(maxsize=1)
 def _connect(target: Target) -> StoreClient:
+    if target.alternatives:
+        use_alternatives(target.alternatives)
+    adopt_blocked(target.blocked)
     pd = PdClient(target.pd, target.tls)
     if pd.cluster_id != target.cluster_id:
         pd.close()

@@ -26,6 +26,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.clients.blocked_stores import check_stores
 from bkctl.clients.locks import LockResolver
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_config import PdConfig
@@ -182,6 +183,7 @@ class _ClusterRestore:
         self._request, self._plan = request, plan
         self._pd = pd = stack.enter_context(PdClient(request.pd, request.tls))
         self._warn: Warn = warn or (lambda message: None)
+        check_stores(pd, self._warn)
         self._layout = Layout.of(plan)
         self._stores: StoreClient = self._layout.connect(pd)
         self._table_ids = TableIds.of(plan, storage, request.what.backup.cipher)

@@ -13,8 +13,10 @@ from typing import Protocol, TypeVar
 
 from msgspec import Struct
 
+from bkctl.clients.blocked_stores import known_blocked
 from bkctl.clients.channels import Channels
 from bkctl.clients.pd import PdClient
+from bkctl.clients.routes import alternatives
 from bkctl.maintain.fetch.download import DEFAULT_JOBS, FetchSettings
 from bkctl.process.capacity import cores, memory
 from bkctl.process.folders import PrivateFolder
@@ -93,7 +95,14 @@ class LocalWork(Struct, frozen=True):
         request, pool, fetching = self.request, self.pool, self.request.what.fetching
         storage, rate = request.what.backup.storage, fetching.rate_limit
         target = Target(
-            request.pd, self.cluster_id, request.tls, self.layout, rate, request.deadline
+            request.pd,
+            self.cluster_id,
+            request.tls,
+            self.layout,
+            rate,
+            request.deadline,
+            alternatives(),
+            known_blocked(),
         )
         unused = max(0, pool.size - worker_count(fetching, is_in_use=self.is_in_use))
         with PrivateFolder("bkctl-restore-", fetching.work_dir) as folder:

@@ -20,6 +20,7 @@ from itertools import chain as chained
 
 from msgspec import Struct
 
+from bkctl.clients.blocked_stores import check_stores
 from bkctl.clients.locks import LockResolver, OpenLock
 from bkctl.clients.pd import PdClient
 from bkctl.clients.raw_writes import RawChange, write_raw
@@ -161,6 +162,7 @@ def put_back(
         for warning in chain.all_warnings:
             warn(warning)
         pd = stack.enter_context(PdClient(request.pd, request.tls))
+        check_stores(pd, warn)
         hold = stack.enter_context(GcHold(OnlineCluster(request.pd, request.tls), 0, warn))
         if chain.newest[1].cluster_id not in (0, pd.cluster_id):
             warn(

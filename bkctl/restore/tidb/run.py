@@ -21,6 +21,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cached_property
 
+from bkctl.clients.blocked_stores import check_stores
 from bkctl.clients.pd import PdClient
 from bkctl.clients.release import INGEST_RACE
 from bkctl.clients.safe_point import fetch_gc_services
@@ -136,6 +137,7 @@ class _TableRestore:
         self._source = BackedUpTables(into.what, plan, request.renames, request.empty_indexes)
         chosen = self._source.chosen
         self._pd = stack.enter_context(PdClient(into.pd, into.tls))
+        check_stores(self._pd, self._warn)
         self._stores = StoreClient(self._pd)
         self._sql = stack.enter_context(RestoreSession(request.sql))
         names = [

@@ -102,6 +102,25 @@ def test_with_tls_pd_is_reached_by_the_name_in_its_certificate(tmp_path, uses_tl
     assert read(tmp_path, text).pd == pd
 
 
+def test_each_port_has_an_alternative_on_the_manage_host(tmp_path):
+    text = """
+pd_servers:
+  - {host: a, manage_host: admin-a}
+  - {host: b, advertise_client_addr: "https://nat:1"}
+  - {host: c}
+tikv_servers:
+  - {host: "fd00::1", manage_host: admin-d, port: 1, status_port: 2}
+  - {host: e, manage_host: gateway, ssh_port: 2201}
+  - {host: f, manage_host: gateway, ssh_port: 2202}
+"""
+    assert dict(read(tmp_path, text).alternatives) == {
+        "a:2379": "admin-a:2379",
+        "nat:1": "b:2379",
+        "[fd00::1]:1": "admin-d:1",
+        "[fd00::1]:2": "admin-d:2",
+    }
+
+
 def test_a_cluster_name_selects_its_meta_yaml_and_key(tmp_path, monkeypatch):
     folder = tmp_path / "storage" / "cluster" / "clusters" / "prod"
     (folder / "ssh").mkdir(parents=True)

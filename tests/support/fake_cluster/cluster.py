@@ -183,6 +183,7 @@ class Cluster:
 
     def stop_store(self, store_id: int) -> None:
         """Break a store's connections; it can be reached again after `start_store`."""
+        self.state.stores[store_id].is_running = False
         self._servers.pop(store_id).stop(None).wait()
 
     def start_store(self, store_id: int) -> None:
@@ -203,6 +204,7 @@ class Cluster:
         else:
             store.address = self._listen(server, store.address)
         self._servers[store_id] = server
+        store.is_running = True
 
     def _listen(self, server: grpc.Server, address: str = "") -> str:
         """Start a server at `address` or on a free port, and return its address."""

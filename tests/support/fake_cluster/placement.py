@@ -30,10 +30,12 @@ class Placement:
     scheduler to its pause in seconds, and `changed` has the settings with a TTL. `members` are the
     addresses of all PD servers, and `leader` is an index into them. `rules` are Region label rules,
     and `rule_groups` are placement rules. POST requests to `failing_paths` get status 500.
+    `forwarded` counts the timestamps that a follower has fetched from the leader.
     """
 
     members: list[str] = field(default_factory=list)
     leader: int = 0
+    forwarded: int = 0
     safe_point: int = 0
     service_safe_points: dict[str, tuple[int, int]] = field(default_factory=dict)
     schedulers: tuple[str, ...] = SCHEDULERS
@@ -106,6 +108,8 @@ class PlacementService(PDServicer):
             stamp = pdpb_pb2.Timestamp(
                 physical=ts >> LOGICAL_BITS, logical=ts & ((1 << LOGICAL_BITS) - 1)
             )
+            if self._serving_place(context) != self._place:
+                self._placement.forwarded += 1
             yield pdpb_pb2.TsoResponse(header=self._header, count=request.count, timestamp=stamp)
 
     def GetAllStores(
@@ -245,6 +249,12 @@ class PlacementService(PDServicer):
                 return self._state.faults.random.choice(earlier)
             return self._state.regions
 
+    def _serving_place(self, context: grpc.ServicerContext) -> int | None:
+        """Return the index of the member that serves a call, which may be forwarded to it."""
+        url = dict(context.invocation_metadata()).get("pd-forwarded-host")
+        urls = [f"{self._placement.scheme}://{each}" for each in self._placement.members]
+        return self._place if url is None else urls.index(url) if url in urls else None
+
     def _check(
         self, method: str, header: pdpb_pb2.RequestHeader, context: grpc.ServicerContext
     ) -> frozenset[Fault]:
@@ -253,7 +263,7 @@ class PlacementService(PDServicer):
             drawn = self._state.faults.draw(method, 0)
             if Fault.PD_MOVES in drawn:
                 self._placement.leader = (self._placement.leader + 1) % len(self._placement.members)
-            is_leader = self._placement.leader == self._place
+            is_leader = self._placement.leader == self._serving_place(context)
         if Fault.CUT in drawn:
             context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
         if not is_leader:

@@ -49,6 +49,7 @@ class Store:
     address: str = ""
     peer_address: str = ""
     is_importing: bool = False
+    is_running: bool = False
     state_name: str = "Up"
     uploads: dict[tuple[str, int, int, int, str], Uploaded] = field(default_factory=dict)
 

@@ -9,6 +9,7 @@ import json
 import socket
 import ssl
 import threading
+import time
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -217,6 +218,7 @@ def _store(state: State, store: Store) -> object:
             "address": store.address,
             "state_name": store.state_name,
             "labels": labels,
+            "last_heartbeat": time.time_ns() if store.is_running else 0,
         },
         "status": {"leader_count": leaders, "region_count": replicas},
     }
