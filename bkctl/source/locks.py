@@ -38,7 +38,7 @@ _APPLY_SECONDS = 60.0
 _LONGEST_PAUSE = 5.0
 _POLL_SECONDS = 0.2
 _PD_SECONDS = ELECTION_SECONDS
-_STOP_REMEDY = "; if the cluster is down, stop TiKV on all stores, and run the command again"
+STOP_REMEDY = "; if the cluster is down, stop TiKV on all stores, and run the command again"
 WITHOUT_PD = "if the whole cluster is down, run the command again, with no --pd"
 """The remedy if the stores are stopped and PD does not answer; --topology then goes without PD."""
 _NOT_APPLIED = "; the cluster has resolved the lock, but this store has not applied that yet"
@@ -181,6 +181,12 @@ class OnlineCluster(Struct, frozen=True):
             return True
         return (outage := self.outage()) is not None and outage.regions == outage.total
 
+    def answers(self) -> bool:
+        """Return whether PD answers."""
+        from bkctl.clients.store_states import fetch_store_states
+
+        return fetch_store_states(self.pd, self.tls).started_at is not None
+
     def outage(self) -> Outage | None:
         """Return the Regions that cannot serve now, if PD shows any."""
         return fetch_outage(self.pd, self.tls)
@@ -266,8 +272,8 @@ class AskCluster(Struct, frozen=True):
             return None
         message = (
             f"key is locked: key {stays.key.hex().upper()}, primary "
-            f"{stays.primary.hex().upper()}, start_ts {stays.start_ts}; {stays.why}; use "
-            f"--wait-locks to wait for the transaction; {EARLIER_END_TS}"
+            f"{stays.primary.hex().upper()}, start_ts {stays.start_ts}; {stays.why}; a longer "
+            f"--wait-locks waits for the transaction; {EARLIER_END_TS}"
         )
         return replace(failure, message=message, is_held=True)
 
@@ -292,5 +298,5 @@ class AskCluster(Struct, frozen=True):
 
 def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailure:
     message = failure.message.removesuffix(LOCK_REMEDY)
-    message += f"; the cluster did not resolve the lock: {error}{_STOP_REMEDY}"
+    message += f"; the cluster did not resolve the lock: {error}{STOP_REMEDY}"
     return replace(failure, message=message, is_held=False)

@@ -396,11 +396,15 @@ class BackupOptions(OptionGroup, frozen=True):
         window, cluster = self.window, request.cluster
         if cluster is None or self.raw.raw:
             return request
+        from bkctl.clients.outage import find_silent_stores
         from bkctl.clients.settled_tso import take_settled_tso
         from bkctl.clients.store_states import fetch_store_states
 
         outage = None if self.skip_damaged else cluster.outage()
-        if outage and not fetch_store_states(cluster.pd, cluster.tls).are_all_stopped:
+        # PD takes 20 seconds to notice each store that has just been stopped.
+        if outage and not find_silent_stores(cluster.pd, cluster.tls).issuperset(
+            fetch_store_states(cluster.pd, cluster.tls).started_at or ()
+        ):
             notify(outage.advice)
         settled = take_settled_tso(
             cluster.pd, cluster.tls, notify, not_before=window.end_ts or 0, may_be_past=True

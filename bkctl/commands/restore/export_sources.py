@@ -163,6 +163,7 @@ def stores_to_read(
         jobs=request.jobs,
         piece_size=PIECE_SIZE,
         resolve_locks=not any_in_use([each.path for each in stores]) and not raw.raw,
+        resolves_if_stopped=not raw.raw,
         allow_gaps=request.allow_gaps,
     )
 

@@ -20,14 +20,15 @@ def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int])
 
     `choices` has the selected replica by Region ID. `read` has the IDs of the stores read.
     """
-    if not (absent := _absent_stores(choices, read)):
+    if not (absent := absent_stores(choices, read)):
         return ()
     names = ", ".join(map(str, absent))
     subject = f"store {names} was" if len(absent) == 1 else f"stores {names} were"
     return (f"{subject} not read, so the backup uses only the replicas on the other stores",)
 
 
-def _absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> list[int]:
+def absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> list[int]:
+    """Return the IDs of the stores that have voters but are not among those `read`."""
     configs = (each.config for each in choices.values() if each.config.state != "tombstone")
     return sorted({e for own in configs for e in (*own.voters, *own.outgoing) if e not in read})
 
@@ -70,7 +71,7 @@ def absent_store_notes(stores: Stores) -> tuple[str, ...]:
 
 def absent_store_warnings(stores: Stores) -> tuple[str, ...]:
     """Return `absent_store_notes`, unless other warnings have accounted for that many stores."""
-    absent = _absent_stores(stores.choices or {}, {each.ident.store_id for each in stores.sources})
+    absent = absent_stores(stores.choices or {}, {each.ident.store_id for each in stores.sources})
     return absent_store_notes(stores) if len(absent) > stores.reported_absent else ()
 
 

@@ -13,7 +13,6 @@ from bkctl.clients.outage import Outage
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import MissingValueError
 from bkctl.keys import KeyRange
-from bkctl.mvcc.format.lock import LOCK_REMEDY
 from bkctl.mvcc.scan.lock_watch import LockQuery, StoreLockWatch
 from bkctl.process.events import Routine
 from bkctl.regions.plan import BackupRange
@@ -31,6 +30,7 @@ from bkctl.source.locks import (
 from bkctl.source.plan.absent_stores import find_outage
 from bkctl.source.plan.open_stores import can_repair
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
+from bkctl.source.scan.lock_advice import with_advice
 from bkctl.source.scan.renewal import NewSnapshots, Renewals
 from bkctl.source.scan.rescan import Rescan
 from bkctl.source.scan.retry import Remedy, ranges_of
@@ -152,6 +152,7 @@ class _LockWait:
         self._rescan, self._timeout = rescan, rescan.reading.request.wait_locks
         self._given_up: set[Span] = set()
         self._has_read_stopped = False
+        self._outage: Outage | None = None
 
     def treats(self, failure: RangeFailure) -> bool:
         return failure.kind == LOCKED and span_of(failure.backup_range) not in self._given_up
@@ -169,6 +170,14 @@ class _LockWait:
                 if (locked := _locked(result)) and not result.cancelled:
                     others = [each for each in result.failures if each.kind != LOCKED]
                     result = joined(result, step(locked, gate), others)
+            if locked := _locked(result):
+                is_running = gate.is_any_running(locked)
+                result.failures = [
+                    with_advice(each, reading, self._outage, is_running=is_running)
+                    if each.kind == LOCKED
+                    else each
+                    for each in result.failures
+                ]
         self._given_up.update(span_of(each.backup_range) for each in _locked(result))
         return result
 
@@ -203,12 +212,13 @@ class _LockWait:
         is_cancelled = self._rescan.context.is_cancelled
         if self._has_read_stopped and not gate.is_any_running(locked):
             return RunResult(failures=locked)
-        if (outage := self._lasting_outage(locked)) is not None:
-            failures = [
-                replace(each, message=f"{each.message.removesuffix(LOCK_REMEDY)}; {outage.advice}")
-                for each in locked
-            ]
-            return RunResult(failures=failures, cancelled=is_cancelled())
+        self._outage = self._lasting_outage(locked)
+        if self._outage is not None:
+            return RunResult(failures=locked, cancelled=is_cancelled())
+        timeout = self._timeout
+        is_default = timeout is not None and not timeout.is_chosen
+        if ask and is_default and not (gate.is_any_running(locked) or ask.cluster.answers()):
+            self._timeout = None  # Neither a store nor PD runs, so the cluster is asked only once.
         result, self._timeout = retry_locked(
             locked,
             lambda ranges: self._rescan(ranges, gate.stores),

@@ -130,15 +130,15 @@ def require_gc_held(reading: Reading, stores: Stores, *, is_claimed: bool = True
     is_held = request.gc_hold is not None and request.gc_hold.is_set
     if scope.has_plain_keys or is_held or has_accepted_gc(request):
         return
-    point = stores.pd_safe_point
+    point, lacks_pd = stores.pd_safe_point, request.cluster is None
     if not (point or scope.is_raw):
         point = stored_safe_point(stores) or point
     if point is None:
         resumes = is_claimed and reading.is_resumable and not reading.is_part
         again = "continue with --resume" if resumes else "run the command again"
         raise UnprotectedError(
-            "bkctl cannot continue from a new snapshot, because nothing holds back GC; use --pd "
-            f"to hold it, or {again} before GC passes the end timestamp"
+            "bkctl cannot continue from a new snapshot, because nothing holds back GC; "
+            f"{'use --pd to hold it, or ' * lacks_pd}{again} before GC passes the end timestamp"
         )
     try:
         # With a base backup, a new snapshot is compared with it and needs no older versions.
@@ -146,5 +146,5 @@ def require_gc_held(reading: Reading, stores: Stores, *, is_claimed: bool = True
     except UsageError:
         raise UnprotectedError(
             "bkctl cannot continue from a new snapshot, because GC has removed versions that it "
-            "needs; start again with --pd, which holds back GC"
+            f"needs; start again{' with --pd, which holds back GC' * lacks_pd}"
         ) from None

@@ -10,7 +10,8 @@ import struct
 import pytest
 
 from bkctl.backup import pipeline
-from bkctl.source import gc_hold
+from bkctl.clients import pd_server, settled_tso
+from bkctl.source import gc_hold, locks
 from bkctl.source.plan import pd_safe_point
 from bkctl.store.open_store import Source, SourceOptions
 from tests.support.console import bkctl
@@ -75,7 +76,9 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    monkeypatch.setattr(gc_hold, "_PD_SECONDS", 1.0)
+    for module in (gc_hold, locks):
+        monkeypatch.setattr(module, "_PD_SECONDS", 2.0)
+    monkeypatch.setattr(pd_server, "_RETRY_SECONDS", 0)
     with contextlib.ExitStack() as stack:
         yield Site(stack, unpack("txn-three", tmp_path), tmp_path, monkeypatch)
 
@@ -108,3 +111,21 @@ def test_without_any_safe_point_the_advice_gets_a_backup(site):
     assert "run the command again, with no --pd" in done.stderr
     assert site.backup().code == 0
     assert site.lacking() == []
+
+
+def test_locks_are_not_waited_for_if_neither_a_store_nor_pd_runs(site):
+    site.stop(with_pd=False)
+    site.stop_before("run_plan", with_pd=True)
+    done = site.backup(*site.with_pd)
+    assert done.code == 4, done.stderr
+    assert locks.WITHOUT_PD in done.stderr
+    assert "stop TiKV" not in done.stderr
+
+
+def test_a_stop_that_pd_has_not_fully_noticed_is_not_advised(site, monkeypatch):
+    monkeypatch.setattr(settled_tso, "IN_FLIGHT", 0)
+    site.stop(with_pd=False)
+    site.cluster.state.stores[1].state_name = "Up"
+    done = site.backup(*site.with_pd)
+    assert done.code == 0, done.stderr
+    assert "stop TiKV" not in done.stderr
