@@ -205,3 +205,18 @@ def test_a_backup_and_a_restore_use_the_manage_host(tmp_path):
         hosts.hide(tmp_path / "backups")  # So local workers restore, which need the addresses too.
         assert "the data passes through this machine" in run("restore", new, "latest")
         assert new.contents()[b"key"] == b"value"
+
+
+def test_a_restore_does_not_retry_uploads_to_a_blocked_store(tmp_path, refused):
+    common = "--storage", tmp_path / "backups", "--jobs", 1
+    with Cluster(tmp_path / "old", stores=1, has_raft=True) as old:
+        old.commit(b"key", old.now(), old.now(), b"value")
+        write_raft_logs(old)
+        words = "--db", old.store_path(1), "--pd", old.pd_address, "--priority", "normal"
+        assert process("backup", *words, *common).returncode == 0
+    with Cluster(tmp_path / "new") as new:
+        follower = next(e for e in new.regions[0].peers if e != new.regions[0].leader).store_id
+        new.state.stores[follower].address = refused
+        done = process("restore", "latest", "--pd", new.pd_address, *common)
+    assert done.returncode == 1
+    assert done.stderr.count(f"cannot connect to store {follower} at {refused} (") == 2, done.stderr
