@@ -215,8 +215,7 @@ def pd_of_topology(
     except UsageError as e:
         log.warning(
             "pd_down",
-            f"continuing without PD, so this machine's clock is used and GC is not held back: {e}. "
-            f"If the cluster is down, TiKV must be stopped too: {topology.stop_command()}",
+            f"continuing without PD, so this machine's clock is used and GC is not held back: {e}",
         )
         return None, tls
     return topology.pd, tls

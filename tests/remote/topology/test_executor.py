@@ -65,6 +65,7 @@ def test_a_backup_needs_only_a_quorum_and_no_shared_directory(hosts, stores, tmp
     assert f"host 127.0.0.1:{down_port} is down" in done.stderr
     assert "warning: store" not in done.stderr
     assert "continuing without PD" in done.stderr
+    assert "tiup cluster stop" not in done.stderr
     assert all(line.startswith("bkctl: warning: ") for line in done.stderr.splitlines())
     assert "TiKV 127.0.0.1:20162: " in done.stderr
     assert not any(str(stores[0].parent) in command for command in hosts.commands)
