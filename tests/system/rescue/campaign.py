@@ -130,6 +130,7 @@ def _parse_arguments() -> argparse.Namespace:
     add("--keep", type=_absolute, help="play one round in this new directory, and keep its files")
     add("--cache", type=_absolute, help="keep the sets and their truth here for later campaigns")
     add("--ldb", action="store_true", help="also measure what ldb repair saves, where it runs")
+    add("--topology", action="store_true", help="also rescue over SSH, and require equal results")
     add("--options", type=shlex.split, help="run bkctl backup with these, without the doctor")
     arguments = parser.parse_args()
     arguments.seeds = [seed for seeds in arguments.seeds for seed in seeds]
@@ -152,7 +153,7 @@ def main() -> int:
         base = _MEMORY if _MEMORY.is_dir() and shutil.disk_usage(_MEMORY).free > 1 << 31 else None
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rescue-", dir=base)))
         log = stack.enter_context(arguments.log.open("a")) if arguments.log else sys.stdout
-        settings = Settings(arguments.options, arguments.ldb)
+        settings = Settings(arguments.options, arguments.ldb, arguments.topology)
         campaign = Campaign(work, arguments.cache or work, settings, arguments.keep)
         for name in sorted({each.set for each in rounds}):
             campaign.prepare(name)

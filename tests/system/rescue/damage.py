@@ -35,7 +35,8 @@ class Damage(Struct, frozen=True):
     """One change to one file.
 
     `how` is delete, truncate (to `offset`), zero (`length` bytes from `offset`) or flip (each pair
-    in `flips` is an offset and the bits to invert there).
+    in `flips` is an offset and the bits to invert there). With delete-all, the other files in its
+    directory are deleted too.
     """
 
     file: str
@@ -74,7 +75,11 @@ def choose(random: Random, root: Path, kinds: Mapping[str, list[str]]) -> list[D
         (kind,) = random.choices(names, weights)
         file = random.choice(kinds[kind])
         chosen[file] = _damage_to(random, file, kind, (root / file).read_bytes())
-    return list(chosen.values())
+    damages = list(chosen.values())
+    # This comes last, because it can delete the files of the others.
+    if damages[-1].kind == "raft-log" and random.random() < 0.4:
+        damages[-1] = Damage(damages[-1].file, "raft-log", "delete-all")
+    return damages
 
 
 def _damage_to(random: Random, file: str, kind: str, content: bytes) -> Damage:
@@ -102,6 +107,10 @@ def _damage_to(random: Random, file: str, kind: str, content: bytes) -> Damage:
 def inflict(damage: Damage, root: Path) -> None:
     """Replace the file with a damaged one of the same age; its other hard links stay intact."""
     path = root / damage.file
+    if damage.how == "delete-all":
+        for each in list(path.parent.iterdir()):
+            each.unlink()
+        return
     status, content = path.stat(), bytearray(path.read_bytes())
     path.unlink()
     if damage.how == "delete":

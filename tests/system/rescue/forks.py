@@ -95,16 +95,32 @@ def run_bkctl(arguments: Sequence[str], folder: Path, label: str) -> Outcome:
     """Run bkctl in `folder` with one worker, and without the user's configuration."""
 
     def run() -> None:
-        for name in [name for name in os.environ if name.startswith("BKCTL_")]:
-            del os.environ[name]
-        os.environ.update(BKCTL_JOBS="1", HOME=str(folder), XDG_CONFIG_HOME=str(folder))
-        os.environ["TMPDIR"] = tempfile.tempdir = str(folder)
+        _isolate(folder)
         sys.argv = ["bkctl", *arguments]
         sys.modules["__main__"] = program  # A spawned worker imports the main module.
         processes.can_fork = _has_only_python_threads
         program.main()
 
     return run_captured(run, folder, label)
+
+
+def spawn_bkctl(arguments: Sequence[str], folder: Path, label: str) -> Outcome:
+    """Do as `run_bkctl` does, but in a new interpreter, so that the caller may have threads."""
+
+    def run() -> None:
+        _isolate(folder)
+        os.environ["PYTHONPATH"] = str(Path(bkctl.__file__).parents[1])
+        os.execv(sys.executable, [sys.executable, "-m", "bkctl", *arguments])
+
+    return run_captured(run, folder, label, 3 * TIMEOUT)
+
+
+def _isolate(folder: Path) -> None:
+    for name in [name for name in os.environ if name.startswith(("BKCTL_", "SSH_AUTH_SOCK"))]:
+        del os.environ[name]
+    os.environ.update(BKCTL_JOBS="1", BKCTL_PRIORITY="normal")
+    os.environ.update(HOME=str(folder), XDG_CONFIG_HOME=str(folder))
+    os.environ["TMPDIR"] = tempfile.tempdir = str(folder)
 
 
 def _has_only_python_threads() -> bool:

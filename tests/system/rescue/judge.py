@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import json
+import zlib
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from functools import reduce
+from itertools import compress
 from operator import xor
 from pathlib import Path
 from typing import Any
@@ -28,12 +30,14 @@ class Verdict(Struct, frozen=True):
     - `saved`: the share of the true rows that the backup has, with the right value.
     - `certain`: the same, without the rows in ranges that are reported as uncertain.
     - `stale`: the number of rows in the backup that are outdated, deleted or never committed.
+    - `rows`: the number and a checksum of the saved, the stale, the lost and the uncertain rows.
     - `violations`: a description of each broken guarantee, by its name.
     """
 
     saved: float
     certain: float
     stale: int
+    rows: dict[str, str]
     violations: dict[str, str]
 
 
@@ -85,7 +89,21 @@ class Comparison:
             violations["exit-0-partial"] = "the report has lost or uncertain ranges"
         total = len(truth.keys)
         saved = self._is_saved.count(1) / total
-        return Verdict(saved, certain.count(1) / total, len(self._wrong), violations)
+        keys_by_kind = {
+            "saved": list(compress(truth.keys, self._is_saved)),
+            "stale": self._wrong,
+            "lost": self._keys_in(_ranges(report, "lost", "uncovered")),
+            "uncertain": self._keys_in(uncertain),
+        }
+        rows = {
+            kind: f"{len(keys)} rows, CRC {zlib.crc32(b''.join(keys)):08x}"
+            for kind, keys in keys_by_kind.items()
+        }
+        return Verdict(saved, certain.count(1) / total, len(self._wrong), rows, violations)
+
+    def _keys_in(self, ranges: _Ranges) -> list[bytes]:
+        positions = {position for keys in ranges for position in self._truth.span(*keys)}
+        return [self._truth.keys[position] for position in sorted(positions)]
 
     def _keys_without(self, marks: bytearray) -> list[bytes]:
         if 0 not in marks:

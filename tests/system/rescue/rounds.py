@@ -7,16 +7,19 @@ import os
 import shlex
 import shutil
 import zlib
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
 
 from msgspec import Struct, field
 
+from tests.support.ssh_hosts import SshHosts
 from tests.system.rescue.damage import Damage, choose, inflict
-from tests.system.rescue.forks import Outcome, run_bkctl, run_captured
+from tests.system.rescue.forks import Outcome, run_bkctl, run_captured, spawn_bkctl
 from tests.system.rescue.judge import judge
-from tests.system.rescue.truth import Truth, store_arguments
+from tests.system.rescue.parity import differences, doctor_results
+from tests.system.rescue.truth import Truth, key_arguments, store_arguments
 
 _PUBLISHED = (0, 7, 8)
 """The exit codes of a backup that was published: whole, without a quorum, or partial."""
@@ -40,7 +43,10 @@ The repair drops column families without SST files, and locks would block a read
 
 
 class Round(Struct):
-    """One line of the campaign's log. See `judge.Verdict` for `saved`, `certain` and `stale`."""
+    """One line of the campaign's log. See `judge.Verdict` for `saved`, `certain` and `stale`.
+
+    `results` has what must be the same with --db and with --topology.
+    """
 
     seed: int
     set: str
@@ -51,6 +57,7 @@ class Round(Struct):
     saved: float = 0.0
     certain: float = 0.0
     stale: int = 0
+    results: dict[str, str] = field(default_factory=dict)
     violations: dict[str, str] = field(default_factory=dict)
     ldb_saved: float | None = None
     ldb_stale: int | None = None
@@ -62,6 +69,15 @@ class Settings(Struct, frozen=True):
 
     options: list[str] | None = None
     with_ldb: bool = False
+    with_topology: bool = False
+
+
+class _Access(Struct, frozen=True):
+    """The options that name the stores, the function that runs bkctl, and its directory."""
+
+    stores: list[str]
+    run: Callable[[Sequence[str], Path, str], Outcome]
+    folder: Path
 
 
 def damages_of(seed: int, name: str, intact: Path, truth: Truth) -> list[Damage]:
@@ -75,27 +91,41 @@ def play(result: Round, intact: Path, truth: Truth, folder: Path, settings: Sett
     for damage in result.damages:
         inflict(damage, root)
     before = _state(root)
-    _rescue(result, truth, folder, settings)
+    _rescue(result, truth, _Access(store_arguments(result.set, root), run_bkctl, folder), settings)
+    if settings.with_ldb and result.set in _LDB_SETS:
+        _repair_with_ldb(result, truth, folder)
+    if settings.with_topology:
+        _rescue_on_hosts(result, truth, folder, settings)
     if changed := sorted({name for name, _ in before.items() ^ _state(root).items()}):
         result.violations["source-changed"] = ", ".join(changed)
     is_confined = len({damage.store for damage in result.damages}) == 1
     if result.set in ("dead3", "txn-three") and is_confined and (result.saved < 1 or result.stale):
         result.violations["replica-unused"] = "only one store of three is damaged"
-    if settings.with_ldb and result.set in _LDB_SETS:
-        _repair_with_ldb(result, truth, folder)
 
 
-def _rescue(result: Round, truth: Truth, folder: Path, settings: Settings) -> None:
-    repository = folder / "repository"
-    options = [*store_arguments(result.set, folder / "stores"), "--storage", str(repository)]
+def _rescue_on_hosts(result: Round, truth: Truth, folder: Path, settings: Settings) -> None:
+    """Repeat the rescue with --topology, and require the results that it had with --db."""
+    remote, home = Round(result.seed, result.set, result.damages), folder / "topology"
+    with SshHosts(home) as hosts:
+        hosts.add(sorted((folder / "stores").iterdir()))
+        stores = ["--topology", "prod", "--ssh-accept-new", *key_arguments(result.set)]
+        _rescue(remote, truth, _Access(stores, spawn_bkctl, home), settings)
+    found = remote.violations | differences(result.results, remote.results)
+    result.violations |= {f"topology-{name}": text for name, text in found.items()}
+
+
+def _rescue(result: Round, truth: Truth, access: _Access, settings: Settings) -> None:
+    repository = access.folder / "repository"
+    options = [*access.stores, "--storage", str(repository)]
     if settings.options is None:
-        arguments = _ask_doctor(result, options, folder)
+        arguments = _ask_doctor(result, options, access)
     else:
         arguments = ["backup", *options, *settings.options]
         result.command = shlex.join(["bkctl", *arguments])
     if arguments is None:
         return
-    outcome = run_bkctl(arguments, folder, "rescue")
+    outcome = access.run(arguments, access.folder, "rescue")
+    result.results["exit"] = str(outcome.exit)
     result.exit = outcome.exit
     if not _has_ended_well(result, outcome, "the command"):
         return
@@ -105,12 +135,13 @@ def _rescue(result: Round, truth: Truth, folder: Path, settings: Settings) -> No
         return
     verdict = judge(truth, backup, outcome.exit)
     result.saved, result.certain, result.stale = verdict.saved, verdict.certain, verdict.stale
+    result.results |= verdict.rows
     result.violations |= verdict.violations
 
 
-def _ask_doctor(result: Round, options: list[str], folder: Path) -> list[str] | None:
+def _ask_doctor(result: Round, options: list[str], access: _Access) -> list[str] | None:
     """Return the arguments of the command that the doctor prints, without the program's name."""
-    outcome = run_bkctl(["doctor", *options, "--json"], folder, "doctor")
+    outcome = access.run(["doctor", *options, "--json"], access.folder, "doctor")
     if not _has_ended_well(result, outcome, "doctor"):
         return None
     try:
@@ -119,6 +150,7 @@ def _ask_doctor(result: Round, options: list[str], folder: Path) -> list[str] | 
     except (ValueError, KeyError):
         result.violations["doctor-failed"] = f"exit {outcome.exit}: {outcome.last_words}"
         return None
+    result.results |= doctor_results(advice, outcome.exit)
     result.expected_exit = advice.get("expected_exit_code")
     if not result.command:
         if not _DICTIONARIES & {damage.kind for damage in result.damages}:

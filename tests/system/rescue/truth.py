@@ -93,7 +93,11 @@ def master_key(name: str) -> Path | None:
 def store_arguments(name: str, root: Path) -> list[str]:
     """Return the options that name the stores in `root`, which are those of the set `name`."""
     arguments = [word for store in sorted(root.iterdir()) for word in ("--db", str(store))]
-    return [*arguments, "--master-key", str(key)] if (key := master_key(name)) else arguments
+    return [*arguments, *key_arguments(name)]
+
+
+def key_arguments(name: str) -> list[str]:
+    return ["--master-key", str(key)] if (key := master_key(name)) else []
 
 
 def load(folder: Path) -> Truth:
