@@ -170,7 +170,8 @@ class WorkerStore:
         self._replaying.__exit__(None, None, None)
         source.finish_opening()
         check_store(source)
-        if source.options.salvages and self._replayer is not None:
+        # Only a single store gets here without a Raft log. Reading it alone needs a rebuild.
+        if source.options.salvages and (self._replayer is not None or source.options.rebuilds):
             require_region_records(source)
         return self._facts()
 

@@ -70,6 +70,13 @@ def no_manifests_and_no_raft_log(folder):
     return stores, ("--skip-damaged", "--recovery", "rebuild"), 8, ROWS
 
 
+def a_single_store_without_region_records(folder):
+    store = make_stores(folder)[0]
+    for path in sst_files(store / "db", "raft"):
+        path.write_bytes(b"")
+    return [store], ("--skip-damaged", "--recovery", "rebuild"), 8, ROWS
+
+
 def a_corrupt_lock(folder):
     stores = make_stores(folder, LOCKED, LOCKED, LOCKED)
     (path,) = sst_files(stores[0] / "db", "lock")
@@ -92,6 +99,7 @@ def set_aside_files_and_missing_values(folder):
     some(
         two_corrupt_and_a_lock_and_a_lagging_third,
         a_lost_primary_key,
+        a_single_store_without_region_records,
         soak=(
             a_quorum_that_needs_salvage,
             no_manifests_and_no_raft_log,
@@ -112,7 +120,8 @@ def test_the_hosts_save_as_much_as_local_stores(hosts, tmp_path, damage):
     assert saved == dict(pairs_of(tmp_path / "local", name))
     assert rows is None or saved == rows
     assert doubts(remote.document) == doubts(local.document)
-    assert "TiKV 127.0.0.1:20160: " in str(remote.document["repairs"])
+    findings = "repairs" if len(stores) > 1 else "uncertain"
+    assert "TiKV 127.0.0.1:20160: " in str(remote.document[findings])
 
 
 def test_a_store_without_a_raft_log_is_named_and_the_others_are_read(hosts, tmp_path):
