@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator
 from email.utils import parsedate_to_datetime
 from urllib.parse import urlsplit
+from urllib.request import getproxies_environment
 
 from bkctl.errors import StorageError
 from bkctl.storage.base import DeniedError, TransientError, UnavailableError, failure
@@ -22,6 +23,7 @@ from bkctl.storage.on_host import this_host
 
 _LONGEST_PAUSE = 120.0
 _TUNNEL_STATUS = re.compile(r"Tunnel connection failed: (\d{3})")
+_URL_ERRORS = frozenset({"InvalidProxyURL", "LocationParseError"})
 _CHECK_PROXY = "check the proxy in HTTPS_PROXY or HTTP_PROXY, and whether NO_PROXY should apply"
 
 TRANSIENT_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
@@ -134,6 +136,9 @@ def _network_reason(url: str, error: BaseException) -> tuple[str, str, bool]:
         if isinstance(e, OSError) and (found := _TUNNEL_STATUS.match(str(e))):
             check = _CHECKS[407] if found[1] == "407" else _CHECK_PROXY
             return f"the proxy answers with status {found[1]}", check, False
+    if any(type(e).__name__ in _URL_ERRORS for e in chain) and getproxies_environment():
+        check = "write special characters in its password as %XX, in HTTPS_PROXY or HTTP_PROXY"
+        return "the proxy's URL is not valid", check, True
     reason, check, is_final = _connection_reason(chain)
     if any("Proxy" in type(e).__name__ for e in chain):
         return f"no connection through the proxy: {reason}", _CHECK_PROXY, is_final

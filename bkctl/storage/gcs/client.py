@@ -25,6 +25,7 @@ from bkctl.storage.base import failure
 from bkctl.storage.cloud.file_part import BLOCK, FileBody
 from bkctl.storage.cloud.options import ca_option
 from bkctl.storage.limit import ThrottledBody
+from bkctl.storage.on_host import this_host
 from bkctl.storage.spec import StorageSpec
 
 _SCOPES = ("https://www.googleapis.com/auth/devstorage.read_write",)
@@ -150,6 +151,11 @@ def _credentials(spec: StorageSpec) -> Any:
                 "set GOOGLE_APPLICATION_CREDENTIALS, run `gcloud auth application-default "
                 "login`, or add ?credentials-file=PATH to the storage URL"
             )
+            if this_host().name:
+                check = (
+                    "set up credentials on that host, or use a service account's key; a gcloud "
+                    "login and workload identity federation are not sent to the hosts"
+                )
         why = e.strerror if isinstance(e, UnfitFileError) else type(e).__name__
         raise failure(spec.display, "", f"{what} ({why})", check) from e
 

@@ -143,6 +143,8 @@ def test_an_error_blames_the_proxy_without_its_password(site, kind):
     assert "through the proxy: connection refused); check the proxy" in error_of(url)
     os.environ["HTTPS_PROXY"] = proxy.url.replace("dba:", "other:")
     assert "status 407" in error_of(url)
+    os.environ["HTTPS_PROXY"] = proxy.url.replace("@", "#@")
+    assert "the proxy's URL is not valid); write special characters" in error_of(url)
 
 
 def test_advice_on_certificates_depends_on_what_is_set(site, tmp_path):

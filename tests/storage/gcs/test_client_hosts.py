@@ -6,9 +6,12 @@ import json
 
 import pytest
 from google.auth.credentials import AnonymousCredentials
+from google.auth.exceptions import DefaultCredentialsError
 
+from bkctl.errors import StorageError
 from bkctl.remote.topology.executor import _storage_environment
 from bkctl.storage.gcs.client import open_session
+from bkctl.storage.on_host import HOST_VARIABLE
 from bkctl.storage.url import parse_storage
 
 SERVICE = "https://storage.googleapis.com"
@@ -54,6 +57,19 @@ def test_a_file_that_cannot_work_on_a_host_is_not_sent(key, monkeypatch, content
     key.write_text(content)
     spec = move_to_host("gcs://bucket", key, monkeypatch)
     assert open_session(spec, SERVICE).credentials == "the host's role"
+
+
+def test_a_host_without_credentials_does_not_advise_what_is_set(key, monkeypatch):
+    def find_none(**_):
+        raise DefaultCredentialsError
+
+    key.write_text('{"credential_source": {"file": "token"}}')
+    spec = move_to_host("gcs://bucket", key, monkeypatch)
+    monkeypatch.setattr("google.auth.default", find_none)
+    monkeypatch.setenv(HOST_VARIABLE, '{"name": "tikv-1"}')
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    with pytest.raises(StorageError, match="on host tikv-1; set up credentials on that host"):
+        open_session(spec, SERVICE)
 
 
 def test_no_key_is_sent_for_another_storage(key):
