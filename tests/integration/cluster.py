@@ -304,7 +304,7 @@ class Cluster:
         with (self.home / f"{name}.log").open("ab") as log:
             self._checked[name] = log.tell()
             self._processes[name] = subprocess.Popen(
-                [self.release.program(program), "--config", path],
+                [*self._launcher(name), self.release.program(program), "--config", path],
                 cwd=self.home,
                 env=os.environ | {"TMPDIR": str(temporary)},
                 group=self._ports[name] if self.settings.own_groups else None,
@@ -312,6 +312,10 @@ class Cluster:
                 stdout=log,
                 stderr=log,
             )
+
+    def _launcher(self, name: str) -> list[str]:
+        """Return the words before a server's command line."""
+        return []
 
     def _tls_config(self, *keys: str, table: str = "") -> str:
         """Return TLS settings, under a program's keys for the CA, certificate, key and names."""

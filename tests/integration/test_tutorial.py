@@ -27,7 +27,7 @@ class ControlMachine:
     """A user's shell beside the cluster `prod`. It runs the single file if the hosts do."""
 
     def __init__(self, cluster, hosts):
-        self.cluster, self.home = cluster, hosts.home
+        self.cluster, self.home, self.launcher = cluster, hosts.home, []
         self.repository = self.home / "backups"
         (programs := self.home / "bin").mkdir()
         program = Path(sys.executable).with_name("bkctl")
@@ -35,13 +35,13 @@ class ControlMachine:
             program = Path(single_file).resolve()
             hosts.program.unlink()  # The first command copies it there.
         (programs / "bkctl").symlink_to(program)
-        self._environment = {"HOME": str(self.home), "PATH": f"{programs}:/usr/bin:/bin"}
+        self.environment = {"HOME": str(self.home), "PATH": f"{programs}:/usr/bin:/bin"}
 
     def run(self, line, *, code=0, answer=""):
         done = subprocess.run(
-            ["/bin/sh", "-c", line.replace("/srv/backups", str(self.repository))],
+            [*self.launcher, "/bin/sh", "-c", line.replace("/srv/backups", str(self.repository))],
             input=answer,
-            env=self._environment,
+            env=self.environment,
             cwd=self.home,
             capture_output=True,
             text=True,

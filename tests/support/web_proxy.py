@@ -25,6 +25,7 @@ class _Handler(socketserver.StreamRequestHandler):
             return
         method, target, _ = head[0].decode().split()
         self.server.targets.append(target)
+        self.server.clients.add(self.client_address[0])
         if not any(line.endswith(b"Basic " + _LOGIN) for line in head):
             self._answer("407 Proxy Authentication Required")
         elif method != "CONNECT" or target not in self.server.routes:
@@ -49,10 +50,11 @@ def web_proxy(
 ) -> Iterator[socketserver.TCPServer]:
     """Run a proxy that connects only to the HOST:PORT keys of `routes`, at their addresses.
 
-    The server's `url` includes the password, and `targets` lists what its clients asked for.
+    The server's `url` includes the password, and `targets` lists what its `clients` asked for.
     """
     with socketserver.ThreadingTCPServer((host, 0), _Handler) as server:
         server.daemon_threads, server.routes, server.targets = True, routes, []
+        server.clients = set()
         server.url = f"http://dba:{PASSWORD}@{host}:{server.server_address[1]}"
         thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
         thread.start()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Sequence
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
@@ -14,8 +15,10 @@ from cryptography.x509.oid import NameOID
 from tests.support.fake_cluster.cluster import Certificates
 
 
-def make_certificates(folder: Path, *, is_expired: bool = False) -> Certificates:
-    """Create a CA, and a certificate for 127.0.0.1 that both servers and clients can use.
+def make_certificates(
+    folder: Path, *, is_expired: bool = False, names: Sequence[str] = ()
+) -> Certificates:
+    """Create a CA, and a certificate for 127.0.0.1 and `names` that servers and clients can use.
 
     Its common name is `stand-in`. The file stranger.pem certifies the same key under another name.
     """
@@ -24,7 +27,9 @@ def make_certificates(folder: Path, *, is_expired: bool = False) -> Certificates
     issuer, subject = _name("stand-in CA"), _name("stand-in")
     constraints = x509.BasicConstraints(ca=True, path_length=None)
     ca = _certificate(issuer, issuer, ca_key.public_key()).add_extension(constraints, True)
-    hosts = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
+    hosts = x509.SubjectAlternativeName(
+        [x509.IPAddress(ipaddress.ip_address("127.0.0.1")), *map(x509.DNSName, names)]
+    )
     days = -1 if is_expired else 1
     cert = _certificate(subject, issuer, key.public_key(), days).add_extension(hosts, False)
     made = Certificates(folder / "ca.pem", folder / "cert.pem", folder / "key.pem")
