@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.store.datadir import layout
 from examples.tikv_store import TikvStore
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop
+from tests.support.running_store import running
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
 
@@ -64,9 +64,7 @@ def test_export_before_the_gc_safe_point_is_refused(tmp_path: Path) -> None:
     assert "Specify a later --at, or export a backup from that time" in refused.stderr
 
 
-def test_locks_are_not_resolved_while_the_store_is_running(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_locks_are_not_resolved_while_the_store_is_running(tmp_path: Path) -> None:
     """A transaction's outcome is certain only once the store has stopped."""
     out, at = tmp_path / "out", ("--db", tmp_path / "store", "--at", 100)
     with TikvStore(tmp_path / "store") as store:
@@ -74,8 +72,7 @@ def test_locks_are_not_resolved_while_the_store_is_running(
             store.must_prewrite_put(key, key, b"a", 20)
         store.must_commit(b"a", 20, 21)
         store.set_regions(REGIONS)
-    with monkeypatch.context() as patch:
-        patch.setattr(layout, "is_in_use", lambda path: True)
+    with running(tmp_path / "store"):
         assert "key is locked" in export(out, *at, code=4).stderr
     export(out, *at, "--resume")
     assert [row[1] for row in tables_in(out)[PAIRS]] == [b"a", b"b"]
