@@ -76,7 +76,7 @@ class Constraints:
                 continue
             name = sql.name, index.id
             parts = [(sql.places.get(one.name.folded, -1), one.length) for one in index.columns]
-            if index.condition_expr_string or any(n < 0 for n, _ in parts):
+            if index.condition or any(n < 0 for n, _ in parts):
                 self.has_opaque_index = True
                 sources = sql.sources_of(one.name.folded for one in index.columns)
                 self._all.append(_Constraint(Role.RELATED, name, [(n, -1) for n in sources]))

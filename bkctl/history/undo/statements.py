@@ -112,7 +112,7 @@ class TableStatements:
         found = (
             self.sources_of(each.name.folded for each in index.columns)
             for index in self.model.indexes
-            if index.is_unique and not index.condition_expr_string
+            if index.is_unique and not index.condition
         )
         return [each for each in found if not (self.is_clustered and {*self.primary} <= {*each})]
 

@@ -8,14 +8,20 @@ from itertools import islice
 from typing import TypeVar
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.tidb.schema.counters import INCREMENT_ID, RANDOM_ID, ROW_ID
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, Records, TableInfo
-from bkctl.tidb.schema.table_info_header import PUBLIC, IndexHead, PartitionsHead
+from bkctl.tidb.schema.table_info_header import (
+    CONDITION,
+    CONDITION_IN_8_5,
+    PUBLIC,
+    IndexHead,
+    PartitionsHead,
+)
 from bkctl.tidb.tablecodec import RECORD_SIZE, SCHEMAS, SCHEMAS_END, TablePart, split_hash_key
 
 _T = TypeVar("_T")
@@ -34,7 +40,8 @@ class _IndexShape(IndexHead, frozen=True):
     is_primary: bool = False
     is_global: bool = False
     mv_index: bool = False
-    condition_expr_string: str = ""
+    condition: str = field(name=CONDITION, default="")
+    condition_in_8_5: str = field(name=CONDITION_IN_8_5, default="")
     vector_index: object = None
     inverted_index: object = None
     full_text_index: object = None
@@ -82,7 +89,7 @@ class TableShape(Struct, frozen=True):
             for each in sorted(self.index_info or (), key=lambda each: each.is_unique)
             if each.state == PUBLIC
             and not (each.is_primary and self.is_common_handle)
-            and not (each.is_global or each.mv_index or each.condition_expr_string)
+            and not (each.is_global or each.mv_index or each.condition or each.condition_in_8_5)
             and each.vector_index is each.inverted_index is each.full_text_index is None
         ]
 

@@ -235,8 +235,7 @@ class TableCompleter:
         zoned = [
             index
             for index in each.table.indexes
-            if index in rules.zoned_indexes
-            or (rules.has_zoned_filter and index.condition_expr_string)
+            if index in rules.zoned_indexes or (rules.has_zoned_filter and index.condition)
         ]
         try:
             with self._sql.in_zone(self._sql.server_zone if zoned else UTC):

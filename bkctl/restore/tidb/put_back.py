@@ -141,7 +141,7 @@ class PutBack:
         """Whether a unique key recognizes every row that the live table still has."""
         required = {name for name, each in self._rules.columns.items() if each.has(NOT_NULL)}
         return self._live.is_clustered or any(
-            index.is_unique and not index.condition_expr_string
+            index.is_unique and not index.condition
             for index in self._live.indexes
             if {each.name.folded for each in index.columns} <= required
         )

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.errors import CorruptionError
 from bkctl.tidb.ranges.key_columns import (
     OPAQUE,
     UNKNOWN,
@@ -20,7 +21,7 @@ from bkctl.tidb.ranges.key_columns import (
 )
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import TableInfo
-from bkctl.tidb.schema.table_info import UNSIGNED, Index, Table
+from bkctl.tidb.schema.table_info import UNSIGNED, Index, Table, read_model
 from bkctl.tidb.tablecodec import TablePart, table_prefix
 
 _Span = tuple[bytes, bytes | None]
@@ -222,8 +223,8 @@ class RowFinder:
 
 def _read_model(table: TableInfo) -> Table | None:
     try:
-        return msgspec.json.decode(table.stored, type=Table)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+        return read_model(msgspec.json.decode(table.stored, type=dict), "")
+    except (CorruptionError, msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
         return None  # The table is still named, with a condition that is not exact.
 
 
@@ -243,7 +244,7 @@ def _in_table(
         has_keys = not (index.is_columnar or (index.is_primary and model.is_clustered))
         span = _span(TablePart(table_id, index.id).prefix, start_key, end_key)
         if span is not None and has_keys and (has_rows != index.is_global or not table.partitions):
-            entries = replace(whole, index=index.name.text, exact=not index.condition_expr_string)
+            entries = replace(whole, index=index.name.text, exact=not index.condition)
             yield from _bounded(entries, _index_layout(model, index), [span])
     if has_rows and (span := _span(TablePart(table_id).prefix, start_key, end_key)) is not None:
         layout = KeyLayout((), _handle(model, in_index=False), is_padded=model.is_common_handle)

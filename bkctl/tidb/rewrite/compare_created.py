@@ -131,4 +131,4 @@ def _stored_as(column: Column) -> str:
 def _traits(index: Index) -> tuple[object, ...]:
     lengths = tuple(each.length for each in index.columns)
     kind = (index.is_unique, index.is_primary, index.is_global)
-    return lengths, kind, bool(index.condition_expr_string)
+    return lengths, kind, bool(index.condition)

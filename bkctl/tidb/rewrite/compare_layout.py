@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
+from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5
 
 _PUBLIC = 5
 # The column flags NOT NULL and UNSIGNED.
 _FLAGS = 1 | 32
 _TYPE = ("Tp", "Flen", "Decimal", "Charset", "Collate", "Elems", "Array")
-_INDEX = ("is_unique", "is_primary", "is_global", "mv_index", "condition_expr_string")
+_INDEX = ("is_unique", "is_primary", "is_global", "mv_index", CONDITION, CONDITION_IN_8_5)
 _HANDLE = ("pk_is_handle", "is_common_handle", "common_handle_version")
 
 

@@ -68,7 +68,7 @@ class WriteRules:
         self.zoned_indexes = [
             index for index in indexes if any(one.name.folded in virtual for one in index.columns)
         ]
-        self.has_zoned_filter = any(self._is_zoned(e.condition_expr_string) for e in indexes)
+        self.has_zoned_filter = any(self._is_zoned(e.condition) for e in indexes)
         self._placing = self.partition_columns(table.partition) if table.partitions else []
         is_hashed = table.partition is not None and table.partition.type == KEY
         self._zoned_placing = [

@@ -368,8 +368,8 @@ def index_definition(table: Table, index: Index) -> str:
     if index.is_unique and not index.is_primary:
         kind = f"UNIQUE {kind}"
     line = f"{kind} ({', '.join(parts)})"
-    if index.condition_expr_string:
-        line += f" WHERE {index.condition_expr_string}"
+    if index.condition:
+        line += f" WHERE {index.condition}"
     # An expression index is itself written in a comment, and comments cannot be nested.
     is_in_comment = _is_computed(table, index)
     if index.is_invisible:

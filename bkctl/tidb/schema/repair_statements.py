@@ -42,7 +42,7 @@ def stored_indexes(table: Table) -> list[Index]:
 def can_recover(table: Table, index: Index) -> bool:
     """Return whether ADMIN RECOVER and ADMIN CLEANUP handle an index in all TiDB versions."""
     is_generated = any(each.generated_expr_string for each in _columns(table, index))
-    is_special = is_generated or index.condition_expr_string or index.global_index_version
+    is_special = is_generated or index.condition or index.global_index_version
     # TiDB 8.5 panics in ADMIN RECOVER INDEX for some clustered keys that are not one integer.
     return not (is_special or table.is_common_handle)
 

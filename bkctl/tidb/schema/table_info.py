@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.tidb.schema.counters import decode_next_value
-from bkctl.tidb.schema.meta_reader import Document, TableInfo
+from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
+from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5
 from bkctl.tidb.schema.table_info_header import PUBLIC as PUBLIC
 from bkctl.tidb.schema.table_info_header import Name as Name
 
@@ -76,7 +77,10 @@ class IndexColumn(Struct, frozen=True):
 
 
 class Index(Struct, frozen=True):
-    """An index definition; vector, inverted and full-text indexes exist only in TiFlash."""
+    """An index definition; vector, inverted and full-text indexes exist only in TiFlash.
+
+    A partial index has entries only for the rows that meet its `condition`, which is SQL.
+    """
 
     id: int
     name: Name = field(name="idx_name")
@@ -89,7 +93,7 @@ class Index(Struct, frozen=True):
     is_global: bool = False
     mv_index: bool = False
     global_index_version: int = 0
-    condition_expr_string: str = ""
+    condition: str = field(name=CONDITION, default="")
     vector_index: object = None
     inverted_index: object = None
     full_text_index: object = None
@@ -326,6 +330,12 @@ def read_model(document: Document, table_name: str) -> Table:
     Raise CorruptionError if the definition is invalid. `table_name`, if not empty, identifies the
     table in that error.
     """
+    if any(each.get(CONDITION_IN_8_5) for each in objects_in(document, "index_info")):
+        indexes = [
+            {CONDITION: each.get(CONDITION_IN_8_5, "")} | each
+            for each in objects_in(document, "index_info")
+        ]
+        document = document | {"index_info": indexes}
     try:
         table = msgspec.convert(document, Table)
     except msgspec.ValidationError as e:

@@ -11,6 +11,8 @@ from bkctl.errors import CorruptionError
 
 PUBLIC = 5
 """The schema state of an object that is not being added or dropped."""
+CONDITION, CONDITION_IN_8_5 = "condition_expr_string", "partial_condition_expr_string"
+"""The JSON field with the condition of a partial index, which TiDB 8.5 names differently."""
 
 
 class Name(Struct, frozen=True):

@@ -56,7 +56,7 @@ _COLUMN = _Layout(
 _INDEX = _Layout(
     """id idx_name tbl_name state backfill_state comment index_type is_unique is_primary
     is_invisible is_global mv_index vector_index inverted_index full_text_index
-    condition_expr_string affect_column region_split_policy""",
+    condition_expr_string partial_condition_expr_string affect_column region_split_policy""",
     {"global_index_version": 1},
     {"idx_cols": _Layout("name offset length using_changing_type")},
 )
@@ -72,7 +72,7 @@ _TABLE = _Layout(
     update_timestamp old_schema_id ShardRowIDBits max_shard_row_id_bits auto_random_bits
     auto_random_range_bits pre_split_regions compression Lock tiflash_replica cache_table_status
     policy_ref_info stats_options exchange_partition_info revision affinity sequence_round""",
-    {"version": 5, "common_handle_version": 1, "temp_table_type": 1},
+    {"version": 5, "common_handle_version": 1, "temp_table_type": 1, "mode": 2},
     {
         "cols": _COLUMN,
         "index_info": _INDEX,
@@ -156,6 +156,8 @@ def describe_omissions(document: Document) -> Iterator[str]:
     """Yield a note for each feature of a table that is lost when bkctl re-creates the table."""
     for index in _find_broken_indexes(read_model(document, "")):
         yield f"index {index.name.text!a} is left out: it refers to a column that no longer exists"
+    if document.get("mode"):
+        yield "an import or a restore was still loading the table, so it may lack rows"
     if _is_set(document.get("affinity")):
         yield "the AFFINITY option is not set on the re-created table"
     indexes = document.get("index_info")

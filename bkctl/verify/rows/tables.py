@@ -169,7 +169,7 @@ def _table(
         own = replace(place, index=index.name.text)
         if reason := _obstacle(model, index):
             skip(SkippedCheck(own, reason))
-        elif index.mv_index or index.condition_expr_string:
+        elif index.mv_index or index.condition:
             reason = Skip.MULTI_VALUED if index.mv_index else Skip.PARTIAL
             skip(SkippedCheck(own, reason))
             indexes.append(CheckedIndex(index, only_counted=reason))

@@ -31,7 +31,7 @@ def read(**more: Any) -> Table:
         ({"common_handle_version": 2}, "common_handle_version 2"),
         ({"softdelete_info": {"retention": "7d"}}, "the field 'softdelete_info'"),
         ({"is_active_active": True}, "the field 'is_active_active'"),
-        ({"mode": 1}, "the field 'mode'"),
+        ({"mode": 3}, "mode 3"),
         ({"cols": [KEY | {"version": 3}]}, "cols.version 3"),
         ({"cols": [KEY | {"type": KEY["type"] | {"Srid": 4326}}]}, "'cols.type.Srid'"),
         ({"cols": [KEY, column(2, "v", kind=255)]}, "type 255"),
@@ -73,3 +73,9 @@ def test_an_unknown_field_that_is_not_set_is_accepted(unset: object) -> None:
 @pytest.mark.parametrize("name", ["NewPartitionIDs", "new_partition_ids"], ids=["7.5", "8.5"])
 def test_a_table_is_accepted_during_truncate_partition(name: str) -> None:
     assert read(partition=partitioned([8]) | {name: [9]}).id == 7
+
+
+@pytest.mark.parametrize("name", ["partial_condition_expr_string", "condition_expr_string"])
+def test_the_condition_of_a_partial_index_is_read_under_both_names(name: str) -> None:
+    table = read(index_info=[index(1, "some") | {name: "`id` > 6"}, index(2, "all")])
+    assert [each.condition for each in table.indexes] == ["`id` > 6", ""]
