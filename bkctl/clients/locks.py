@@ -41,6 +41,7 @@ _BULK_TXN_SIZE = 2**64 - 1
 _TWO_HEARTBEATS_MS = 20_000
 _WATCH_SECONDS = 1.0
 _ALIVE = "its transaction is alive"
+_SHARED_PRIMARY = "a shared lock on its primary key hides whether its transaction has ended"
 _PUSHED = "the lock's transaction can only commit after the read"
 _ROLLED_BACK = frozenset({Action.NoAction, Action.TTLExpireRollback, Action.LockNotExistRollback})
 
@@ -124,7 +125,8 @@ class LockResolver:
                 previous = outcomes
                 continue  # Scan again: the Region may have more locks, or may have split.
             remaining, previous = remaining or open_lock, None
-            if len(page.locks) < _PAGE:
+            # A shared lock is one entry, but counts towards the limit once for each of its holders.
+            if len(page.locks) < _PAGE and not any(map(_is_shared, page.locks)):
                 key = self._stores.user_key(region.end_key)
                 if not key or (end and key >= end):
                     return remaining
@@ -143,7 +145,7 @@ class LockResolver:
         Return the lock if its transaction is still running, and None if it was resolved. Raise
         ClusterError if the cluster does not respond in time.
         """
-        if lock.lock_type == Op.SharedLock:  # It names no transaction that could be resolved.
+        if _is_shared(lock):  # It names no transaction that could be resolved.
             return OpenLock(
                 lock.key, b"", lock.lock_version, "other transactions share a lock on it"
             )
@@ -244,6 +246,8 @@ class LockResolver:
         earlier = max(0, now - (grace_ms << LOGICAL_BITS))
         # TiKV rolls back only a transaction that had already expired at that earlier time.
         status = self._status(lock, earlier, read_ts)
+        if _is_refused(status):
+            return self._ask_past_shared_lock(lock, earlier)
         is_missing = status.error.HasField("txn_not_found")
         if is_missing or status.HasField("lock_info"):
             ttl = lock.lock_ttl if is_missing else status.lock_ttl
@@ -256,6 +260,8 @@ class LockResolver:
                 return _ALIVE
             # If the primary lock is missing, this prevents a late prewrite.
             status = self._status(lock, now, read_ts, rollback_if_not_exist=is_missing)
+        if _is_refused(status):
+            return _SHARED_PRIMARY
         check_answer(status.error)
         if status.lock_info.use_async_commit:
             if not _has_expired(lock.lock_version, status.lock_ttl, now):
@@ -264,12 +270,32 @@ class LockResolver:
             if end is not None:
                 return end
             status = self._status(lock, now, read_ts, force_sync_commit=True)
+            if _is_refused(status):
+                return _SHARED_PRIMARY
             check_answer(status.error)
         if status.HasField("lock_info"):
             return _PUSHED if read_ts and status.action == Action.MinCommitTSPushed else _ALIVE
         if not status.commit_version and status.action not in _ROLLED_BACK:
             return f"TiKV did not commit or roll back its transaction (action {status.action})"
         return _TxnOutcome(status.commit_version)
+
+    def _ask_past_shared_lock(self, lock: LockInfo, earlier: int) -> _TxnOutcome | str:
+        """Find the outcome of a transaction whose primary key others hold a shared lock on.
+
+        The transaction has ended, or has not locked that key yet. Only CheckSecondaryLocks tells
+        which, and it rolls the transaction back in the second case. So the lock must have expired
+        at `earlier`.
+        """
+        if not _has_expired(lock.lock_version, lock.lock_ttl, earlier):
+            return _SHARED_PRIMARY
+        request = kvrpcpb_pb2.CheckSecondaryLocksRequest(
+            keys=[lock.primary_lock], start_version=lock.lock_version
+        )
+        answer, _region = self._stores.call(
+            lock.primary_lock, lambda store: store.tikv.KvCheckSecondaryLocks, request
+        )
+        check_answer(answer.error)
+        return _ALIVE if answer.locks else _TxnOutcome(answer.commit_ts)
 
     def _shows_life(self, lock: LockInfo, now: int) -> bool:
         """Watch a bulk DML's primary key for two heartbeats, and return whether its client wrote.
@@ -389,6 +415,15 @@ def _commits_after(read_ts: int, lock: LockInfo, status: CheckTxnStatusResponse)
         # It cannot be pushed, but it commits at the highest min_commit_ts of its locks.
         return read_ts < status.lock_info.min_commit_ts
     return status.action == Action.MinCommitTSPushed
+
+
+def _is_shared(lock: LockInfo) -> bool:
+    return lock.lock_type == Op.SharedLock
+
+
+def _is_refused(status: CheckTxnStatusResponse) -> bool:
+    """Return whether TiKV did not look the status up, because the primary key has a shared lock."""
+    return _is_shared(status.error.primary_mismatch.lock_info)
 
 
 def _is_bulk(lock: LockInfo) -> bool:

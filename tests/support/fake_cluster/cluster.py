@@ -33,7 +33,14 @@ from tests.support.fake_cluster.faults import Faults
 from tests.support.fake_cluster.importing import ImportService
 from tests.support.fake_cluster.placement import CLUSTER_ID, Placement, PlacementService
 from tests.support.fake_cluster.reading import Read, locks_in, raw_rows, visible
-from tests.support.fake_cluster.records import MAX_TS, Lock, Write, encode_key, versioned
+from tests.support.fake_cluster.records import (
+    MAX_TS,
+    Lock,
+    Write,
+    encode_key,
+    shared_record,
+    versioned,
+)
 from tests.support.fake_cluster.regions import Region, RegionMap
 from tests.support.fake_cluster.serving import TikvService
 from tests.support.fake_cluster.state import State, Store
@@ -222,6 +229,11 @@ class Cluster:
         if long_value is not None:
             changes.append(Change("default", versioned(raw_key, lock.start_ts), long_value))
         self._write(raw_key, changes)
+
+    def share_lock(self, raw_key: bytes, holders: list[Lock] | None) -> None:
+        """Write a shared lock, as a foreign key check of TiDB 8.5.6 can, or remove it."""
+        record = None if holders is None else shared_record(holders)
+        self._write(raw_key, [Change("lock", b"z" + encode_key(raw_key), record)])
 
     def commit(self, raw_key: bytes, start_ts: int, commit_ts: int, value: bytes) -> None:
         """Write a committed put, without a prewrite."""

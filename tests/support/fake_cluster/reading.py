@@ -12,13 +12,16 @@ from itertools import groupby
 
 import fastcrc
 
+from bkctl.codec.proto.kvrpcpb_pb2 import LockInfo, ScanLockRequest
 from tests.support.fake_cluster.data import StoreData
 from tests.support.fake_cluster.records import (
     Lock,
     Write,
     decode_key,
+    parse_holders,
     parse_lock,
     parse_write,
+    shared_info,
     split_version,
     versioned,
 )
@@ -51,6 +54,21 @@ def locks_in(data: StoreData, start: bytes, end: bytes) -> Iterator[tuple[bytes,
     for key, record in data.scan("lock", b"z" + start, _end(end)):
         if record[:1] != b"H":
             yield decode_key(key[1:])[0], parse_lock(record)
+
+
+def lock_page(
+    data: StoreData, start: bytes, end: bytes, request: ScanLockRequest
+) -> Iterator[LockInfo]:
+    """Yield the answer to a ScanLock. Each holder of a shared lock counts towards the limit."""
+    count = 0
+    for key, record in data.scan("lock", b"z" + start, _end(end)):
+        raw_key, is_shared = decode_key(key[1:])[0], record[:1] == b"H"
+        holders = parse_holders(record) if is_shared else [parse_lock(record)]
+        if holders := [lock for lock in holders if lock.start_ts <= request.max_version]:
+            yield shared_info(raw_key) if is_shared else holders[0].info(raw_key)
+        count += len(holders)
+        if 0 < request.limit <= count:
+            return
 
 
 def rows(data: StoreData, start: bytes, end: bytes, read: Read) -> Iterator[Row]:

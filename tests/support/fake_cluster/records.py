@@ -156,6 +156,24 @@ class Lock:
         )
 
 
+def shared_record(holders: list[Lock]) -> bytes:
+    """Return the lock CF record of a key that several transactions have locked together."""
+    return b"Hh" + _varint(len(holders)) + b"".join(_compact(each.to_bytes()) for each in holders)
+
+
+def parse_holders(record: bytes) -> list[Lock]:
+    """Return the locks in a shared lock's record."""
+    fields = _Fields(record[3:] if record[1:2] == b"i" else record[1:])
+    if fields.is_over() or fields.take(1) != b"h":
+        return []
+    return [parse_lock(fields.compact()) for _ in range(fields.varint())]
+
+
+def shared_info(raw_key: bytes) -> kvrpcpb_pb2.LockInfo:
+    """Return the LockInfo of a shared lock, without the holders, which bkctl's message lacks."""
+    return kvrpcpb_pb2.LockInfo(key=raw_key, lock_type=kvrpcpb_pb2.Op.SharedLock)
+
+
 def parse_lock(record: bytes) -> Lock:
     """Parse a lock record; raise ValueError if it is invalid or a shared lock."""
     fields = _Fields(record)

@@ -18,7 +18,7 @@ from tests.support.fake_cluster.reading import (
     Read,
     Row,
     checksum,
-    locks_in,
+    lock_page,
     raw_rows,
     rows,
 )
@@ -169,12 +169,8 @@ class TikvService(TikvServicer):
         def work(_drawn: frozenset[Fault]) -> kvrpcpb_pb2.ScanLockResponse:
             region = self._state.region_for(self._store, request.context)
             start, end = self._range(region, request.start_key, request.end_key)
-            found = (
-                lock.info(raw_key)
-                for raw_key, lock in locks_in(self._store.data, start, end)
-                if lock.start_ts <= request.max_version
-            )
-            return kvrpcpb_pb2.ScanLockResponse(locks=islice(found, request.limit or None))
+            found = lock_page(self._store.data, start, end, request)
+            return kvrpcpb_pb2.ScanLockResponse(locks=found)
 
         def refuse(error: errorpb_pb2.Error) -> kvrpcpb_pb2.ScanLockResponse:
             return kvrpcpb_pb2.ScanLockResponse(region_error=error)

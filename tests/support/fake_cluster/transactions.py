@@ -18,6 +18,7 @@ from tests.support.fake_cluster.records import (
     encode_key,
     parse_lock,
     parse_write,
+    shared_info,
     split_version,
     versioned,
 )
@@ -160,6 +161,9 @@ def check_status(
     With `unlocks_stale`, a pessimistic lock that names another primary counts as no lock.
     """
     primary = request.primary_key
+    if (ending.data.get("lock", b"z" + encode_key(primary)) or b"")[:1] == b"H":
+        mismatch = kvrpcpb_pb2.PrimaryMismatch(lock_info=shared_info(primary))
+        raise Denied(kvrpcpb_pb2.KeyError(primary_mismatch=mismatch))
     lock = ending.lock_on(primary)
     if lock is None or lock.start_ts != ending.start_ts:
         return _without_lock(ending, request)
