@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.errors import AccessError, CorruptionError, StorageError, StoreReadError
+from bkctl.errors import AccessError, BkctlError, CorruptionError, StorageError, StoreReadError
 from bkctl.keys import KeySet
 from bkctl.store.datadir.damage import DATA_START, REBUILD_OPTIONS, UncertainKeys
 from bkctl.store.format.manifest import LiveFile
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 # Each sampled key costs a lookup in the store, so only a few blocks of a file are read.
 _SAMPLED_BLOCKS = 16
-_DELETIONS = (0x00, 0x07)
+_DELETIONS, _VALUES = (0x00, 0x07), (0x01, 0x11)
 
 
 class _Sample(Struct, frozen=True):
@@ -35,6 +35,7 @@ class _Sample(Struct, frozen=True):
     keys: list[bytes]
     sequence: int
     is_ingested: bool
+    has_index: bool = True
 
 
 def check_untracked_ssts(source: RaftSource) -> None:
@@ -63,10 +64,16 @@ def check_untracked_ssts(source: RaftSource) -> None:
         held = source.held_keys(only_applied=sample.is_ingested)
         if (key := _absent_key(sample, held, source)) is None:
             continue
-        if not options.salvages or sample.is_ingested:
-            what = f"key {key.hex().upper()}, which is missing from the store"
+        what = f"key {key.hex().upper()}, which is missing from the store"
+        if not sample.has_index:
+            error = CorruptionError(
+                f"{path}: this SST file has no valid index, and contains {what}"
+            )
+            _doubt_unreadable(error, source)
+        elif not options.salvages or sample.is_ingested:
             raise _refusal(path, what, source)
-        _salvage(path, held, source)
+        else:
+            _salvage(path, held, source)
 
 
 def _refusal(path: Path, what: str, source: RaftSource) -> CorruptionError:
@@ -78,20 +85,21 @@ def _refusal(path: Path, what: str, source: RaftSource) -> CorruptionError:
     )
 
 
-def _doubt_unreadable(error: AccessError | StorageError, source: RaftSource) -> None:
+def _doubt_unreadable(error: BkctlError, source: RaftSource) -> None:
     """Refuse a store with an unlisted file that cannot be read, or salvage it as uncertain."""
     if isinstance(error, AccessError):
         raise error
     why = f"{error}; {source.manifest.name} does not list this file, which may have rows"
     if not source.options.salvages:
-        raise StoreReadError(f"{why}; run bkctl doctor")
+        kind = CorruptionError if isinstance(error, CorruptionError) else StoreReadError
+        raise kind(f"{why}; run bkctl doctor")
     source.damage.uncertain += (
         UncertainKeys(why, each.start_key, each.end_key) for each in source.held_keys().ranges
     )
 
 
 def _sample(path: Path, source: RaftSource) -> _Sample | None:
-    """Read evenly spaced blocks of an SST file; return None if it has no valid index.
+    """Read evenly spaced blocks of an SST file; return None if it has none that are valid.
 
     A power failure can leave an unfinished file with corrupt blocks, so the other blocks decide.
     """
@@ -118,9 +126,32 @@ def _sample(path: Path, source: RaftSource) -> _Sample | None:
                 puts = [key for key, trailer in kinds if trailer & 0xFF not in _DELETIONS]
                 sampled.update(puts[:1], puts[-1:])
     except (CorruptionError, IndexError):
-        return None
+        return None if source.is_live else _sample_without_index(path, source)
     is_ingested = EXTERNAL_VERSION in properties.user
     return _Sample(properties.column_family_name, sorted(sampled), sequence, is_ingested)
+
+
+def _sample_without_index(path: Path, source: RaftSource) -> _Sample | None:
+    """Read the first block of an SST file that is unfinished, or whose end is corrupt.
+
+    Later blocks could be metadata. The sequence numbers are left out, because a killed flush can
+    be ahead of the WAL without a loss, if the Raft log has its records.
+    """
+    from bkctl.sst.check.unindexed import FORMAT_VERSION, Checksums, leading_blocks, plain_block
+    from bkctl.sst.format.blocks import data_entries
+    from bkctl.sst.format.checksums import ChecksumType
+    from bkctl.sst.format.compression import Decompressor
+
+    trailers: list[int] = []
+    with suppress(CorruptionError), source.open_file(path) as file:
+        for kind in ChecksumType.CRC32C, ChecksumType.XXH3:
+            for first in leading_blocks(file, Checksums(kind)):
+                block = plain_block(file, first, Decompressor(FORMAT_VERSION))
+                kinds = zip(data_entries(block, trailers)[0], trailers, strict=True)
+                puts = [key for key, trailer in kinds if trailer & 0xFF in _VALUES]
+                is_ingested = not max(trailers, default=0) >> 8
+                return _Sample("", sorted({*puts[:1], *puts[-1:]}), 0, is_ingested, has_index=False)
+    return None
 
 
 def _absent_key(sample: _Sample, held: KeySet, source: RaftSource) -> bytes | None:

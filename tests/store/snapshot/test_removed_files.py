@@ -117,6 +117,18 @@ def test_an_unfinished_unlisted_file_is_a_leftover(tmp_path, size):
     assert examine(SourceOptions(tmp_path)) == truth
 
 
+@pytest.mark.parametrize("cut", [1, 60])
+def test_an_unlisted_file_without_a_footer_is_no_leftover_if_the_store_lacks_its_keys(
+    tmp_path, cut
+):
+    db_dir, older, _ = store_with(tmp_path)
+    unlist.without_trace(db_dir, older)
+    (db_dir / older.name).write_bytes((db_dir / older.name).read_bytes()[:-cut])
+    with pytest.raises(CorruptionError, match=f"{older.name}: this SST file has no valid index"):
+        examine(SourceOptions(tmp_path))
+    assert examine(SourceOptions(tmp_path, salvages=True))[1] == [(DATA_START, DATA_END)]
+
+
 def test_a_removed_file_loses_only_its_corrupt_block(tmp_path: Path) -> None:
     db_dir, _, file = store_with(tmp_path)
     flip(db_dir / file.name, 10)
