@@ -31,7 +31,7 @@ def find_blocked(pd: PdClient, stores: Sequence[StoreInfo]) -> list[StoreInfo]:
     """Return those of `stores` that are blocked. This may wait for their next heartbeats."""
     suspects = _problems(pd, stores)
     for store in set(stores) - suspects.keys():
-        _blocked.pop((store.id, store.address), None)
+        note_reached(store)
     suspects = {each: why for each, why in suspects.items() if not is_blocked(each)}
     before = fetch_heartbeats(pd.endpoints, pd.tls) if suspects else {}
     deadline = pd.deadline(_HEARTBEAT_SECONDS)
@@ -50,6 +50,11 @@ def find_blocked(pd: PdClient, stores: Sequence[StoreInfo]) -> list[StoreInfo]:
 def is_blocked(store: StoreInfo) -> bool:
     """Return whether `find_blocked` has found `store` in this process."""
     return (store.id, store.address) in _blocked
+
+
+def note_reached(store: StoreInfo) -> None:
+    """Forget that a store was blocked, so that a later outage is waited for as usual."""
+    _blocked.pop((store.id, store.address), None)
 
 
 def known_blocked() -> Blocked:

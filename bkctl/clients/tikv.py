@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec import Struct
 
-from bkctl.clients.blocked_stores import describe_blocked, is_blocked
+from bkctl.clients.blocked_stores import describe_blocked, is_blocked, note_reached
 from bkctl.clients.messages import context_of, read_region
 from bkctl.clients.pd import PdClient, StoreInfo, describe_rpc_error
 from bkctl.clients.refusals import RegionRefusedError, refusal_of
@@ -212,6 +212,7 @@ class StoreClient:
             if (other := _next_to_ask(region, peer)) is not None:
                 self._regions.add(_led_by(region, other))
             raise RegionRefusedError(problem, RetryCause.UNREACHABLE) from None
+        note_reached(store)
         error = _region_error(response)
         if error is None:
             progress.made()

@@ -149,6 +149,14 @@ def test_a_blocked_store_is_named_once_and_not_retried(tmp_path, refused, monkey
                 api_version_of(pd)
 
 
+def test_a_store_that_has_answered_is_no_longer_blocked(tmp_path):
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        (store,) = pd.stores()
+        blocked_stores.adopt_blocked((((store.id, store.address), "Connection refused"),))
+        api_version_of(pd)
+        assert not blocked_stores.is_blocked(store)
+
+
 @pytest.mark.parametrize("state", ["just stopped", "starting"])
 def test_a_store_that_stops_or_starts_is_not_blocked(tmp_path, monkeypatch, state):
     listed, is_starting = web._store, state == "starting"
