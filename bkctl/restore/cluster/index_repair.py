@@ -196,11 +196,7 @@ class IndexRepair:
             for each in indexes
             if each not in replaced
         ]
-        rebuild = sql.plan_rebuild(table, name, replaced)
-        statements += rebuild.before
-        for index in rebuild.indexes:
-            statements += sql.replace_index(table, name, index)
-        statements += rebuild.after
+        statements += sql.rebuild_statements(table, name, replaced)
         if statements:
             notes.append("its indexes disagree with its rows")
         if statements and damage.ranges.absent:

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import pairwise
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.clients.importing import Guard
 from bkctl.clients.locks import LockResolver
@@ -36,6 +37,7 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import Space
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestorePlan
+from bkctl.restore.tidb.entry_targets import TargetHasher
 from bkctl.restore.tidb.rewrite_worker import (
     Slice,
     SliceTotals,
@@ -130,6 +132,15 @@ class PartToLoad(Struct, frozen=True):
     part: MovedPart
     is_logged: bool = False
 
+    @property
+    def hasher(self) -> TargetHasher | None:
+        """What compares a global index with the rows, if this piece is one of the two."""
+        indexes = {each.id: each for each in self.created.indexes if each.is_global}
+        index = indexes.get(self.part.new.index_id or 0)
+        if index is None and not (indexes and self.part.has_rows):
+            return None
+        return TargetHasher(replace(self.created, partition=None), index)
+
 
 _Span = tuple[PartToLoad, KeyRange]
 
@@ -175,7 +186,7 @@ class TableLoader(Struct, frozen=True):
             moving, keys = span
             source, name = excerpts.of(keys), moving.chosen.table.name.text
             shape = self.verifier.shape_of(source) if self.verifier else None
-            return Slice(source, moving.part, name, moving.created.id, shape)
+            return Slice(source, moving.part, name, moving.created.id, shape, moving.hasher)
 
         def job_of(some: Sequence[_Span]) -> tuple[bytes, list[Slice]]:
             key, slices = some[0][0].part.moved(some[0][1].start_key), [*map(slice_of, some)]

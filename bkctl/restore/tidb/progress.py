@@ -18,13 +18,15 @@ from msgspec.structs import replace
 
 from bkctl.keys import KeyRange
 from bkctl.restore.cluster.checkpoint import Numbers
+from bkctl.restore.tidb.entry_targets import TargetSums
 from bkctl.restore.tidb.load import slice_starts
-from bkctl.restore.tidb.rewrite_worker import SliceTotals
+from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Column, Name, Table
 
 # The column flags that say whether a column is in a primary key, a unique index or another index.
 _INDEX_FLAGS = 2 | 4 | 8
+_ROWS = 0
 
 
 class Stage(IntEnum):
@@ -47,6 +49,7 @@ class TableProgress(Struct, omit_defaults=True):
     - `slicing`, `slices`: a digest of how it is split into key ranges (slices), and the numbers of
       the ingested slices.
     - `rows`, `size`: the totals of those slices.
+    - `targets`: their sums for each global index, by its ID in the backup, and for the rows as 0.
     - `ts`: no record of those slices has a later commit timestamp.
     - `notes`, `is_exact`: its notes from `NewTables`, and whether its unique indexes are unique.
     - `is_logged`: whether it is written as transactions, and not ingested.
@@ -63,6 +66,7 @@ class TableProgress(Struct, omit_defaults=True):
     slices: Numbers = field(default_factory=Numbers)
     rows: int = 0
     size: int = 0
+    targets: dict[int, TargetSums] = field(default_factory=dict)
     ts: int = 0
     notes: tuple[str, ...] = ()
     is_exact: bool = True
@@ -73,11 +77,20 @@ class TableProgress(Struct, omit_defaults=True):
         """Forget the ingested key ranges if the `digest` of the table's split keys has changed."""
         if digest != self.slicing:
             self.slicing, self.slices, self.rows, self.size = digest, Numbers(), 0, 0
+            self.targets = {}
 
-    def add_slice(self, number: int, totals: SliceTotals, now: int) -> None:
+    def add_slice(self, number: int, job: Slice, totals: SliceTotals, now: int) -> None:
         """Record that the table's key range `number` was completely ingested by the TSO `now`."""
         self.slices.add(number)
         self.rows, self.size, self.ts = self.rows + totals.rows, self.size + totals.size, now
+        if job.hasher is not None:
+            part = job.part.old.index_id or _ROWS
+            self.targets[part] = self.targets.get(part, TargetSums()) + totals.targets
+
+    def indexes_with_wrong_partitions(self) -> set[int]:
+        """Return the IDs in the backup of a loaded table's global indexes that must be rebuilt."""
+        rows = self.targets.get(_ROWS, TargetSums())
+        return {id for id, sums in self.targets.items() if sums.names_wrong_partitions(rows)}
 
 
 class Progress(Struct):

@@ -37,12 +37,16 @@ from bkctl.tidb.tablecodec import TablePart
 
 
 class UnloadedTable(Struct, frozen=True):
-    """A table that exists in the cluster but is not fully loaded, with its data and progress."""
+    """A table that exists in the cluster but is not fully loaded, with its data and progress.
+
+    `notes` is the list of its notes in `NewTables`.
+    """
 
     chosen: ChosenTable
     created: Table
     parts: list[MovedPart]
     record: TableProgress
+    notes: list[str]
 
 
 def load_remaining(
@@ -73,16 +77,29 @@ def load_remaining(
     def on_loaded(job: Slice, totals: SliceTotals) -> None:
         (record, slicing), now = loading[job.table_id], loader.stores.pd.tso()
         with checkpoint.changing():
-            record.add_slice(slicing.number(job.source.keys.start_key), totals, now)
+            record.add_slice(slicing.number(job.source.keys.start_key), job, totals, now)
 
     parts.sort(key=lambda moving: moving.part.new.prefix)
     loader.load(parts, borders, on_loaded, is_loaded)
     with checkpoint.changing():
         for each in tables:
+            _plan_rebuild_of_wrong_indexes(each)
             changing = changing_indexes(each.chosen.table, each.record)
             each.record.definition = definition_digest(each.created, changing)
             each.record.stage = Stage.LOADED
     checkpoint.flush()
+
+
+def _plan_rebuild_of_wrong_indexes(loaded: UnloadedTable) -> None:
+    record = loaded.record
+    if wrong := record.indexes_with_wrong_partitions():
+        loaded.notes.extend(
+            f"TiDB rebuilds its global index {each.name.text!a}, whose entries in the backup have "
+            "wrong partition IDs, as after br restore; rebuild it in the source cluster too"
+            for each in loaded.chosen.table.indexes
+            if each.id in wrong
+        )
+        record.rebuilt, record.notes = tuple(sorted({*record.rebuilt, *wrong})), tuple(loaded.notes)
 
 
 def adopt_objects(

@@ -11,6 +11,7 @@ from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
+from bkctl.restore.tidb.entry_targets import TargetHasher, TargetSums
 from bkctl.restore.tidb.verify import Expectation, Shape
 from bkctl.storage.base import Storage
 from bkctl.tidb.rewrite.id_mapping import MovedPart
@@ -26,6 +27,7 @@ class Slice(Struct, frozen=True):
     - `part`: how to rewrite it.
     - `name`, `table_id`: the table's name in the backup, and its ID in the target cluster.
     - `shape`: with `--verify`, how to hash the range before it is rewritten.
+    - `hasher`: set for a global index and for the rows of its table, which are compared.
 
     It has no partition definitions, because there can be thousands.
     """
@@ -35,6 +37,7 @@ class Slice(Struct, frozen=True):
     name: str
     table_id: int
     shape: Shape | None = None
+    hasher: TargetHasher | None = None
 
 
 class SliceTotals(Struct, frozen=True):
@@ -42,6 +45,7 @@ class SliceTotals(Struct, frozen=True):
 
     rows: int
     size: int
+    targets: TargetSums
     expected: Expectation | None = None
 
 
@@ -65,7 +69,7 @@ def move_slice(
     `write` must consume all batches. Return the range's row count and size.
     """
     heartbeat.note(f"table {job.name}")
-    part, pairs, size = job.part, 0, 0
+    part, pairs, size, targets = job.part, 0, 0, TargetSums()
     step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1
 
     found: list[Expectation] = []
@@ -74,14 +78,17 @@ def move_slice(
     )
 
     def moved() -> Iterator[PairBatch]:
-        nonlocal pairs, size
+        nonlocal pairs, size, targets
         for batch in batches:
             pairs, size = pairs + len(batch), size + batch.size
             for first in range(0, len(batch), step):
                 heartbeat.beat()
                 some = batch.slice(first, first + step)
-                yield PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))
+                new = PairBatch.of_columns(part.moved_keys(some.keys), part.renumber(some.values))
+                if job.hasher is not None:
+                    targets += job.hasher.sums(new)
+                yield new
 
     with bugs.in_range(job.source.keys.start_key, job.source.keys.end_key):
         write(moved())
-    return SliceTotals(pairs if part.has_rows else 0, size, *found)
+    return SliceTotals(pairs if part.has_rows else 0, size, targets, *found)

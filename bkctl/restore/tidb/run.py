@@ -8,7 +8,8 @@
 5. verify    with `read_back`: compare the new tables with the backup
 6. finish    have TiDB check the indexes, count the rows and analyze them, then rename the tables
 
-Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them.
+Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them. It
+also rebuilds a global index whose entries turn out to name the wrong partitions.
 
 A table that cannot be restored is reported and skipped, and does not stop the others. A slice that
 a resumed restore ingests again gets a second, equal version of its keys, which GC removes.
@@ -442,8 +443,13 @@ class _TableRestore:
             for each in tables.with_rows:
                 record, table = self._records[each.new_name], created[each.new_name]
                 if record.stage < Stage.LOADED:
-                    parts = self._source.loaded_parts(each, table)
-                    self._unloaded.append(UnloadedTable(each, table, parts, record))
+                    unmoved = *indexes_to_rebuild(each.table, table), *self._source.unreliable(each)
+                    record.rebuilt = tuple(sorted({index.id for index in unmoved}))
+                    parts, notes = (
+                        self._source.loaded_parts(each, table),
+                        tables.notes[each.new_name],
+                    )
+                    self._unloaded.append(UnloadedTable(each, table, parts, record, notes))
         except UsageError:
             if not self._continues:
                 tables.drop()
@@ -466,8 +472,6 @@ class _TableRestore:
         record.stage, record.id = Stage.CREATED, created.id
         if each.has_rows:
             notes += [f"{what} was not restored" for what in losses(each.table, created)]
-            unmoved = [*indexes_to_rebuild(each.table, created), *self._source.unreliable(each)]
-            record.rebuilt = tuple(sorted({index.id for index in unmoved}))
             record.last_index_id = max((index.id for index in created.indexes), default=0)
             record.source = self._digests[each.new_name]
             record.definition, record.notes = definition_digest(created), tuple(notes)

@@ -10,6 +10,7 @@ A global index of version 1 has the partition ID in its keys as well as in its v
 New partition IDs can sort in another order than the old ones, and the target can use another
 version than the source. Such an index is not moved; TiDB rebuilds it from the restored rows. So is
 a global index of a table whose partitions were being changed: it can refer to other partitions.
+So is one without exactly one entry per row, whose partition IDs a restore cannot check.
 """
 
 from __future__ import annotations
@@ -92,7 +93,8 @@ def _needs_rebuild(old: Table, index: Index, other: Index | None) -> bool:
     if other is None or not index.is_global:
         return False
     is_changing = old.partition is not None and old.partition.is_changing
-    return is_changing or bool(index.global_index_version or other.global_index_version)
+    has_ids_in_keys = index.global_index_version or other.global_index_version
+    return bool(is_changing or has_ids_in_keys or index.mv_index or index.condition)
 
 
 def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:

@@ -18,6 +18,9 @@ from bkctl.codec.strings import I64, U8, ByteStrings, Mask, every
 from bkctl.errors import CorruptionError
 from bkctl.tidb.rewrite.rewrite_rows import FORMAT_2, RowIds
 
+NO_PARTITION = 0
+"""Replaces an ID that no partition of the table has, as it could name another table now."""
+
 _VERSION, _HANDLE, _PARTITION = 0x7D, 0x7F, 0x7E
 _PLAIN_ENTRY = 9
 _ID_SIZE = 8
@@ -70,9 +73,7 @@ class EntryIds:
     def _replace_partitions(self, data: U8, at: I64) -> None:
         ids = every(data, _ID_SIZE).view(">u8")
         old = ids[at].astype(np.uint64)
-        if not np.isin(old, self._old_partitions).all():
-            raise CorruptionError(
-                "a global index in the backup is corrupt: the index entry refers to a partition "
-                "that the table does not have"
-            )
-        ids[at] = self._new_partitions[np.searchsorted(self._old_partitions, old)]
+        is_known = np.isin(old, self._old_partitions)
+        places = np.searchsorted(self._old_partitions, old[is_known])
+        ids[at] = _SIGN + NO_PARTITION
+        ids[at[is_known]] = self._new_partitions[places]

@@ -1,9 +1,9 @@
 """Generate the SQL that makes a table's indexes and ID counters agree with its rows.
 
 ADMIN RECOVER INDEX adds missing entries and ADMIN CLEANUP INDEX removes those without a row, but
-neither corrects an entry whose row has other values. Such an index is replaced. The new index is
-built before the old one is dropped, because a foreign key may need it, and so that duplicate rows
-stop the statements while the table still has its definition.
+neither corrects an entry whose row has other values or is in another partition. Such an index is
+replaced. The new index is built before the old one is dropped, because a foreign key may need it,
+and so that duplicate rows stop the statements while the table still has its definition.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ def stored_indexes(table: Table) -> list[Index]:
 def can_recover(table: Table, index: Index) -> bool:
     """Return whether ADMIN RECOVER and ADMIN CLEANUP handle an index in all TiDB versions."""
     is_generated = any(each.generated_expr_string for each in _columns(table, index))
-    is_special = is_generated or index.condition or index.global_index_version
+    # After br restore, a global index has all its keys, but with the old partition IDs.
+    is_special = is_generated or index.condition or index.is_global
     # TiDB 8.5 panics in ADMIN RECOVER INDEX for some clustered keys that are not one integer.
     return not (is_special or table.is_common_handle)
 
@@ -66,6 +67,13 @@ def plan_rebuild(table: Table, name: str, indexes: Sequence[Index]) -> Rebuild:
     if any(each.is_primary for each in indexes):
         before.append("SET SESSION sql_require_primary_key = OFF")
     return Rebuild(tuple(before), tuple(indexes), tuple(after))
+
+
+def rebuild_statements(table: Table, name: str, indexes: Sequence[Index]) -> list[str]:
+    """Return all statements that rebuild `indexes` of the table `name`, which is already quoted."""
+    plan = plan_rebuild(table, name, indexes)
+    replacing = (each for index in plan.indexes for each in replace_index(table, name, index))
+    return [*plan.before, *replacing, *plan.after]
 
 
 def replace_index(table: Table, name: str, index: Index) -> list[str]:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from bkctl.tidb.schema.identifiers import quoted
+from bkctl.tidb.schema.repair_statements import printable_statements
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count
@@ -117,7 +118,7 @@ def row_check_lines(report: RowReport) -> Iterator[str]:
         yield f"and {len(findings) - _MAX_SHOWN:,} more findings (see --json)"
     if findings:
         yield "what to do, in the cluster or after a restore:"
-        yield from (f"  {remedy}" for _, remedy in findings[:_MAX_SHOWN])
+        yield from dict.fromkeys(f"  {remedy}" for _, remedy in findings[:_MAX_SHOWN])
         yield "  then run ADMIN CHECK TABLE, and take a new backup"
 
 
@@ -169,16 +170,18 @@ def _counter_line(finding: CounterFinding) -> str:
 
 
 def _index_remedy(finding: IndexFinding) -> str:
-    if finding.unmatched_rows is None:
-        return f"drop {_label(finding.place)} and add it again"
+    first = "if rows were lost, recover them first; then: " if finding.unmatched_entries else ""
+    if finding.rebuild and not redaction.is_on():
+        return first + " ".join(
+            f"{e};" for one in finding.rebuild for e in printable_statements(one)
+        )
+    if finding.rebuild or finding.unmatched_rows is None:
+        return f"{first}drop {_label(finding.place)} and add it again"
     target = f"INDEX {_table(finding.place)} {_quoted(finding.place.index)};"
     statements = [f"ADMIN RECOVER {target}"] if finding.unmatched_rows else []
     if finding.unmatched_entries:
         statements.insert(0, f"ADMIN CLEANUP {target}")
-        return (
-            "if rows were lost, recover them first; then: "
-            f"{' '.join(statements)} if it still differs, drop the index and add it again"
-        )
+        return f"{first}{' '.join(statements)} if it still differs, drop the index and add it again"
     return " ".join(statements) or f"drop {_label(finding.place)} and add it again"
 
 

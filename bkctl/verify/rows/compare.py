@@ -9,6 +9,8 @@ import msgspec
 from msgspec import Struct
 
 from bkctl.keys import KeyRange, KeySet
+from bkctl.tidb.schema.identifiers import quoted
+from bkctl.tidb.schema.repair_statements import can_recover, rebuild_statements
 from bkctl.tidb.tablecodec import TABLE, TablePart
 from bkctl.verify.rows.messages import ROWS, FingerprintBalance, FirstPassTotals, PartId
 from bkctl.verify.rows.report import (
@@ -176,7 +178,8 @@ class _TableFindings:
             self._skipped.append(SkippedCheck(table.place(owner, checked.index), Skip.INCOMPLETE))
             return False
         if _differs(checked, tally):
-            finding = IndexFinding(table.place(owner, checked.index), tally.rows, tally.entries)
+            place, rebuild = table.place(owner, checked.index), _rebuild(table, checked)
+            finding = IndexFinding(place, tally.rows, tally.entries, rebuild=rebuild)
             keys = None if checked.only_counted else KeySet.of(map(_keys_of, (part, *rows)))
             self._suspects.append(Suspect(part, finding, keys))
         return True
@@ -203,6 +206,13 @@ def _differs(checked: CheckedIndex, tally: FingerprintBalance) -> bool:
         return False
     is_multi_valued = checked.only_counted is Skip.MULTI_VALUED
     return tally.entries > tally.rows and not (is_multi_valued and tally.rows)
+
+
+def _rebuild(table: CheckedTable, checked: CheckedIndex) -> tuple[str, ...]:
+    if can_recover(table.model, checked.index):
+        return ()
+    name = quoted(table.database, table.model.name.text)
+    return tuple(rebuild_statements(table.model, name, [checked.index]))
 
 
 def _keys_of(part: PartId) -> KeyRange:

@@ -31,6 +31,7 @@ from bkctl.verify.rows.tables import CheckedIndex, CheckedTable, indexed_columns
 _SIGN_BIT = np.uint64(1 << 63)
 _ODD, _OTHER_ODD = np.uint64(0x9E3779B97F4A7C15), np.uint64(0xD1B54A32D192ED03)
 _INT_HANDLE = 9
+_PARTITION_ID = 9
 
 _INTEGERS = (
     kinds.INTEGER_TYPES | kinds.MOMENTS | {kinds.YEAR, kinds.TIME, kinds.ENUM, kinds.SET, kinds.BIT}
@@ -175,13 +176,19 @@ class IndexBatch:
 
         The handle belongs in the value if the index is unique and no indexed column is NULL, and
         otherwise in the key. `rest` has the number of bytes after the indexed columns in each key.
+        In a global index of version 1, a handle in the key follows the value's partition ID.
         """
         index, is_distinct = self._checked.index, self._parts.is_distinct
         must_be = np.full(len(rest), index.is_unique)
         for cells in self._values:
             must_be &= ~cells.is_null
         is_wrong = (is_distinct != must_be) | (is_distinct & (rest > 0))
-        if not (self._table.is_common_handle or index.global_index_version):
+        if index.global_index_version:
+            at = self.keys.starts + (self.keys.lengths - _INT_HANDLE - 8).clip(0)
+            in_key = gather(self.keys.data, at, 8).view(">u8").ravel()
+            is_other = in_key != self._parts.table_ids.words(0, ">")
+            is_wrong |= ~is_distinct & (is_other | (rest != _PARTITION_ID + _INT_HANDLE))
+        elif not self._table.is_common_handle:
             is_wrong |= ~is_distinct & (rest != _INT_HANDLE)
         if is_wrong.any():
             raise DamagedRowError(

@@ -61,6 +61,7 @@ class IndexFinding(Struct, frozen=True):
 
     - `unmatched_rows`, `unmatched_entries`: the rows without their entry and the entries without
       their row, or None if they were not counted. They are estimates unless `is_exact`.
+    - `rebuild`: the statements that replace the index, if ADMIN RECOVER INDEX cannot repair it.
     """
 
     place: TablePlace
@@ -70,6 +71,7 @@ class IndexFinding(Struct, frozen=True):
     unmatched_entries: int | None = None
     is_exact: bool = False
     examples: tuple[FaultExample, ...] = ()
+    rebuild: tuple[str, ...] = ()
 
 
 class DecodeFinding(Struct, frozen=True):

@@ -10,10 +10,11 @@ from bkctl.tidb.schema.table_info import Table, read_model
 from tests.tidb.made import column, index, partitioned, table_info
 
 
-def table(version: int, *, is_dropping: bool = False) -> Table:
+def table(version: int, *, is_dropping: bool = False, **more: object) -> Table:
     partition = partitioned([8, 9])
     partition["dropping_definitions"] = partitioned([10])["definitions"] if is_dropping else None
-    indexes = [index(1, "local"), index(2, "g", is_global=True) | {"global_index_version": version}]
+    own = index(2, "g", is_global=True) | {"global_index_version": version, **more}
+    indexes = [index(1, "local"), own]
     return read_model(table_info(7, "t", partition=partition, index_info=indexes), "t")
 
 
@@ -36,6 +37,7 @@ def test_a_primary_key_is_compared_by_its_index_and_not_by_column_flags() -> Non
         (table(1), table(0), True),
         (table(1), table(1), True),
         (table(0, is_dropping=True), table(0), True),
+        (table(0, mv_index=True), table(0, mv_index=True), True),
     ],
 )
 def test_a_global_index_is_either_moved_or_rebuilt(

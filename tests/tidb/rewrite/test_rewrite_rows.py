@@ -75,14 +75,16 @@ def test_index_entries_get_new_column_and_partition_ids(ids: dict[int, int]) -> 
         (b"\x08" + old + bytes(8), b"\x08" + new + bytes(8)),
         (b"\x08\x7e" + number(5001) + bytes(8), b"\x08\x7e" + number(3) + bytes(8)),
         (b"\0\x7d\x01" + handle + old + restored, b"\0\x7d\x01" + handle + new + moved),
+        *(
+            (b"\x08\x7e" + number(unknown) + bytes(8), b"\x08\x7e" + number(0) + bytes(8))
+            for unknown in (3, 78, 6000)
+        ),
         (b"\x09" + b"\x7e\x7f\x80" * 3, b"\x09" + b"\x7e\x7f\x80" * 3),
         (b"\0\x7d\x01" + handle, b"\0\x7d\x01" + handle),
     ]
     entries = EntryIds(ids, {5001: 3, 77: 5001})
     for batch in (cases, *([case] for case in cases)):
         assert rewritten(entries.renumber, [each for each, _ in batch]) == [e for _, e in batch]
-    with pytest.raises(CorruptionError, match="partition"):
-        rewritten(entries.renumber, [b"\x08\x7e" + number(78) + bytes(8)])
     with pytest.raises(CorruptionError, match="truncated"):
         rewritten(entries.renumber, [b"\0" + handle[:-1]])
 
