@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 from msgspec import Struct
@@ -11,9 +11,15 @@ from bkctl.errors import CorruptionError
 from bkctl.history.model import History
 from bkctl.history.schemas import PhysicalTable
 from bkctl.process.phases import phase
-from bkctl.tidb.schema.ddl_jobs import DdlJob
+from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE, REFRESH_META, DdlJob
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import hash_range
+
+# These jobs come from no statement, and TiDB stores the word "skip" in its place.
+_INTERNAL = {
+    ALTER_TABLE_MODE: "an import or a restore locked or unlocked",
+    REFRESH_META: "br restore point reloaded the definition of",
+}
 
 
 class Ddl(Struct, frozen=True, order=True):
@@ -41,7 +47,7 @@ def list_ddl(
     """Return the DDL statements on the selected `tables` or on entire databases, oldest first."""
     if history.is_net:
         return sorted(set(_net_effects(history, tables)))
-    ids = {each.info.id for table in tables for each in table.definitions}
+    names = {each.info.id: each.info.full_name for table in tables for each in table.definitions}
     found = []
     for each in history.changed(*hash_range(b"DDLJobHistory")):
         for version in each.versions:
@@ -51,15 +57,22 @@ def list_ddl(
             is_wanted = (
                 wanted is None
                 or not job.table_id
-                or not ids.isdisjoint({job.table_id, *job.resulting_ids})
+                or not names.keys().isdisjoint({job.table_id, *job.resulting_ids})
                 or wanted.takes(job.schema_name, job.table_name)
             )
             if job.has_succeeded and is_wanted:
-                statement = job.query or f"(DDL job of type {job.type} on {job.table_name})"
+                statement = _statement(job, names)
                 # The transaction that submits a job begins at its `start_ts`, and commits later.
                 before = job.start_ts or history.start_ts
                 found.append(Ddl(version.commit_ts, job.schema_name, statement, before))
     return sorted(found)
+
+
+def _statement(job: _JobWithNames, names: Mapping[int, str]) -> str:
+    if job.type in _INTERNAL:
+        unnamed = f"the table with ID {job.table_id}" if job.table_id else "the database"
+        return f"({_INTERNAL[job.type]} {names.get(job.table_id, unnamed)})"
+    return job.query or f"(DDL job of type {job.type} on {job.table_name})"
 
 
 def _decode(value: bytes) -> _JobWithNames:

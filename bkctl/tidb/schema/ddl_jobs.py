@@ -13,6 +13,7 @@ from bkctl.errors import CorruptionError
 from bkctl.tidb.schema.table_info_header import TableHead
 
 DROP_SCHEMA, RECOVER_TABLE, EXCHANGE_PARTITION, RECOVER_SCHEMA = 2, 25, 42, 63
+ALTER_TABLE_MODE, REFRESH_META = 75, 76
 _TRUNCATE_TABLE, _REORGANIZE_PARTITION = 11, 64
 # CREATE TABLE, VIEW and SEQUENCE, and the batch form that br uses.
 _CREATE = frozenset({3, 21, 34, 60})
