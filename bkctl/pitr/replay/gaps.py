@@ -218,9 +218,7 @@ class GapFinder:
         for table in self._tables:
             shape = _shape(table)
             for index in shape.index_info or ():
-                is_stored = not (
-                    (index.is_primary and shape.is_common_handle) or index.vector_index
-                )
+                is_stored = not ((index.is_primary and shape.is_common_handle) or index.is_columnar)
                 parts = [TablePart(each, index.id) for each in table.physical_ids]
                 is_inferred = False
                 if index.backfill_state and index.state != PUBLIC:

@@ -46,6 +46,12 @@ class _IndexShape(IndexHead, frozen=True):
     inverted_index: object = None
     full_text_index: object = None
 
+    @property
+    def is_columnar(self) -> bool:
+        """Whether the index is stored only in TiFlash and has no keys in TiKV."""
+        kinds = (self.vector_index, self.inverted_index, self.full_text_index)
+        return any(each is not None for each in kinds)
+
 
 class TableShape(Struct, frozen=True):
     """The fields of a TableInfo that determine which keys a write changes."""
@@ -90,7 +96,7 @@ class TableShape(Struct, frozen=True):
             if each.state == PUBLIC
             and not (each.is_primary and self.is_common_handle)
             and not (each.is_global or each.mv_index or each.condition or each.condition_in_8_5)
-            and each.vector_index is each.inverted_index is each.full_text_index is None
+            and not each.is_columnar
         ]
 
 

@@ -215,6 +215,18 @@ def test_a_filter_shows_in_an_insert_without_index_entries(tmp_path):
     assert scene.doubted(FULL) == []
 
 
+@pytest.mark.parametrize("kind", ["vector_index", "inverted_index", "full_text_index"])
+def test_a_filter_leaves_no_gap_in_an_index_that_only_tiflash_stores(tmp_path, kind):
+    scene = Scene(tmp_path, is_filtered=True)
+    table = definition(FULL)
+    table["index_info"].append({"id": 2, "idx_name": {"O": "c", "L": "c"}, "state": 5, kind: {}})
+    scene.log.meta(b"DB:%d" % json.loads(schema("shop").db)["id"], b"Table:%d" % FULL, table, 15)
+    scene.write(FULL, 3, 20)
+    gaps = scene.gaps()
+    assert "index `k` of table `shop`.`full` is not observed" in gaps
+    assert "index `c`" not in gaps
+
+
 @pytest.mark.parametrize("has_job_table", [False, True])
 def test_a_filter_shows_in_ddl_without_its_job_table(tmp_path, has_job_table):
     scene = Scene(tmp_path, is_filtered=True)
