@@ -71,7 +71,8 @@ _TABLE = _Layout(
     auto_inc_id_extra auto_id_cache auto_rand_id max_col_id max_idx_id max_fk_id max_cst_id
     update_timestamp old_schema_id ShardRowIDBits max_shard_row_id_bits auto_random_bits
     auto_random_range_bits pre_split_regions compression Lock tiflash_replica cache_table_status
-    policy_ref_info stats_options exchange_partition_info revision affinity sequence_round""",
+    policy_ref_info stats_options exchange_partition_info revision affinity sequence_round
+    table_split_policy""",
     {"version": 5, "common_handle_version": 1, "temp_table_type": 1, "mode": 2},
     {
         "cols": _COLUMN,
@@ -160,6 +161,8 @@ def describe_omissions(document: Document) -> Iterator[str]:
         yield "an import or a restore was still loading the table, so it may lack rows"
     if _is_set(document.get("affinity")):
         yield "the AFFINITY option is not set on the re-created table"
+    if _is_set(document.get("table_split_policy")):
+        yield "the table's Region split policy is not set on the re-created table"
     indexes = document.get("index_info")
     if isinstance(indexes, list) and any(each.get("region_split_policy") for each in indexes):
         yield "the Region split policies of the indexes are not set on the re-created table"

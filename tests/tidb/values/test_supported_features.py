@@ -65,6 +65,13 @@ def test_an_index_on_a_missing_hidden_column_is_left_out(offset: int) -> None:
     assert note.startswith("index 'e' is left out")
 
 
+def test_a_split_policy_is_accepted_and_reported_as_not_set() -> None:
+    policy = {"lower": ["0"], "upper": ["1000"], "regions": 4}
+    assert read(table_split_policy=policy).id == 7
+    (note,) = describe_omissions(table_info(7, "t", table_split_policy=policy))
+    assert "Region split policy is not set" in note
+
+
 @pytest.mark.parametrize("unset", [None, 0, False, "", [], {"O": "", "L": ""}])
 def test_an_unknown_field_that_is_not_set_is_accepted(unset: object) -> None:
     assert read(later=unset, cols=[KEY | {"later": unset}]).id == 7
