@@ -144,10 +144,13 @@ def updated_columns(
     # The two row formats can encode the same value differently.
     has_format_1 = min(images) < _FORMAT_2
     try:
+        # A key has its values in another form than the rows that MODIFY COLUMN copies them into.
+        primary = definition.model.primary_columns
         with decoding(definition, [each.key for each in updates] * 2, images) as rows:
             for column in data_columns(definition.model):
                 cells = rows.cells(column)
-                values = texts(column, cells.values) if has_format_1 else cells.values
+                has_two_forms = has_format_1 or column in primary
+                values = texts(column, cells.values) if has_two_forms else cells.values
                 differs = _differ(values.slice(0, count), values.slice(count, 2 * count))
                 was_null, is_null = cells.is_null[:count], cells.is_null[count:]
                 differs = (differs & ~is_null) | (was_null != is_null)

@@ -153,6 +153,17 @@ def test_updated_columns_are_listed(tmp_path):
     assert "test.t: 1 updated (unknown columns)\n" in bkctl(*command, times[-2]).stdout
 
 
+def test_backfill_that_copies_the_key_into_the_row_updates_no_column(tmp_path):
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        key = row_key(tidb.create_table("test", "t")["id"], number(1))
+        tidb.put(key, row_v2({2: b"7"}))
+        start = tidb.mark()
+        tidb.put(key, row_v2({1: b"\x01", 2: b"7", 3: b"\x07"}))
+    listed = bkctl("changes", "--db", tmp_path / "store", "--start-ts", start, "--json")
+    assert [each["updated_columns"] for each in listed.document["transactions"]] == [{"test.t": []}]
+
+
 def test_values_and_names_send_no_controls_to_a_terminal(tmp_path, monkeypatch):
     class Terminal(io.BytesIO):
         def isatty(self):
