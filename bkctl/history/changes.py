@@ -16,6 +16,7 @@ from bkctl.process.phases import phase
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
+from bkctl.tidb.values.column_fit import may_be_misread, shown_values
 from bkctl.tidb.values.table_decoder import TableRows
 
 INSERT, UPDATE, DELETE = "insert", "update", "delete"
@@ -96,10 +97,7 @@ def read_changes(
     rows = changed_rows(history, table) if key is None else history.changed(key, key + b"\0")
     first = table.definitions[0]
     if history.is_net and (conversion := table.describe_conversion(first)):
-        raise UsageError(
-            f"table {first.info.full_name}: cannot compare the two backups, because {conversion} "
-            "between them; exclude the table with --filter, or add --log"
-        )
+        raise _incomparable(table, conversion)
     # Before an ID is public, its rows are copies that DDL such as REORGANIZE PARTITION makes.
     public_since = max(0 if history.is_net else first.since, table.loaded_until + 1)
     changes: list[Change] = []
@@ -120,9 +118,30 @@ def read_changes(
     yield from _by_definition(table, changes, history.is_net)
 
 
+def _incomparable(table: PhysicalTable, reason: str) -> UsageError:
+    return UsageError(
+        f"table {table.definitions[0].info.full_name}: cannot compare the two backups, because "
+        f"{reason} between them; exclude the table with --filter, or add --log"
+    )
+
+
+def _check_old_rows(table: PhysicalTable, changes: Sequence[Change]) -> None:
+    """Raise UsageError if the newer backup's definition misreads a row of the older backup."""
+    first, last = table.definitions[0], table.definitions[-1]
+    newest = {each.id: each for each in last.model.columns}
+    for old in first.model.columns:
+        if (new := newest.get(old.id)) and may_be_misread(old, new):
+            before = {each.key: each.before for each in changes if each.before}
+            with decoding(first, [*before], [*before.values()]) as rows:
+                if before and shown_values(old, rows) != shown_values(new, rows):
+                    raise _incomparable(table, f"its column {old.name.text} was modified")
+
+
 def _by_definition(
     table: PhysicalTable, changes: list[Change], is_net: bool
 ) -> Iterator[ChangeBatch]:
+    if changes and is_net and len(table.definitions) > 1:
+        _check_old_rows(table, changes)
     if changes and (is_net or len(table.definitions) == 1):
         yield ChangeBatch(table.id, table.definitions[-1], changes)
         return

@@ -1,16 +1,24 @@
-"""Adjusts an undo for columns that DDL has converted, dropped or added."""
+"""Adjusts an undo for columns that DDL has converted, narrowed, dropped or added."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import compress
 from typing import Any
 
 from bkctl.history.undo.decide import Author, Row, RowDecision
 from bkctl.history.undo.dependencies import DecidedRow
-from bkctl.history.undo.literals import OLD_TYPE
+from bkctl.history.undo.literals import OLD_TYPE, value_of
 from bkctl.history.undo.table_writes import TableWrites
+from bkctl.tidb.schema.table_info import Column
+from bkctl.tidb.values.column_fit import fits
 
 CONVERTED = "a column was converted to another type, which may not hold the old value unchanged"
+NARROWED = "the old value does not fit its column, which was modified since"
+MISREAD = (
+    "a column was modified since, and now shows the old row with another value; bkctl changes "
+    "shows the old value"
+)
 NOT_FILLED = (
     "the restored row has the default in a column that was added later and filled in other "
     "rows; set its value"
@@ -20,21 +28,30 @@ _UPDATES = """
     SELECT key, before, key, after, id, author, ts FROM writes
     WHERE before NOT NULL AND after NOT NULL
 """
+_REPLACED = f"""
+    SELECT key, before, key, coalesce(after, before), id, ts, after IS NULL FROM writes
+    WHERE before NOT NULL AND author = {Author.SELECTED:d}
+"""
 _EMPTY_ROW = b"\x80" + bytes(5)
 
 
 class ColumnChanges:
     """Finds the effects of column DDL on an undo, and discards updates that only convert a type."""
 
-    def __init__(self, writes: TableWrites) -> None:
+    def __init__(self, writes: TableWrites, present: Sequence[Column]) -> None:
+        """Examine the `writes` of a table. `present` has its written columns as they are now."""
         self._database, self._sql = writes.database, writes.sql
         self._columns = columns = writes.sql.column_history
         self._damaged: set[str] = set()
         self._filled: dict[int, str] = {}
+        self._narrowed = {n: each for n, each in enumerate(present) if columns.is_narrowed(each)}
+        if columns.may_misread:
+            for batch in writes.batches(_REPLACED):
+                self._doubt_misread(batch)
         if columns.has_conversions:
             for batch in writes.batches(_UPDATES):
                 with self._sql.stored_rows([(each[0], each[3]) for each in batch]) as rows:
-                    columns.learn(rows)
+                    columns.learn(rows, [each[6] for each in batch])
         if columns.has_conversions or columns.added or columns.dropped:
             for batch in writes.batches(_UPDATES):
                 self._examine(batch)
@@ -49,13 +66,21 @@ class ColumnChanges:
         )
 
     def checked(self, decision: RowDecision, current: Row | None) -> RowDecision:
-        """Return `decision`, or a conflict if a value cannot be converted to its column's type."""
-        if not self._columns.has_conversions or decision.wanted == current:
+        """Return `decision`, or a conflict if a column's present type cannot hold a value."""
+        wanted, everything = decision.wanted, range(len(self._sql.columns))
+        if not (self._columns.has_conversions or self._narrowed) or wanted == current:
             return decision
-        values = (each for row in (decision.wanted, current) for each in row or ())
-        if not any(value.endswith(OLD_TYPE) for value in values):
+        if any(each.endswith(OLD_TYPE) for row in (wanted, current) for each in row or ()):
+            return RowDecision(current, CONVERTED, list(everything))
+        if wanted is None:
             return decision
-        return RowDecision(current, CONVERTED, list(range(len(self._sql.columns))))
+        kept = current if current and self._sql.can_update(current, wanted) else None
+        written = [n for n in everything if kept is None or kept[n] != wanted[n]]
+        if all(
+            fits(value_of(wanted[n]), self._narrowed[n]) for n in self._narrowed.keys() & written
+        ):
+            return decision
+        return RowDecision(current, NARROWED, sorted({*written, *decision.conflicting}))
 
     def unfilled(self, outcome: DecidedRow) -> list[int]:
         """Return the positions of the columns whose backfill a deleted row missed.
@@ -67,6 +92,17 @@ class ColumnChanges:
         if not (self._filled and wanted and outcome.before) or (outcome.after and outcome.current):
             return []
         return [n for n, default in sorted(self._filled.items()) if wanted[n] == default]
+
+    def _doubt_misread(self, batch: Sequence[Sequence[Any]]) -> None:
+        """Make a conflict of each write in `batch` whose old value the newest columns misread."""
+        old, new = ([(each[0], each[n]) for each in batch] for n in (1, 3))
+        ids, times, are_deleted = zip(*(each[4:] for each in batch), strict=True)
+        with self._sql.stored_rows(old) as olds, self._sql.stored_rows(new) as news:
+            are_misread = self._columns.are_misread(olds, news, times, are_deleted)
+        self._database.executemany(
+            "UPDATE writes SET doubt = ? WHERE id = ? AND doubt = ''",
+            ((MISREAD, id) for id in compress(ids, are_misread)),
+        )
 
     def _examine(self, batch: Sequence[Sequence[Any]]) -> None:
         sql, run = self._sql, self._database.execute

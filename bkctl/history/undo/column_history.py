@@ -2,13 +2,13 @@
 
 To convert a column, TiDB adds a hidden one with a new ID, writes each row again with both values,
 and then replaces the old column. Those rows show what TiDB makes of a value. Any other old value is
-converted only if the new type holds it unchanged.
+converted only if the new type holds it unchanged. A column can also be narrowed under its old ID.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from itertools import pairwise
 
@@ -16,10 +16,12 @@ import numpy as np
 
 from bkctl.codec.strings import Mask
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.literals import NULL, OLD_TYPE, literals
+from bkctl.history.undo.literals import NULL, OLD_TYPE, literals, value_of
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.tidb.schema.ddl import string_literal
 from bkctl.tidb.schema.table_info import NOT_NULL, PUBLIC, UNSIGNED, ZEROFILL, Column, Table
 from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.column_fit import fits, is_narrowed, may_be_misread, shown_values
 from bkctl.tidb.values.table_decoder import TableRows, data_columns
 
 SCHEMA = """
@@ -30,7 +32,6 @@ SCHEMA = """
 _CONVERTED = "SELECT new FROM conversions WHERE table_id = ? AND column_id = ? AND old = ?"
 _CHANGING = "_col$_"
 _EXACT_NUMBERS = kinds.INTEGER_TYPES | {kinds.DECIMAL}
-_BLOBS = range(249, 253)
 
 
 class ColumnHistory:
@@ -44,6 +45,7 @@ class ColumnHistory:
         definitions = [each for each in table.definitions if each.info.id == self._id]
         models = [each.model for each in definitions]
         self._former: dict[int, Column] = {}
+        self._converted_at: dict[int, int] = {}
         self.dropped: list[tuple[Column, int]] = []
         for old, new in pairwise(definitions):
             for column, successor in _successors(old.model, new.model):
@@ -51,6 +53,7 @@ class ColumnHistory:
                     self.dropped.append((column, new.since))
                 else:
                     self._former[successor.id] = column
+                    self._converted_at[successor.id] = new.since
         every = {each.id: each for model in models for each in model.cols or ()}
         # A conversion that is still running, or was cancelled, has written rows too.
         self._targets = [
@@ -59,16 +62,59 @@ class ColumnHistory:
         first = {each.id for each in models[0].columns}
         self.added = [one for one in data_columns(models[-1]) if self._origin(one).id not in first]
         self.has_conversions = bool(self._targets)
+        # For each column ID, its successive definitions, each with the time until which it applied.
+        self._forms: dict[int, list[tuple[Column, int]]] = {}
+        ends = (*(each.since for each in definitions[1:]), MAX_TS)
+        for model, until in zip(models, ends, strict=True):
+            for column in data_columns(model):
+                forms = self._forms.setdefault(column.id, [])
+                if forms and forms[-1][0] == column:
+                    forms.pop()
+                forms.append((column, until))
+        for column, _ in self.dropped:
+            self._forms.pop(column.id, None)
+        self._misread = [
+            forms
+            for forms in self._forms.values()
+            if any(may_be_misread(old, forms[-1][0]) for old, _ in forms)
+        ]
+        self.may_misread = bool(self._misread)
 
-    def learn(self, rows: TableRows) -> None:
-        """Record how TiDB converted values, from rows that have both the old and the new column."""
+    def is_narrowed(self, column: Column) -> bool:
+        """Return whether a column's ID has had values that may not fit `column`."""
+        return any(is_narrowed(old, column) for old, _ in self._forms[column.id])
+
+    def are_misread(
+        self, before: TableRows, after: TableRows, times: Sequence[int], are_deleted: Sequence[bool]
+    ) -> Mask:
+        """Return a mask of the writes that replaced a value which now reads as another value.
+
+        `times` has the commit times. `after` can have any row for a delete.
+        """
+        found = np.zeros(len(before), np.bool_)
+        for forms in self._misread:
+            now, since = shown_values(forms[-1][0], before), 0
+            for old, until in forms[:-1]:
+                was, written = shown_values(old, before), shown_values(old, after)
+                for n, ts in enumerate(times):
+                    if since < ts <= until and was[n] != now[n]:
+                        found[n] |= are_deleted[n] or was[n] != written[n]
+                since = until
+        return found
+
+    def learn(self, rows: TableRows, times: Sequence[int]) -> None:
+        """Record how TiDB converted values, from rows that have both the old and the new column.
+
+        `times` has their commit times. Once the new column is public, TiDB converts the other way.
+        """
         for column in self._targets:
             if former := self._former.get(column.id):
                 old, new = (literals(each, rows.cells(each)) for each in (former, column))
                 both = np.flatnonzero(rows.stores(former) & rows.stores(column)).tolist()
+                until = self._converted_at[column.id]
                 self._database.executemany(
                     "INSERT OR IGNORE INTO conversions VALUES (?, ?, ?, ?)",
-                    ((self._id, column.id, old[n], new[n]) for n in both),
+                    ((self._id, column.id, old[n], new[n]) for n in both if times[n] < until),
                 )
 
     def literals(self, column: Column, rows: TableRows) -> list[str]:
@@ -117,20 +163,19 @@ def same_value(literal: str, old: Column, new: Column) -> str:
     if target.kind == kinds.ENUM:
         members = target.elements or []
         return literal if "" not in members and literal in map(string_literal, members) else ""
-    length = len(literal.encode() if target.kind in _BLOBS else literal) - 2
-    return literal if target.kind in kinds.TEXTS and length <= target.length else ""
+    return literal if target.kind in kinds.TEXTS and fits(value_of(literal), new) else ""
 
 
 def _same_number(number: Decimal, column: Column) -> str:
-    if bits := kinds.INTEGER_BITS.get(column.type.kind):
-        scale, limit = 0, 1 << bits - (not column.has(UNSIGNED))
-        fits = -limit <= number < limit
-    else:
-        scale = max(column.type.decimals, 0)
-        fits = number.copy_abs() < 10 ** (column.type.length - scale)
+    is_integer = column.type.kind in kinds.INTEGER_TYPES
+    scale = 0 if is_integer else max(column.type.decimals, 0)
     text = f"{number:.{scale}f}"
-    fits &= number >= 0 or not column.has(UNSIGNED)
-    return text if fits and Decimal(text) == number else ""
+    if is_integer:
+        is_in_range = fits(text.encode(), column)
+    else:
+        is_in_range = number.copy_abs() < 10 ** (column.type.length - scale)
+        is_in_range &= number >= 0 or not column.has(UNSIGNED)
+    return text if is_in_range and Decimal(text) == number else ""
 
 
 def _converts(column: Column) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 
 from bkctl.codec.strings import ByteStrings
@@ -21,6 +23,9 @@ INVALID_ENUM = "0"
 OLD_TYPE = " /* in the old type */"
 """The end of a literal whose value in the column's present type is unknown."""
 
+_ESCAPE = re.compile(r"''|\\.")
+_UNESCAPED = {string_literal(each)[1:-1]: each for each in "\\'\0\n\r"}
+
 
 def literals(column: Column, cells: ColumnCells) -> list[str]:
     """Return the literal of each value of a column. A literal has no control characters."""
@@ -28,6 +33,15 @@ def literals(column: Column, cells: ColumnCells) -> list[str]:
     for row in np.flatnonzero(cells.is_null).tolist():
         found[row] = NULL
     return found
+
+
+def value_of(literal: str) -> bytes | None:
+    """Return the text of a number's literal, the bytes of a string's, or None for NULL."""
+    if literal.startswith("'"):
+        return _ESCAPE.sub(lambda found: _UNESCAPED[found[0]], literal[1:-1]).encode()
+    if literal.startswith(("x'", "_utf8mb4 x'")):
+        return bytes.fromhex(literal.split("'")[1])
+    return None if literal == NULL else literal.encode()
 
 
 def for_any_zone(column: Column, literal: str) -> str:

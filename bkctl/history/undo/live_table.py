@@ -7,13 +7,19 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
 
+from msgspec.structs import replace
+
 from bkctl.clients.sql import SqlClient
 from bkctl.history.schemas import PhysicalTable
 from bkctl.tidb.rewrite.write_rules import SERVER_ZONE_QUERY, server_zone
-from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.ddl import quoted, type_of
 from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.schema.table_info import NOT_NULL, Column
+from bkctl.tidb.values.decode_column import INTEGER_TYPES, TEXTS
 
 _WHERE = "WHERE table_schema = %s AND table_name = %s"
+_COLUMNS = "column_name, column_type, is_nullable, character_maximum_length"
+_TYPE_NAME = re.compile("[a-z]*")
 _SHARD_BITS = re.compile(r"/\*T! SHARD_ROW_ID_BITS=(\d+)")
 _TTL_IS_ON = "/*T![ttl] TTL_ENABLE='ON' */"
 _ADVICE = "after the source's end; read the cluster with --pd, alone or with --log"
@@ -37,7 +43,7 @@ class LiveTables:
                 f"{self.sql.server} has no table with this name and ID {table.id}: it was renamed, "
                 "dropped or truncated, the user has no privileges on it, or this is another cluster"
             )
-        columns = {name.lower() for (name,) in self._listed(info, "column_name", "columns")}
+        columns = {name.lower() for name, *_ in self._listed(info, _COLUMNS, "columns")}
         if different := columns ^ {each.name.folded for each in model.columns if not each.hidden}:
             return f"the column {min(different)} was added or removed {_ADVICE}"
         # The entries of a new index on a virtual column may depend on the time zone.
@@ -46,6 +52,21 @@ class LiveTables:
             if added := indexes - {"primary", *(each.name.folded for each in model.indexes)}:
                 return f"the index {min(added)} was added {_ADVICE}"
         return ""
+
+    def column(self, info: TableInfo, column: Column) -> Column:
+        """Return a column with the NOT NULL, integer size and string type that it has in TiDB."""
+        kind = column.type
+        family = next((each for each in (INTEGER_TYPES, TEXTS) if kind.kind in each), ())
+        for name, declared, is_nullable, length in self._listed(info, _COLUMNS, "columns"):
+            if name.lower() != column.name.folded:
+                continue
+            flags = kind.flags & ~NOT_NULL | (NOT_NULL if is_nullable == "NO" else 0)
+            kind = replace(kind, flags=flags)
+            for each in sorted(family):
+                other = replace(kind, kind=each, length=kind.length if length is None else length)
+                if _TYPE_NAME.findall(type_of(other))[0] == _TYPE_NAME.findall(declared)[0]:
+                    return replace(column, type=other)
+        return replace(column, type=kind)
 
     def shard_bits(self, info: TableInfo) -> int:
         """Return a table's SHARD_ROW_ID_BITS."""

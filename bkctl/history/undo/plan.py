@@ -24,7 +24,7 @@ from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.scratch import require_scratch_space
 from bkctl.history.undo import column_history, evidence, moves, table_writes
 from bkctl.history.undo.aftereffects import RELOADS
-from bkctl.history.undo.column_changes import CONVERTED, NOT_FILLED, ColumnChanges
+from bkctl.history.undo.column_changes import CONVERTED, NARROWED, NOT_FILLED, ColumnChanges
 from bkctl.history.undo.constraints import Constraints, Reference, Token
 from bkctl.history.undo.counters import Counters
 from bkctl.history.undo.decide import (
@@ -214,7 +214,10 @@ class _Planner:
         self._plan.is_busy |= writes.is_busy(self._history.end_ts)
         constraints = Constraints(sql, self._references[sql.name.lower()])
         self._constraints[sql.name] = constraints
-        self._column_changes[sql.name] = ColumnChanges(writes)
+        present = sql.columns
+        if self._live is not None and is_reverted:  # DDL can be later than the source's end.
+            present = [self._live.column(live[0].definitions[-1].info, each) for each in present]
+        self._column_changes[sql.name] = ColumnChanges(writes, present)
         if is_reverted and writes.has_later_locks():
             self._read_checks(sql.name.lower())
             self._parent_locks.find_updates(self._history, writes, constraints)
@@ -335,7 +338,7 @@ class _Planner:
             wanted = writes.sql.with_generated(decision.wanted, row.before, row.current)
             decision = replace(decision, wanted=wanted)
         decision = self._column_changes[writes.sql.name].checked(decision, row.current)
-        overwrites &= decision.reason not in ("", CONVERTED)
+        overwrites &= decision.reason not in ("", CONVERTED, NARROWED)
         states, assumed = (row.before, row.after, row.current), sorted(row.assumptions)
         return DecidedRow(writes.sql.name, *states, decision, overwrites, assumptions=assumed)
 

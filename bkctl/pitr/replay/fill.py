@@ -14,13 +14,14 @@ new ID, and its older rows were deleted on purpose.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.codec.tso import format_ts
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
@@ -43,14 +44,19 @@ from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
-from bkctl.tidb.schema.table_info import NOT_NULL, read_model
-from bkctl.tidb.tablecodec import META_KEYS, string_key
+from bkctl.tidb.schema.table_info import NOT_NULL, Column, Table, read_model
+from bkctl.tidb.tablecodec import META_KEYS, RECORD_SIZE, TablePart, string_key
+from bkctl.tidb.values.column_fit import fits, is_narrowed, may_be_misread, shown_values
+from bkctl.tidb.values.decode_column import REALS
+from bkctl.tidb.values.table_decoder import TableRows, data_columns
 
 NAME_PREFIX = "filled-"
 # TiDB takes the IDs of tables and DDL jobs from this counter, and has taken more since the older
 # backup. If it took one again, a new table would have the rows of another.
 _NEXT_ID, _SKIPPED_IDS = string_key(b"NextGlobalID"), 100_000_000
+_BATCH_BYTES = 1 << 20
 
 
 class TableMatch(Struct, frozen=True):
@@ -66,19 +72,25 @@ class TableMatch(Struct, frozen=True):
 
 
 def match_tables(
-    tables: Sequence[TableInfo], older: Iterable[TableInfo], holes: KeySet
+    tables: Sequence[TableInfo],
+    older: Iterable[TableInfo],
+    holes: KeySet,
+    versions: Callable[[KeySet], Iterable[LogVersion]],
 ) -> TableMatch:
     """Determine which `tables` cannot have their lost keys `holes` filled from an older backup.
 
-    `older` has the table definitions of that backup.
+    `older` has the table definitions of that backup. `versions` yields what would be filled in for
+    some keys, and is read only for the tables with a column that may no longer hold its old values.
     """
     owners = {each: table for table in older for each in table.physical_ids}
     refused, reasons = list[int](), list[str]()
     for table in tables:
         for physical_id, name in table.physical_names.items():
-            if holes & keys_of_ids([physical_id]) and (
-                reason := _find_obstacle(table, owners.get(physical_id))
-            ):
+            if not holes & keys_of_ids([physical_id]):
+                continue
+            rows = TablePart(physical_id)
+            lost = versions(holes.within(KeyRange(rows.prefix, rows.end)))
+            if reason := _find_obstacle(table, owners.get(physical_id), lost):
                 refused.append(physical_id)
                 reasons.append(f"table {name}: not filled: {reason}")
     dropped = owners.keys() - {each for table in tables for each in table.physical_ids}
@@ -104,8 +116,8 @@ def superseded_definitions(schemas: SchemaReader, filled: KeySet) -> KeySet:
     )
 
 
-def _find_obstacle(table: TableInfo, older: TableInfo | None) -> str:
-    """Return why TiDB would misread the rows of `older` as rows of `table`, or an empty string."""
+def _find_obstacle(table: TableInfo, older: TableInfo | None, rows: Iterable[LogVersion]) -> str:
+    """Return why the `rows` of `older` cannot be rows of `table`, or an empty string."""
     if older is None:
         return (
             "the older backup has no table with its ID, so it was created, truncated or "
@@ -113,18 +125,54 @@ def _find_obstacle(table: TableInfo, older: TableInfo | None) -> str:
         )
     if older.id != table.id:
         return "a partition was exchanged since the older backup"
-    now, then = (
-        {column.id: column for column in read_model(each.document, each.full_name).columns}
-        for each in (table, older)
-    )
-    # TiDB changes a column's type by replacing it with a column that has a new ID.
+    model, old_model = (read_model(each.document, each.full_name) for each in (table, older))
+    now, then = ({column.id: column for column in each.columns} for each in (model, old_model))
+    # If TiDB rewrites a column in another type, it replaces it with a column that has a new ID.
     added = [each for id_, each in now.items() if id_ not in then and not each.is_virtual]
     if added and any(id_ not in now and not each.is_virtual for id_, each in then.items()):
         return f"column {added[0].name.text!a} may have changed its type since the older backup"
     for id_, column in now.items():
         if id_ in then and column.has(NOT_NULL) and not then[id_].has(NOT_NULL):
             return f"column {column.name.text!a} has become NOT NULL since the older backup"
+    return _find_misfit(old_model, now, rows)
+
+
+def _find_misfit(older: Table, now: Mapping[int, Column], rows: Iterable[LogVersion]) -> str:
+    """Describe a column of `now`, by ID, that would not hold a value of `rows`, or return ""."""
+    # A FLOAT or DOUBLE that gets fewer decimals keeps its stored values, also in TiDB's own rows.
+    modified = [
+        (old, new)
+        for old in data_columns(older)
+        if (new := now.get(old.id))
+        and old.type.kind not in REALS
+        and (is_narrowed(old, new) or may_be_misread(old, new))
+    ]
+    for batch in _batches(rows) if modified else ():
+        handles = ByteStrings.of([each.key[RECORD_SIZE:] for each in batch])
+        try:
+            found = TableRows(older, handles, ByteStrings.of([each.value or b"" for each in batch]))
+            for old, new in modified:
+                values = shown_values(old, found)
+                if values != shown_values(new, found) or not all(fits(v, new) for v in values):
+                    return (
+                        f"column {new.name.text!a} was modified since the older backup, and "
+                        "would not keep all of its values from that backup"
+                    )
+        except DamagedRowError as e:
+            return f"a column was modified since the older backup, and a row cannot be checked: {e}"
     return ""
+
+
+def _batches(rows: Iterable[LogVersion]) -> Iterator[list[LogVersion]]:
+    batch, size = list[LogVersion](), 0
+    for each in rows:
+        batch.append(each)
+        size += len(each.key) + len(each.value or b"")
+        if size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
 
 
 class FillRequest(Struct, frozen=True):
@@ -287,7 +335,8 @@ class _Filler:
         meta_holes = self._holes(META_KEYS)
         tables = self._tables(meta_holes & self._in_older)
         holes = meta_holes | self._holes(request.select(tables))
-        match = match_tables(tables, older.tables() if tables and holes else (), holes)
+        older_tables = older.tables() if tables and holes else ()
+        match = match_tables(tables, older_tables, holes, self._fillable)
         self._omitted |= match.dropped
         filled = (holes & self._in_older) - match.refused
         warnings = [*base.all_warnings, *match.reasons]
@@ -346,6 +395,13 @@ class _Filler:
             return list(tables_named_in(self._base.newest[0]))
         self._omitted = superseded_definitions(schemas, filled)
         return [each for each in SchemaReader(records).all_tables(keep_unreadable=True) if each.id]
+
+    def _fillable(self, keys: KeySet) -> Iterator[LogVersion]:
+        """Yield the versions that would be filled in for the lost `keys`."""
+        for each in (keys & self._in_older).ranges:
+            for version in self._versions(each):
+                self._request.check()
+                yield version
 
     def _versions(self, keys: KeyRange) -> Iterator[LogVersion]:
         """Yield a Put for each key of a lost range, from a surviving version or the older backup.

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
+from bkctl.tidb.schema.table_info import BECOMES_NOT_NULL
 from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5
 
 _PUBLIC = 5
@@ -35,7 +36,7 @@ def change_between(in_backup: TableInfo, current: TableInfo) -> str:
     `in_backup` is the table's definition in the backup, and `current` is its definition in the
     cluster. Return the first change found, such as "column c was added", or "" if there is none.
     """
-    if is_changing(current):
+    if is_changing(current) or any(map(_is_narrowing, objects_in(current.document, "cols"))):
         return "an ALTER TABLE is running on the table right now"
     if is_changing(in_backup):
         return "an ALTER TABLE was running on the table when the backup was taken"
@@ -69,6 +70,15 @@ def is_changing(table: TableInfo) -> bool:
     if not isinstance(partition, dict):
         return False
     return bool(partition.get("adding_definitions") or partition.get("dropping_definitions"))
+
+
+def _is_narrowing(column: Document) -> bool:
+    """Return whether MODIFY COLUMN is checking a column's values, which leaves it public."""
+    kind = column.get("type")
+    flags = kind.get("Flag") if isinstance(kind, dict) else 0
+    return bool(
+        column.get("changing_type") or (isinstance(flags, int) and flags & BECOMES_NOT_NULL)
+    )
 
 
 def _column(document: Document, table: TableInfo) -> tuple[object, ...]:

@@ -18,6 +18,8 @@ from bkctl.tidb.schema.table_info_header import Name as Name
 
 NOT_NULL, PRIMARY, UNSIGNED, ZEROFILL = 1, 2, 32, 64
 AUTO_INCREMENT, NO_DEFAULT, ON_UPDATE_NOW = 512, 4096, 8192
+BECOMES_NOT_NULL = 1 << 20
+"""The flag of a column while MODIFY COLUMN checks that it has no NULL."""
 
 
 class Bits(bytes):
@@ -40,7 +42,8 @@ class Column(Struct, frozen=True):
     """A column definition (TiDB's ColumnInfo).
 
     `origin_default` is the value for rows written before the column was added. `hidden` columns
-    hold the expressions of expression indexes.
+    hold the expressions of expression indexes. While MODIFY COLUMN changes the type in place, a
+    written value must also fit `changing_type`.
     """
 
     id: int
@@ -57,6 +60,7 @@ class Column(Struct, frozen=True):
     generated_stored: bool = False
     comment: str = ""
     hidden: bool = False
+    changing_type: FieldType | None = None
 
     def has(self, flag: int) -> bool:
         """Return whether any of the bits in `flag` is set in the column's type flags."""

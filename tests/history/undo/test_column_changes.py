@@ -1,18 +1,29 @@
-"""Tests of the plans for tables whose columns were converted, dropped or added since."""
+"""Tests of the plans for tables whose columns were converted, narrowed, dropped or added since."""
 
 import json
 import sqlite3
+from types import SimpleNamespace
 
 import pytest
 
 from bkctl.history.model import Version
-from bkctl.history.undo.column_changes import CONVERTED, NOT_FILLED
+from bkctl.history.undo.column_changes import CONVERTED, MISREAD, NARROWED, NOT_FILLED
 from bkctl.history.undo.column_history import same_value
+from bkctl.history.undo.literals import bytes_literal, value_of
+from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import UndoPlan
 from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
-from bkctl.tidb.schema.table_info import PRIMARY, PUBLIC, UNSIGNED, Column, FieldType, Name
+from bkctl.tidb.schema.table_info import (
+    NOT_NULL,
+    PRIMARY,
+    PUBLIC,
+    UNSIGNED,
+    Column,
+    FieldType,
+    Name,
+)
 from bkctl.tidb.values.decode_column import DATE, DECIMAL, LONG, TINY
 from tests.history.undo.world import MemoryHistory
 from tests.tidb import made
@@ -27,13 +38,14 @@ def column(id, name, kind=LONG, **more):
 
 A, B = column(2, "a"), column(3, "b")
 CHANGING = {20: [A, B, column(4, "_Col$_b_0", TINY, state=3)]}
-NARROWED = CHANGING | {40: [A, column(4, "renamed", TINY)]}
+REPLACED = CHANGING | {40: [A, column(4, "renamed", TINY)]}
 
 
-def planned(ddl, *rows):
+def planned(ddl, *rows, first=B, overwrites=False, live=None):
     """Plan the undo of TXN in a table whose columns `ddl` gives by transaction ID.
 
-    Each of `rows` maps transaction IDs to the row's values, starting at column ID 2.
+    Each of `rows` maps transaction IDs to the row's values, starting at column ID 2. `first` is
+    the definition of column ID 3 before any DDL.
     """
 
     def definition(columns):
@@ -43,7 +55,10 @@ def planned(ddl, *rows):
         ).encode()
 
     def stored(row):
-        return made.row_v2({id: signed(n).row for id, n in enumerate(row, 2) if n is not None})
+        values = {id: value for id, value in enumerate(row, 2) if value is not None}
+        return made.row_v2(
+            {id: v if isinstance(v, bytes) else signed(v).row for id, v in values.items()}
+        )
 
     versions = {
         made.row_key(100, made.number(id)): [
@@ -55,12 +70,11 @@ def planned(ddl, *rows):
         Version(txn + 1, txn, definition(columns)) for txn, columns in ddl.items()
     ]
     info, plan = (
-        read_table(DatabaseInfo(1, "d", {}), definition([A, B])),
+        read_table(DatabaseInfo(1, "d", {}), definition([A, first])),
         UndoPlan(sqlite3.connect(":memory:")),
     )
-    plan_undo(
-        MemoryHistory([info], versions, TXN, 99), None, UndoRequest(frozenset({TXN}), 99), plan
-    )
+    request = UndoRequest(frozenset({TXN}), 99, overwrites)
+    plan_undo(MemoryHistory([info], versions, TXN, 99), None, request, plan, live)
     return plan
 
 
@@ -68,22 +82,90 @@ def statements(plan):
     return [each.statement.partition("`t` ")[2].partition(" WHERE")[0] for each in plan.steps()]
 
 
-@pytest.mark.parametrize("ddl", [NARROWED, CHANGING, CHANGING | {40: [A, B]}])
+@pytest.mark.parametrize("ddl", [REPLACED, CHANGING, CHANGING | {40: [A, B]}])
 def test_conversion_of_another_column_is_no_write(ddl):
     plan = planned(ddl, {1: (1, 500), TXN: (0, 500), 30: (0, 500, 127)})
     assert (plan.is_exact, statements(plan), [*plan.later_writes()]) == (True, ["SET `a` = 1"], [])
 
 
 def test_write_during_a_conversion_is_a_conflict():
-    plan = planned(NARROWED, {1: (1, 5), TXN: (1, 0), 30: (1, 7, 7)})
+    plan = planned(REPLACED, {1: (1, 5), TXN: (1, 0), 30: (1, 7, 7)})
     assert (plan.total("conflicts"), statements(plan)) == (1, [])
 
 
 def test_old_value_returns_only_if_its_conversion_is_known():
     zeroed = {TXN: (1, 0), 30: (1, 0, 0)}
-    plan = planned(NARROWED, {1: (1, 5)} | zeroed, {1: (1, 500)} | zeroed, {1: (1, 6), TXN: None})
+    plan = planned(REPLACED, {1: (1, 5)} | zeroed, {1: (1, 500)} | zeroed, {1: (1, 6), TXN: None})
     assert statements(plan) == ["SET `renamed` = 5", "(`id`, `a`, `renamed`) VALUES (3, 1, 6)"]
     assert [(each.row, each.reason) for each in plan.conflicts()] == [("`id` = 2", CONVERTED)]
+
+
+def conflicts(plan):
+    return [(each.row, each.reason) for each in plan.conflicts()]
+
+
+def test_conversion_is_not_learned_from_the_replaced_column():
+    # After the switch, TiDB still fills the old column for a while, here with 127 for 500.
+    old, wide = column(3, "b", TINY), column(4, "b")
+    ddl = {
+        20: [A, old, column(4, "_Col$_b_0", state=3)],
+        40: [A, wide, column(3, "_Tombstone$_b", TINY, state=2)],
+        60: [A, wide],
+    }
+    rows = {1: (1, 127), TXN: (1, 0), 30: (1, 0, 0)}, {1: (1, 1), 30: (1, 1, 1), 50: (1, 127, 500)}
+    assert statements(planned(ddl, *rows, first=old)) == ["SET `b` = 127"]
+
+
+@pytest.mark.parametrize("overwrites", [False, True])
+@pytest.mark.parametrize(
+    ("old", "new", "good", "bad"),
+    [
+        (B, column(3, "b", TINY), 127, 128),
+        (B, B | {"changing_type": column(3, "b", TINY)["type"]}, -128, -129),
+        (B, B | {"type": B["type"] | {"Flag": NOT_NULL}}, 1, None),
+        (column(3, "b", VARCHAR), column(3, "b", 254), b"'" * 64, b"a "),
+    ],
+)
+def test_old_value_returns_only_if_it_fits_its_narrowed_column(old, new, good, bad, overwrites):
+    now = b"x" if isinstance(good, bytes) else 0
+    rows = {1: (1, good), TXN: (1, now)}, {1: (1, bad), TXN: (1, now)}, {1: (1, bad), TXN: None}
+    # This row's value was corrected before the DDL, and the undo does not write it.
+    corrected = {1: (1, bad), TXN: (0, bad), 15: (0, now)}
+    plan = planned({20: [A, new]}, *rows, corrected, first=old, overwrites=overwrites)
+    assert sorted(each[:7] for each in statements(plan)) == ["SET `a`", "SET `b`"]
+    assert conflicts(plan) == [("`id` = 2", NARROWED), ("`id` = 3", NARROWED)]
+    assert (plan.total("conflicts"), plan.is_exact) == (2, False)
+
+
+def test_column_that_was_widened_again_takes_its_old_values():
+    plan = planned({20: [A, column(3, "b", TINY)], 30: [A, B]}, {1: (1, 500), TXN: (1, 0)})
+    assert (plan.is_exact, statements(plan)) == (True, ["SET `b` = 500"])
+
+
+def test_row_without_the_column_does_not_return_with_the_new_default():
+    rows = [{1: (1, None), TXN: after} for after in ((1, 0), None, (0, None))]
+    plan = planned({20: [A, column(3, "b", TINY, origin_default="7")]}, *rows)
+    assert statements(plan) == ["SET `a` = 1"]
+    assert conflicts(plan) == [("`id` = 1", MISREAD), ("`id` = 2", MISREAD)]
+
+
+def test_column_that_was_narrowed_after_the_source_ends():
+    def rows(query, *values):
+        if "tidb_table_id" in query:
+            return [(100,)]
+        types = ("id", "int", "NO", None), ("a", "int", "YES", None), ("b", "char(2)", "YES", 2)
+        return types if "column_name" in query else [("t", "")]
+
+    changes = ({1: (1, value), TXN: (1, b"x")} for value in (b"ab", b"abc", b"a "))
+    live = LiveTables(SimpleNamespace(rows=rows))
+    plan = planned({}, *changes, first=column(3, "b", VARCHAR), live=live)
+    assert statements(plan) == ["SET `b` = 'ab'"]
+    assert conflicts(plan) == [("`id` = 2", NARROWED), ("`id` = 3", NARROWED)]
+
+
+@pytest.mark.parametrize("value", [b"", b"NULL", b"a''\\n\n\r\0'", b"\t ", b"\xff", "é".encode()])
+def test_literal_gives_its_value_back(value):
+    assert value_of(bytes_literal(value)) == value
 
 
 @pytest.mark.parametrize("ddl", [{20: [A]}, {20: [A], 30: [A, column(4, "b")]}])

@@ -117,6 +117,10 @@ def _narrowed(info: Json) -> None:
     info["cols"][1]["type"]["Flen"] = 10
 
 
+def _narrowing(info: Json) -> None:
+    info["cols"][1]["changing_type"] = info["cols"][1]["type"] | {"Flen": 10}
+
+
 def _indexing(info: Json) -> None:
     info["index_info"].append(index(2, "second", 3))
 
@@ -135,6 +139,7 @@ def _reindexed(info: Json) -> None:
     [
         (_added, "column note was added"),
         (_narrowed, "column v was changed"),
+        (_narrowing, "an ALTER TABLE is running on the table right now"),
         (_indexing, "an ALTER TABLE is running on the table right now"),
         (_reindexed, "index iv was added"),
         (_cached, "first run ALTER TABLE test.orders NOCACHE"),

@@ -55,6 +55,7 @@ pitr.log.part_index _FILES_AT_A_TIME
 pitr.log.part_reader _CHUNK:16
 pitr.log.sorting RUN_BYTES:4096 MAX_RUNS:2 _BLOCK_BYTES:64
 pitr.log.sst_records _CHUNK:64
+pitr.replay.fill _BATCH_BYTES:64
 pitr.replay.range_passes RANGE_BYTES:16384
 pitr.replay.sst_files _FILE_BYTES:4096
 pitr.replay.table_events _BATCH
