@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
 from bkctl.clients.pd import StoreInfo
 
 _VERSION = re.compile(r"v?([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{0,9})")
-_Version = tuple[int, int, int]
+Version = tuple[int, int, int]
 
 
 class Release(Struct, frozen=True, order=True):
@@ -23,27 +23,46 @@ class Release(Struct, frozen=True, order=True):
         return f"{self.major}.{self.minor}"
 
 
-NEWEST_KNOWN_MAJOR = 9
+_NEWEST_KNOWN_MAJOR = 9
+
+
+def format_version(version: Version) -> str:
+    """Return a version as text, such as 8.5.3."""
+    return ".".join(map(str, version))
+
+
+def _versions(stores: Iterable[StoreInfo]) -> Iterator[Version]:
+    for store in stores:
+        if not store.is_tiflash and (found := _VERSION.match(store.version)):
+            yield int(found[1]), int(found[2]), int(found[3] or 0)
+
+
+def oldest_version(stores: Iterable[StoreInfo]) -> Version | None:
+    """Return the oldest version among the TiKV stores, or None if none reports one."""
+    return min(_versions(stores), default=None)
 
 
 def oldest_release(stores: Iterable[StoreInfo]) -> Release | None:
     """Return the oldest release among the TiKV stores, or None if none reports a version."""
-    versions = (_VERSION.match(store.version) for store in stores if not store.is_tiflash)
-    return min((Release(int(each[1]), int(each[2])) for each in versions if each), default=None)
+    return Release(*version[:2]) if (version := oldest_version(stores)) else None
+
+
+def unknown_release(stores: Iterable[StoreInfo]) -> str:
+    """Return the cluster's release if bkctl does not know its major version, or else ""."""
+    release = oldest_release(stores)
+    return str(release) if release and release.major > _NEWEST_KNOWN_MAJOR else ""
 
 
 class KnownBug(Struct, frozen=True):
     """An upstream bug that a request can trigger, with inclusive ranges of affected versions."""
 
-    versions: tuple[tuple[_Version, _Version], ...]
+    versions: tuple[tuple[Version, Version], ...]
 
     def version_among(self, stores: Iterable[StoreInfo]) -> str:
         """Return the version of a TiKV store that has the bug, or "" if none has."""
-        for store in stores:
-            if not store.is_tiflash and (found := _VERSION.match(store.version)):
-                version = tuple(int(each or 0) for each in found.groups())
-                if any(first <= version <= last for first, last in self.versions):
-                    return ".".join(map(str, version))
+        for version in _versions(stores):
+            if any(first <= version <= last for first, last in self.versions):
+                return format_version(version)
         return ""
 
 

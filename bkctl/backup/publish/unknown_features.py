@@ -82,12 +82,11 @@ def _unknown_release(request: BackupRequest | None) -> str:
     if request is None or (cluster := request.cluster) is None:
         return ""
     from bkctl.clients.pd import PdClient
-    from bkctl.clients.release import NEWEST_KNOWN_MAJOR, oldest_release
+    from bkctl.clients.release import unknown_release
 
     with (
         suppress(ClusterError, UsageError),
         PdClient(cluster.pd, cluster.tls, seconds=_PD_SECONDS) as pd,
     ):
-        if (release := oldest_release(pd.stores())) and release.major > NEWEST_KNOWN_MAJOR:
-            return str(release)
+        return unknown_release(pd.stores())
     return ""

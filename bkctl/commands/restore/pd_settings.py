@@ -17,6 +17,8 @@ _LABELS = {
     SettingKind.TIFLASH_REPLICA: "TiFlash replica",
     SettingKind.TABLE_ATTRIBUTES: "attributes",
     SettingKind.AUTO_INCREMENT: "next AUTO_INCREMENT value",
+    SettingKind.AFFINITY: "AFFINITY",
+    SettingKind.CLUSTER_ID: "cluster_id row",
 }
 _NOT_IN_BACKUPS = (
     "Backups do not contain PD's configuration, rules created with pd-ctl, or policies set with "

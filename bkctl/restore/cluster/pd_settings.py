@@ -4,6 +4,8 @@
     placement policies   rules created through PD's API; SQL if the cluster cannot accept them yet
     TiFlash replicas     SQL
     table attributes     SQL
+    AFFINITY             SQL
+    cluster ID           SQL, for the row of mysql.tidb that has the ID of the source cluster
     AUTO_INCREMENT       SQL, for a counter that a newly started TiDB would not find
     TTL                  left on, with a warning, or turned off before TiDB starts
 
@@ -21,16 +23,22 @@ from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_config import PdConfig
-from bkctl.clients.release import Release
+from bkctl.clients.release import Version, format_version, oldest_version
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError, CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process import interrupts
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.cluster.preflight import Layout, Reader, describe_downgrade
+from bkctl.restore.cluster.preflight import Layout, Reader
+from bkctl.tidb.settings.bootstrap import (
+    earliest_release,
+    has_other_cluster_id,
+    read_bootstrap_version,
+)
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,
+    Statements,
     TiFlashReplicas,
     TtlTable,
     disable_ttl,
@@ -47,6 +55,8 @@ from bkctl.tidb.settings.resource_groups import ResourceGroup
 
 _RULE_GROUPS_PER_REQUEST = 64
 _NO_RESOURCE_MANAGER = "this cluster's PD has no resource manager, which was added in 6.6"
+_AFFINITY_LIMIT = "PD follows AFFINITY only if its schedule.affinity-schedule-limit is above 0"
+_SOURCE_ID = "TiCDC would take this cluster for the one that was backed up"
 
 
 class SettingKind(str, Enum):
@@ -57,6 +67,8 @@ class SettingKind(str, Enum):
     TIFLASH_REPLICA = "tiflash_replica"
     TABLE_ATTRIBUTES = "table_attributes"
     AUTO_INCREMENT = "auto_increment"
+    AFFINITY = "affinity"
+    CLUSTER_ID = "cluster_id"
     TTL = "ttl"
 
 
@@ -104,13 +116,11 @@ class SettingsReport(Struct, frozen=True):
         ]
 
 
-def read_settings(
-    chain: ChainReader, windows: Sequence[KeyRange], release: Release | None
-) -> ClusterSettings:
+def read_settings(chain: ChainReader, windows: Sequence[KeyRange], pd: PdClient) -> ClusterSettings:
     """Read TiDB's resource groups, placement policies and table settings from a backup chain.
 
     Only the key ranges in `windows`, which are those being restored, are read. It is reported as a
-    problem if the backup's TiDB is newer than `release`, that of the target cluster.
+    problem if the backup's TiDB is newer than the target cluster.
     """
     restored = KeySet.of(windows)
 
@@ -120,11 +130,35 @@ def read_settings(
 
     settings = read_cluster_settings(records)
     try:
-        if downgrade := describe_downgrade(records, release):
+        version = read_bootstrap_version(records)
+        if downgrade := describe_downgrade(version, oldest_version(pd.stores())):
             settings.problems.insert(0, downgrade)
+        if has_other_cluster_id(records, version, pd.cluster_id):
+            update = (
+                f"UPDATE mysql.tidb SET VARIABLE_VALUE = '{pd.cluster_id}' "
+                "WHERE VARIABLE_NAME = 'cluster_id';"
+            )
+            settings = replace(settings, cluster_id=Statements("mysql.tidb", (update,)))
     except CorruptionError as e:
-        settings.problems.append(f"cannot read the version of the backup's TiDB: {e}")
+        settings.problems.append(f"cannot read the version or cluster_id of the backup's TiDB: {e}")
     return settings
+
+
+def describe_downgrade(bootstrap_version: int, tikv: Version | None) -> str:
+    """Return a warning if a bootstrap version is too new for a cluster, or else "".
+
+    The cluster has no TiDB yet, so the version of its `tikv` stands for the TiDB that will start.
+    """
+    needed = earliest_release(bootstrap_version)
+    if tikv is None or tikv >= needed:
+        return ""
+    found = format_version(tikv)
+    return (
+        f"the backup is from a TiDB newer than {found} (bootstrap version {bootstrap_version}), "
+        f"but the cluster runs TiKV {found}. TiDB does not support downgrades, and can return "
+        "wrong results after one. Before you start TiDB, upgrade the cluster to the version of "
+        f"the backup's TiDB, which is {format_version(needed)} or later"
+    )
 
 
 class SettingsRestore:
@@ -159,12 +193,14 @@ class SettingsRestore:
                     "rules are not restored to PD"
                     for use in uses
                 ]
-        for kind, listed in (
-            (SettingKind.TABLE_ATTRIBUTES, found.attributes),
-            (SettingKind.AUTO_INCREMENT, found.auto_increments),
+        for kind, reason, listed in (
+            (SettingKind.TABLE_ATTRIBUTES, "", found.attributes),
+            (SettingKind.AUTO_INCREMENT, "", found.auto_increments),
+            (SettingKind.AFFINITY, _AFFINITY_LIMIT, found.affinities),
+            (SettingKind.CLUSTER_ID, _SOURCE_ID, [found.cluster_id] if found.cluster_id else []),
         ):
             settings += [
-                Setting(kind, each.name, SettingStatus.MANUAL, sql=each.sql) for each in listed
+                Setting(kind, each.name, SettingStatus.MANUAL, reason, each.sql) for each in listed
             ]
         settings += map(self._tiflash_replica, found.tiflash_replicas)
         settings += [

@@ -2,12 +2,6 @@
 
 TiKV selects versions by timestamp. Data committed later than the cluster's current TSO would be
 invisible, and a delete newer than the backup would hide the restored value.
-
-TiDB records the version of its system tables in the meta key BootstrapKey. It upgrades older ones
-when it starts, but accepts newer ones without a check, although it does not support a downgrade.
-The target cluster has no TiDB yet, so its TiKV release stands for the TiDB that will be started.
-
-Source: `currentBootstrapVersion` and the ranges reserved for patches in TiDB's bootstrap.go.
 """
 
 from __future__ import annotations
@@ -21,7 +15,7 @@ from msgspec import Struct
 from bkctl.clients.api_version import api_version_of
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import Pages, Pairs, pages_at, pairs_of, raw_pages
-from bkctl.clients.release import INGEST_RACE, Release, oldest_release
+from bkctl.clients.release import INGEST_RACE, Release, oldest_release, unknown_release
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
@@ -32,24 +26,13 @@ from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.plan import RestorePlan
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
-from bkctl.tidb.schema.meta_reader import Records
 from bkctl.tidb.schema.restore_marks import mark_range, unfinished_mark
-from bkctl.tidb.tablecodec import string_key
+from bkctl.tidb.settings.bootstrap import BOOTSTRAP_KEY
 from bkctl.verify.files.file import DEFAULT, WRITE
 
 # Earlier releases have RocksDB 6.4, which reads SST format versions up to 4. Backups that br or
 # bkctl 0.4 took can have format 5, and their files are ingested unchanged where possible.
 _FIRST_RELEASE = Release(6, 3)
-
-_BOOTSTRAP_KEY = string_key(b"BootstrapKey")
-# The highest bootstrap version that each LTS series, or any release before it, can have.
-_LAST_BOOTSTRAP_VERSIONS = (
-    (Release(6, 5), 129),
-    (Release(7, 1), 166),
-    (Release(7, 5), 189),
-    (Release(8, 1), 208),
-    (Release(8, 5), 238),
-)
 
 
 class Layout(Struct, frozen=True):
@@ -190,8 +173,18 @@ def check_layout(pd: PdClient, layout: Layout) -> None:
 
 
 def _has_tidb(pd: PdClient) -> bool:
-    key = encode(_BOOTSTRAP_KEY)
+    key = encode(BOOTSTRAP_KEY)
     return any(raw_pages(StoreClient(pd, is_raw=True), WRITE, key, key + b"\xff" * (TS_SIZE + 1)))
+
+
+def warn_of_unknown_release(pd: PdClient, warn: Callable[[str], None]) -> None:
+    """Warn if the cluster runs a major version that bkctl does not know."""
+    if release := unknown_release(pd.stores()):
+        warn(
+            f"this bkctl does not know TiKV {release}, which the cluster runs, and assumes that "
+            "its formats have not changed; upgrade bkctl, or check the restored data before you "
+            "use it"
+        )
 
 
 def warn_of_ingest_race(pd: PdClient, warn: Callable[[str], None]) -> None:
@@ -297,18 +290,3 @@ def choose_split_keys(plan: RestorePlan, region_size: int) -> list[bytes]:
                 size, is_first = 0, False
         size, added = (size + own, added) if is_old else (size, added + own)
     return borders
-
-
-def describe_downgrade(records: Records, release: Release | None) -> str:
-    """Return a warning if `records` were written by a TiDB newer than `release`, or else ""."""
-    stored = dict(records(_BOOTSTRAP_KEY, _BOOTSTRAP_KEY + b"\0")).get(_BOOTSTRAP_KEY, b"")
-    if release is None or not stored.isdigit() or len(stored) > 19:
-        return ""
-    version = int(stored)
-    if not any(release <= lts and version > last for lts, last in _LAST_BOOTSTRAP_VERSIONS):
-        return ""
-    return (
-        f"the backup is from a TiDB newer than {release} (bootstrap version {version}), but the "
-        f"cluster runs TiKV {release}, and TiDB does not support downgrades. Before you start "
-        "TiDB, upgrade the cluster to the version of the backup's TiDB or later"
-    )

@@ -31,7 +31,6 @@ from bkctl.clients.locks import LockResolver
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_config import PdConfig
 from bkctl.clients.raw_writes import RawChange, write_raw
-from bkctl.clients.release import oldest_release
 from bkctl.clients.splitting import split_and_scatter, split_regions
 from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction, write_rollback
@@ -71,6 +70,7 @@ from bkctl.restore.cluster.preflight import (
     has_other_data,
     planned_key_ranges,
     warn_of_ingest_race,
+    warn_of_unknown_release,
 )
 from bkctl.restore.cluster.queued_jobs import describe_queued_jobs
 from bkctl.restore.cluster.request import ClusterRequest
@@ -207,7 +207,7 @@ class _ClusterRestore:
         self._settings: SettingsRestore | None = None
         if self._table_ids.has_counter:
             self._settings = SettingsRestore(
-                read_settings(self._chain, self._windows, oldest_release(pd.stores())),
+                read_settings(self._chain, self._windows, pd),
                 pd,
                 PdConfig(request.pd, request.tls),
                 disables_ttl=request.disable_ttl,
@@ -272,6 +272,7 @@ class _ClusterRestore:
         warn_of_stopped_stores(self._request.pd, self._request.tls, self._warn)
         check_clock(self._pd, self._plan.end_ts)
         check_layout(self._pd, self._layout)
+        warn_of_unknown_release(self._pd, warn)
         if self._layout.api_version == API_V2:
             keys = self._plan.requested & self._plan.loaded.coverage.complete_keys
             check_keyspaces(self._request, self._chain, keys | KeySet.of(self._windows), warn)

@@ -41,7 +41,13 @@ from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_ba
 from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.other_applications import warn_of_other_application
-from bkctl.restore.cluster.preflight import Layout, Reader, check_layout, warn_of_ingest_race
+from bkctl.restore.cluster.preflight import (
+    Layout,
+    Reader,
+    check_layout,
+    warn_of_ingest_race,
+    warn_of_unknown_release,
+)
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import Space
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
@@ -227,6 +233,7 @@ class _OverwriteRun:
         family = min(families, default="default")
         self._layout = Layout(meta.api_version, meta.is_raw_kv, family)
         check_layout(pd, self._layout)
+        warn_of_unknown_release(pd, warn)
         self.ts = pd.tso()
         asked = KeySet.of([what.keys])
         if not meta.is_raw_kv:

@@ -41,7 +41,12 @@ from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_st
 from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
-from bkctl.restore.cluster.preflight import check_layout, choose_split_keys, warn_of_ingest_race
+from bkctl.restore.cluster.preflight import (
+    check_layout,
+    choose_split_keys,
+    warn_of_ingest_race,
+    warn_of_unknown_release,
+)
 from bkctl.restore.cluster.space import Space
 from bkctl.restore.cluster.subscribers import find_subscribers, unlisted_subscriber_warnings
 from bkctl.restore.cluster.verify import VERIFYING
@@ -205,6 +210,7 @@ class _TableRestore:
         """Raise UsageError unless the selected tables can be restored into the cluster."""
         into = self._request.into
         check_layout(self._pd, LAYOUT)
+        warn_of_unknown_release(self._pd, self._caution)
         self._check_any_remains()
         self._source.check_covered()
         found = self._sql.rows(

@@ -1,8 +1,8 @@
 """Finds the TiDB settings that need further action after TiDB's meta keys have been restored.
 
-Resource groups, placement policies, TiFlash replicas and table attributes take effect through PD,
-which no backup contains. TTL tables need attention for the opposite reason: their jobs start as
-soon as TiDB does.
+Resource groups, placement policies, TiFlash replicas, table attributes and AFFINITY take effect
+through PD, which no backup contains. TTL tables need attention for the opposite reason: their jobs
+start as soon as TiDB does.
 
 One ID counter is also out of place. After a table with AUTO_ID_CACHE=1 is renamed into another
 database, a running TiDB keeps counting under the old database. A newly started TiDB looks under the
@@ -72,7 +72,8 @@ class ClusterSettings(Struct, frozen=True):
     - `resource_groups`: the resource groups, which PD must be told about.
     - `policies`: the placement policies, by ID.
     - `policy_uses`: the tables and partitions that use each placement policy, by policy ID.
-    - `tiflash_replicas`, `attributes`, `auto_increments`: SQL that reapplies these settings.
+    - `tiflash_replicas`, `attributes`, `auto_increments`, `affinities`: SQL that reapplies them.
+    - `cluster_id`: SQL that corrects the cluster ID in mysql.tidb, if the target has another one.
     - `ttl_tables`: the tables whose expired rows TiDB deletes automatically.
     - `unreadable_tables`: messages about table schemas that could not be read.
     - `problems`: messages about other metadata that could not be interpreted.
@@ -84,6 +85,8 @@ class ClusterSettings(Struct, frozen=True):
     tiflash_replicas: list[TiFlashReplicas] = field(default_factory=list)
     attributes: list[Statements] = field(default_factory=list)
     auto_increments: list[Statements] = field(default_factory=list)
+    affinities: list[Statements] = field(default_factory=list)
+    cluster_id: Statements | None = None
     ttl_tables: list[TtlTable] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     unreadable_tables: list[str] = field(default_factory=list)
@@ -111,14 +114,20 @@ class _Ttl(Struct, frozen=True):
     enable: bool = False
 
 
+class _Affinity(Struct, frozen=True):
+    level: str
+
+
 class _TableSettings(Struct, frozen=True):
-    """The placement, TiFlash, TTL and AUTO_ID_CACHE fields of a table's definition."""
+    """The placement, TiFlash, TTL, AFFINITY and cache fields of a table's definition."""
 
     policy_ref_info: _PolicyReference | None = None
     partition: _Partitioning | None = None
     tiflash_replica: _TiFlashReplica | None = None
     ttl_info: _Ttl | None = None
+    affinity: _Affinity | None = None
     auto_id_cache: int = 0
+    cache_table_status: int = 0
 
 
 def read_cluster_settings(records: Records) -> ClusterSettings:
@@ -260,6 +269,13 @@ def _add_table(
     if own.auto_id_cache == 1 and last_id > counters.get(table.database.id, 0):
         statement = f"{alter} AUTO_INCREMENT={min(last_id + 1, (1 << 64) - 1)};"
         settings.auto_increments.append(Statements(table.full_name, (statement,)))
+    if own.affinity is not None:
+        # Setting the same level again creates the groups that PD lacks.
+        steps = [f"AFFINITY={string_literal(own.affinity.level)}"]
+        if own.cache_table_status:  # TiDB alters no cached table.
+            steps = ["NOCACHE", *steps, "CACHE"]
+        sql = tuple(f"{alter} {step};" for step in steps)
+        settings.affinities.append(Statements(table.full_name, sql))
     if own.ttl_info is not None and own.ttl_info.enable:
         enable = f"{alter} TTL_ENABLE='ON';"
         settings.ttl_tables.append(TtlTable(table.full_name, table.meta_key, enable))

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.clients.release import Release
-from bkctl.restore.cluster.preflight import describe_downgrade
 from bkctl.tidb.tablecodec import string_key
 from tests.restore.cluster.test_pd_settings import put_entry, statuses
 from tests.restore.into_cluster import Archive, restore
@@ -51,7 +49,7 @@ def test_resource_groups_are_skipped_if_pd_has_none(archive: Archive, tmp_path: 
             assert done.code == 0, done.stderr
             assert statuses(done)["resource_group night"] == "skipped"
             assert "the resource group night is not restored" in done.stderr
-            assert "from a TiDB newer than 6.5 (bootstrap version 146)" in done.stderr
+            assert "from a TiDB newer than 6.5.10 (bootstrap version 146)" in done.stderr
         assert cluster.contents() == archive.contents[1]
 
 
@@ -63,26 +61,3 @@ def test_an_existing_group_is_changed_if_pd_does_not_replace_it(
     assert done.code == 0, done.stderr
     assert "downgrade" not in done.stderr
     assert set(cluster.placement.resource_groups) == {"default", "night"}
-
-
-@pytest.mark.parametrize(
-    ("stored", "release", "is_downgrade"),
-    [
-        (b"110", Release(6, 5), False),
-        (b"110", Release(8, 5), False),
-        (b"139", Release(7, 0), False),
-        (b"179", Release(7, 1), True),
-        (b"181", Release(7, 5), False),
-        (b"219", Release(7, 5), True),
-        (b"219", Release(8, 5), False),
-        (b"254", Release(8, 5), True),
-        (b"254", Release(9, 0), False),
-        (b"254", None, False),
-        (b"text", Release(6, 5), False),
-    ],
-)
-def test_only_a_newer_tidb_is_a_downgrade(
-    stored: bytes, release: Release | None, is_downgrade: bool
-) -> None:
-    warning = describe_downgrade(lambda start, end: iter([(start, stored)]), release)
-    assert bool(warning) == is_downgrade

@@ -25,6 +25,10 @@ SSD_SQL = "ALTER PLACEMENT POLICY `ssd` CONSTRAINTS='[+disk=ssd]';"
 TABLE_SQL = [
     "ALTER TABLE `test`.`placed` PARTITION `P0` ATTRIBUTES='merge_option=deny';",
     "ALTER TABLE `test`.`moved` AUTO_INCREMENT=4001;",
+    "ALTER TABLE `test`.`placed` AFFINITY='partition';",
+    "ALTER TABLE `test`.`cached` NOCACHE;",
+    "ALTER TABLE `test`.`cached` AFFINITY='table';",
+    "ALTER TABLE `test`.`cached` CACHE;",
     "ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 0;",
 ]
 
@@ -54,7 +58,14 @@ def chain(tmp_path_factory: pytest.TempPathFactory) -> Archive:
         partition = partitioned([201, 202])
         partition["definitions"][1]["policy_ref_info"] = {"id": 2, "name": name_of("ssd")}
         five = {"id": 1, "name": name_of("five")}
-        placed = tidb.create_table("test", "placed", partition=partition, policy_ref_info=five)
+        placed = tidb.create_table(
+            "test",
+            "placed",
+            partition=partition,
+            policy_ref_info=five,
+            affinity={"level": "partition"},
+            cache_table_status=0,
+        )
         replica = {"Count": 2, "LocationLabels": ["zone"], "Available": True}
         tidb.create_table("test", "fl`ash", tiflash_replica=replica)
         ttl = {"column": name_of("v"), "interval_expr": "1", "interval_time_unit": 5}
@@ -62,6 +73,7 @@ def chain(tmp_path_factory: pytest.TempPathFactory) -> Archive:
         tidb.create_table("test", "paused", ttl_info=ttl | {"enable": False})
         moved = tidb.create_table("test", "moved", auto_id_cache=1)
         stayed = tidb.create_table("test", "stayed", auto_id_cache=1)
+        tidb.create_table("test", "cached", affinity={"level": "table"}, cache_table_status=1)
         tidb.create_database("old")
         tidb.write_table("test", moved | {"old_schema_id": tidb.now.databases["old"]["id"]})
         tidb.count("old", "IID", moved["id"], 4000)
@@ -95,6 +107,8 @@ def test_resource_groups_and_placement_rules_are_restored(chain: Archive, tmp_pa
         "tiflash_replica test.fl`ash": "manual",
         "table_attributes test.placed/P0": "manual",
         "auto_increment test.moved": "manual",
+        "affinity test.placed": "manual",
+        "affinity test.cached": "manual",
         "ttl test.expiring": "enabled",
     }
     assert [sql for each in done.document["settings"]["items"] for sql in each["sql"]] == TABLE_SQL
@@ -123,6 +137,8 @@ def test_a_dry_run_prints_the_sql_and_changes_nothing(chain: Archive, tmp_path: 
         assert re.search("-- .* REPLICA 2 LOCATION LABELS 'zone';", planned.stdout)
         assert "no store matches the constraints [+disk=ssd]" in planned.stdout
         assert "resource groups would be restored: Night" in planned.stdout
+        assert "schedule.affinity-schedule-limit" in planned.stdout
+        assert "AFFINITY of test.placed, test.cached" in planned.stderr
         assert "add --disable-ttl" in planned.stderr
         planned = restore(chain, cluster, tmp_path, "--dry-run", "--json", "--disable-ttl")
         assert statuses(planned)["placement_policy five"] == "planned"

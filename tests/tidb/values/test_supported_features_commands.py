@@ -65,6 +65,7 @@ def write_tables(tidb: MadeTidb) -> None:
         "today": {"cols": [KEY, column(2, "v"), today], "max_col_id": 3},
         "child": {"fk_info": [foreign_key("unenforced", 0), foreign_key("enforced", 1)]},
         "checked": {"constraint_info": [check]},
+        "near": {"affinity": {"level": "table"}},
         "checked_too": {"constraint_info": [check]},
         "high": {"cols": [column(1, "id", 515 | 32, 8), column(2, "v")]},
         "drifted": {"cols": [column(1, "id", 515, 3)], "fk_info": [foreign_key("other", 1)]},
@@ -119,13 +120,15 @@ class Target(NamedTuple):
 
 
 @contextmanager
-def target(made: Backup, directory: Path, **models: Json | None) -> Iterator[Target]:
+def target(
+    made: Backup, directory: Path, version: str = "8.5.0", **models: Json | None
+) -> Iterator[Target]:
     """Yield a fake cluster with a TiDB, into which the backup `made` can be restored.
 
     `models` overrides the TableInfo that TiDB creates, by table name; None rejects the table.
     """
     opened(directory / "store-1")[0].close()
-    with Cluster(directory, stores=1) as cluster:
+    with Cluster(directory, stores=1, version=version) as cluster:
         tidb = LivingTidb(cluster, filter(None, (made.models | models).values()))
         with SqlServer(tidb.answer) as sql:
             yield Target(made, cluster, tidb, sql)
@@ -157,6 +160,21 @@ def test_exported_definitions_keep_their_meaning(made: Backup, tmp_path: Path) -
     assert f"AUTO_INCREMENT={HIGH + 1}" in (tmp_path / "shop.high-schema.sql").read_text()
     assert "`positive` CHECK" in (tmp_path / "shop.checked-schema.sql").read_text()
     assert "`checked_too_chk_1` CHECK" in (tmp_path / "shop.checked_too-schema.sql").read_text()
+
+
+def test_export_and_restore_say_that_affinity_is_not_set(made: Backup, tmp_path: Path) -> None:
+    results = [export(tmp_path / "out", "--storage", made.repository, "--filter", "shop.near")]
+    with target(made, tmp_path, near=made.models["near"] | {"affinity": None}) as into:
+        results += [into.restore("near", options=each) for each in (("--dry-run",), ())]
+    for done in results:
+        assert "the AFFINITY option is not set" in done.stdout + done.stderr
+
+
+def test_restore_warns_of_an_unknown_major_version(made: Backup, tmp_path: Path) -> None:
+    with target(made, tmp_path, "10.1.0") as into:
+        for options in (("--dry-run",), ()):
+            done = into.restore("plain", options=options)
+            assert done.stderr.count("warning: this bkctl does not know TiKV 10.1,") == 1
 
 
 def test_scan_shows_an_unknown_table_as_it_is_stored(made: Backup) -> None:
