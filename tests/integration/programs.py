@@ -40,9 +40,9 @@ class Release:
         return found[0].absolute()
 
     @cached_property
-    def version(self) -> tuple[int, int]:
-        """Return the major and minor version of TiKV."""
+    def version(self) -> tuple[int, int, int]:
+        """Return the major, minor and patch version of TiKV."""
         text = subprocess.check_output([self.program("tikv-server"), "--version"], text=True)
-        found = re.search(r"Release Version:\s*v?(\d+)\.(\d+)", text)
+        found = re.search(r"Release Version:\s*v?(\d+)\.(\d+)\.(\d+)", text)
         assert found, text
-        return int(found[1]), int(found[2])
+        return int(found[1]), int(found[2]), int(found[3])
