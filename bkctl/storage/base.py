@@ -9,7 +9,7 @@ These rules hold for every backend and every wrapper (retry, rate limit, metrics
   threads    all methods are thread-safe; a storage cannot be pickled, but its StorageSpec can
   errors     every failure is a StorageError that names the URL, the object and what to check;
              only a TransientError is worth retrying
-  retries    stat, list, list_folders, read, open, write, delete and discard_staging may be retried
+  retries    stat, the listings, read, open, write, delete and discard_staging may be retried
              after any failure; for create, exchange and save_file, see their docstrings
   secrets    no secret appears in `url`, in a repr or in an error
 """
@@ -416,6 +416,13 @@ class Storage(ABC):
         """Return the sorted base names of the directories directly under `prefix`.
 
         A missing bucket or root directory is an error, as in `list`.
+        """
+
+    @abstractmethod
+    def list_names(self, prefix: str) -> tuple[str, ...]:
+        """Return the sorted base names of the directories and objects directly under `prefix`.
+
+        It costs the same requests as `list_folders`, and has the same errors.
         """
 
     @abstractmethod

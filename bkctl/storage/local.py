@@ -16,7 +16,7 @@ import os
 import re
 import stat
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -162,11 +162,23 @@ class LocalStorage(Storage):
         with self._folder(folder) as fd, os.scandir(fd) as entries:
             return [each.name for each in entries if each.is_dir(follow_symlinks=False)]
 
+    def _names(self, folder: tuple[str, ...]) -> Sequence[str]:
+        with self._folder(folder) as fd, os.scandir(fd) as entries:
+            return [each.name for each in entries]
+
     def list_folders(self, prefix: str = "") -> tuple[str, ...]:
+        return self._listed(self._subfolders, prefix)
+
+    def list_names(self, prefix: str) -> tuple[str, ...]:
+        return self._listed(self._names, prefix)
+
+    def _listed(
+        self, read: Callable[[tuple[str, ...]], Sequence[str]], prefix: str
+    ) -> tuple[str, ...]:
         folder = folder_parts(prefix)
         with self._reporting(_LISTING, prefix):
             try:
-                names = retried(self._subfolders, folder)
+                names = retried(read, folder)
             except FileNotFoundError:
                 if not folder:
                     raise

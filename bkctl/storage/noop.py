@@ -45,6 +45,10 @@ class NoopStorage(Storage):
         folder_parts(prefix)
         return ()
 
+    def list_names(self, prefix: str) -> tuple[str, ...]:
+        """Return no names, because nothing is stored here."""
+        return self.list_folders(prefix)
+
     def read(self, name: str, limit: int | None = None) -> bytes:
         """Raise NotFoundError: nothing is stored here."""
         check_name(name)

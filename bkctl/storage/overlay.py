@@ -35,6 +35,10 @@ class OverlayStorage(WrappedStorage):
         found = self._holder(prefix).list_folders(prefix)
         return found if prefix else tuple(sorted({*found, self._name}))
 
+    def list_names(self, prefix: str) -> tuple[str, ...]:
+        found = self._holder(prefix).list_names(prefix)
+        return found if prefix else tuple(sorted({*found, self._name}))
+
     def read(self, name: str, limit: int | None = None) -> bytes:
         return self._holder(name).read(name, limit)
 

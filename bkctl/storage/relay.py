@@ -33,7 +33,7 @@ RELAY_VARIABLE = "BKCTL_RELAY"
 
 _LOOPBACK = "127.0.0.1"
 _CHUNK = 1 << 20
-_READS = frozenset({"stat", "list_folders", "read"})
+_READS = frozenset({"stat", "list_folders", "list_names", "read"})
 _WRITES = frozenset({"write", "create", "exchange", "delete"})
 
 
@@ -175,6 +175,9 @@ class RelayStorage(Storage):
 
     def list_folders(self, prefix: str = "") -> tuple[str, ...]:
         return tuple(self.call("list_folders", prefix))
+
+    def list_names(self, prefix: str) -> tuple[str, ...]:
+        return tuple(self.call("list_names", prefix))
 
     def read(self, name: str, limit: int | None = None) -> bytes:
         return bytes(self.call("read", name, limit))

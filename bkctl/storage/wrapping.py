@@ -57,6 +57,10 @@ class WrappedStorage(Storage):
     def list_folders(self, prefix: str = "") -> tuple[str, ...]:
         return self.call("list_folders", lambda: self._inner.list_folders(prefix))
 
+    def list_names(self, prefix: str) -> tuple[str, ...]:
+        # The service gets the same request as for `list_folders`, so it is counted as one.
+        return self.call("list_folders", lambda: self._inner.list_names(prefix))
+
     def read(self, name: str, limit: int | None = None) -> bytes:
         return self.call("read", lambda: self._inner.read(name, limit))
 

@@ -236,6 +236,7 @@ def test_listings_are_sorted_by_name_and_limited_to_their_directory(storage: Sto
         assert names(storage, after=name) == [other for other in everything if other > name]
     assert storage.list_folders() == ("a", "b", "b-c", "bb", "ä")
     assert storage.list_folders("b") == ("x",)
+    assert (storage.list_names("b"), storage.list_names("none")) == (("2", "x"), ())
     assert [info.size for info in storage.list("b")] == [3, 5]
 
 

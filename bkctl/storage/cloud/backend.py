@@ -127,6 +127,15 @@ class CloudStorage(Storage):
         }
         return tuple(sorted(filter(is_valid_name, found)))
 
+    def list_names(self, prefix: str) -> tuple[str, ...]:
+        folder = self._folder(prefix)
+        found = {
+            key[len(folder) :].rstrip("/")
+            for page in self._pages(prefix, folder, "", delimiter="/")
+            for key in (*page.prefixes, *(each for each, _ in page.objects))
+        }
+        return tuple(sorted(filter(is_valid_name, found)))
+
     def _folder(self, prefix: str) -> str:
         return self._root + "".join(f"{part}/" for part in folder_parts(prefix))
 

@@ -74,7 +74,7 @@ _RIGHTS = {
     "cannot be listed": "list",
     "cannot be written": "create and, to replace an object, storage.objects.delete",
 }
-_FOLDER_FIELDS = "nextPageToken,prefixes"
+_FOLDER_FIELDS = "nextPageToken,prefixes,items(name)"
 _OBJECT_FIELDS = (
     "nextPageToken,"
     "items(name,size,updated,timeCreated,"
