@@ -38,6 +38,7 @@ from bkctl.repository.catalog.listing import (
     read_catalog,
     root_name,
 )
+from bkctl.repository.catalog.log_entries import unknown_entry_warnings
 from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data
 from bkctl.repository.catalog.summary import BackupState
 from bkctl.source.model.replica_check import ReplicaCheck
@@ -320,6 +321,8 @@ class Verifier:
             joins=level is Level.DEEP and subset is None,
             work_dir=self._work_dir,
         ).run()
+        for warning in unknown_entry_warnings(self._storage, backup_dir):
+            self._notify(warning)
         return Verification(
             backup_dir.name,
             level,

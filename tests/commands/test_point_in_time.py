@@ -10,6 +10,7 @@ import pytest
 from bkctl.codec.tso import format_ts
 from bkctl.errors import StorageError
 from bkctl.export.sources.from_chain import ChainContents
+from bkctl.tidb.tablecodec import string_key
 from examples.make_store import END_TS, MID_TS, row_key
 from tests.restore.rows import rows_of
 from tests.support import real_stores
@@ -170,3 +171,14 @@ def test_transaction_that_began_before_the_base_backup(truth) -> None:
     assert txn < truth["moments"]["full"]
     outcome = bkctl("changes", *_real_source(), "--txn", txn, "--json")
     assert [each["start_ts"] for each in outcome.document["transactions"]] == [str(txn)]
+
+
+def test_an_earlier_time_has_no_rows_under_the_ids_of_a_later_restore(sample_chain, tmp_path):
+    ts = END_TS
+    log, counter = LogWriter(tmp_path / "log", MID_TS + 1), string_key(b"NextGlobalID")
+    log.put(counter, b"500", ts + 1, ts + 2)
+    log.put(counter, b"501", ts + 20, ts + 21)
+    for table_id in (500, 501):
+        log.put(row_key(table_id, 1), b"row", ts + 3, ts + 4)
+    source = "--storage", sample_chain, "--log", log.finish(ts + 40), "--at", ts + 10
+    assert [bkctl("get", row_key(each, 1).hex(), *source).code for each in (500, 501)] == [0, 1]

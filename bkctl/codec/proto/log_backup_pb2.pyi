@@ -211,6 +211,22 @@ class IngestedSSTs(_message.Message):
     backup_uuid: bytes
     def __init__(self, rewritten_tables: _Optional[_Iterable[_Union[RewrittenTableID, _Mapping]]] = ..., as_if_ts: _Optional[int] = ..., finished: bool = ..., backup_uuid: _Optional[bytes] = ...) -> None: ...
 
+class RestoreBlocklist(_message.Message):
+    __slots__ = ("end_ts", "table_ids", "checksum", "database_ids", "rewrite_ts", "start_ts")
+    END_TS_FIELD_NUMBER: _ClassVar[int]
+    TABLE_IDS_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_IDS_FIELD_NUMBER: _ClassVar[int]
+    REWRITE_TS_FIELD_NUMBER: _ClassVar[int]
+    START_TS_FIELD_NUMBER: _ClassVar[int]
+    end_ts: int
+    table_ids: _containers.RepeatedScalarFieldContainer[int]
+    checksum: bytes
+    database_ids: _containers.RepeatedScalarFieldContainer[int]
+    rewrite_ts: int
+    start_ts: int
+    def __init__(self, end_ts: _Optional[int] = ..., table_ids: _Optional[_Iterable[int]] = ..., checksum: _Optional[bytes] = ..., database_ids: _Optional[_Iterable[int]] = ..., rewrite_ts: _Optional[int] = ..., start_ts: _Optional[int] = ...) -> None: ...
+
 class RewrittenTableID(_message.Message):
     __slots__ = ("upstream",)
     UPSTREAM_FIELD_NUMBER: _ClassVar[int]

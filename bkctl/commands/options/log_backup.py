@@ -102,7 +102,10 @@ class LogOptions(OptionGroup, frozen=True):
 
         keys = self.keys()
         with open_storage(self.spec()) as storage:
-            yield open_log(storage, keys)
+            opened = open_log(storage, keys)
+            for message in opened.warnings():
+                log.warning("note", message)
+            yield opened
 
     def _data_key(self) -> bytes | None:
         from bkctl.codec.cipher import METHODS, read_key

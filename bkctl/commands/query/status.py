@@ -127,6 +127,8 @@ def _assess_log(
 
     with open_storage(options.spec()) as storage:
         found, records = open_log(storage, options.keys()), CheckRecords(repository)
+        for message in found.warnings():
+            log.warning("status", message)
         subject = log_subject(found.cluster_id, found.task_start_ts)
         verified, findings = last_pass(records, subject, "log"), records.findings(subject)
         health = LogHealth(storage.url, found.cluster_id, found.range, verified, findings)

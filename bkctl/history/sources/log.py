@@ -309,6 +309,8 @@ class _LogHistory:
         if key in self._new_keys or (key.startswith(META) and self._schemas.databases):
             return
         table_id = table_of(key)
+        if table_id and any(each.overwrites for each in self._gaps.loads(table_id)):
+            return  # A restore has loaded the table, so its rows get a doubt.
         tables = self._schemas.all_tables()
         names = (each.full_name for each in tables if table_id in each.physical_ids)
         name = next(names, f"with the ID {table_id}")

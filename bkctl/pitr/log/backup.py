@@ -37,6 +37,7 @@ from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.listing import RootBackupDir, root_name
 from bkctl.repository.catalog.log_backup import read_log_range, read_truncation
+from bkctl.repository.catalog.log_entries import unknown_entry_warnings
 from bkctl.storage.base import Storage
 
 # Longer than any key that TiKV accepts.
@@ -72,6 +73,7 @@ class LogBackup:
         names = list_metadata(storage, backup_dir)
         compactions = Compactions(storage, backup_dir, self._migrations, names, start_ts)
         index = PartIndex(backup_dir, names, compactions)
+        _ = self.restores  # A truncation removes their records too.
         if read_truncation(backup_dir) > start_ts:
             raise StorageError(f"{self.where}: br log truncate has just run; repeat the command")
         # A directory that is no longer mounted would look like a log without commits.
@@ -91,6 +93,10 @@ class LogBackup:
     def restores(self) -> list[Restore]:
         """The runs of `br restore` during the task. `versions` lacks the rows that they loaded."""
         return read_restores(self._storage, self._backup_dir, self._migrations.restores)
+
+    def warnings(self) -> list[str]:
+        """Return the warnings that concern every use of the log."""
+        return unknown_entry_warnings(self._storage, self._backup_dir)
 
     def salvaging(self, salvage: LogSalvage) -> LogBackup:
         """Return a view of the log whose reads skip damaged files, and record them in `salvage`."""

@@ -2,42 +2,58 @@
 
 Since 8.5.5, br describes each such run in `v1/ext_backups/backup-START/extbackupmeta`. A migration
 names that file, but br forgets the name when it merges migrations, so the folders count too.
+
+That file has only the tables of a full backup. `br restore point` also replays a log, with the
+original commit timestamps, so a reader skips those rows as older than its base backup. When it has
+succeeded, br names all its tables in `v1/log_restore_tables_blocklists/REND_SSTART.meta`, which is
+never encrypted. `bkctl.pitr.replay.point_restores` finds the runs that left no such file.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
+import struct
 from collections import defaultdict
 from collections.abc import Iterable
 
 from msgspec import Struct
 
-from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs
+from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs, RestoreBlocklist
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.pitr.log.file_times import TimestampRange
+from bkctl.pitr.log.file_times import ALL_TIMES, TimestampRange
 from bkctl.pitr.log.metadata import is_log_path, read_whole
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
+from bkctl.repository.backup_dir.own_files import BLOCKLISTS_NAME, LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.proto_fields import parsed
+from bkctl.repository.catalog.log_backup import list_log_files, list_log_folders
 from bkctl.storage.base import Storage
 
 RESTORES_FOLDER = f"{LOG_DATA_FOLDER}/ext_backups"
 DESCRIPTION_NAME = "extbackupmeta"
+BLOCKLISTS_FOLDER = f"{LOG_DATA_FOLDER}/{BLOCKLISTS_NAME}"
+_BLOCKLIST_TIMES = re.compile(r"/R([0-9A-F]{16})_S([0-9A-F]{16})\.meta$")
 _START = re.compile(r"/backup-([0-9A-F]{16})/")
 
 
 class Restore(Struct, frozen=True):
     """A restore that ingested rows into the tables and partitions `table_ids` during `times`.
 
-    `times` has no end if the restore has not finished. If its `extbackupmeta` file `name` is
-    unreadable, `problem` says why, and the restore may have loaded any table.
+    `times` has no end if the restore has not finished. If its file `name` is unreadable, `problem`
+    says why, and the restore may have loaded any table. `is_point` means that it replayed a log.
     """
 
     name: str
     times: TimestampRange
     table_ids: frozenset[int] = frozenset()
     problem: str = ""
+    is_point: bool = False
+
+    @property
+    def command(self) -> str:
+        """The br command that made the restore."""
+        return "br restore point" if self.is_point else "br restore"
 
 
 def read_restores(storage: Storage, backup_dir: BackupDir, named: Iterable[str]) -> list[Restore]:
@@ -45,8 +61,33 @@ def read_restores(storage: Storage, backup_dir: BackupDir, named: Iterable[str])
 
     `named` has the paths of the `extbackupmeta` files that the log's migrations refer to.
     """
+    names = list_log_files(storage, backup_dir, BLOCKLISTS_FOLDER)
+    points = (_read_blocklist(backup_dir, name) for name in names if name.endswith(".meta"))
+    # A truncation can remove a file after the listing.
+    kept = [e for e in points if not e.problem or storage.stat(backup_dir.object_name(e.name))]
+    return _read_ingestions(storage, backup_dir, named) + kept
+
+
+def _read_blocklist(backup_dir: BackupDir, name: str) -> Restore:
+    try:
+        run = parsed(RestoreBlocklist, read_whole(backup_dir, name), name)
+    except CorruptionError:
+        run = RestoreBlocklist()
+    ids = (*run.table_ids, *run.database_ids)
+    numbers = struct.pack(f"<3Q{len(ids)}q", run.end_ts, run.start_ts, run.rewrite_ts, *ids)
+    if hashlib.sha256(numbers).digest() == run.checksum:
+        times = TimestampRange(run.start_ts, run.end_ts)
+        return Restore(name, times, frozenset(run.table_ids), is_point=True)
+    match = _BLOCKLIST_TIMES.search(name)
+    times = TimestampRange(int(match[2], 16), int(match[1], 16)) if match else ALL_TIMES
+    return Restore(name, times, problem="is corrupt or has an unknown format", is_point=True)
+
+
+def _read_ingestions(
+    storage: Storage, backup_dir: BackupDir, named: Iterable[str]
+) -> list[Restore]:
     names = set(named)
-    for each in storage.list_folders(backup_dir.object_name(RESTORES_FOLDER)):
+    for each in list_log_folders(storage, backup_dir, RESTORES_FOLDER):
         folder = f"{RESTORES_FOLDER}/{each}"
         # On a file system, a truncation deletes a restore's files but leaves its directories.
         if any(True for _ in storage.list(backup_dir.object_name(folder))):

@@ -271,7 +271,8 @@ class _Replayer:
         # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
         settings = keys_of_ids(each.id for each in self._tables if each.full_name == "mysql.tidb")
         needed = selected | ((META_KEYS | settings) & scope)
-        replayed = self._replay(folder, needed & (self._in_base | self._new) & LOGGED_KEYS)
+        logged = LOGGED_KEYS - self._finder.unallocated_keys()
+        replayed = self._replay(folder, needed & (self._in_base | self._new) & logged)
         gaps = [gap for gap in self._gaps(selected) if gap.keys & selected]
         rebuilt = [gap for gap in gaps if gap.index and request.indexes is Indexes.REBUILD]
         gaps = [gap for gap in gaps if not (gap.index and request.indexes is Indexes.REBUILD)]
@@ -279,7 +280,7 @@ class _Replayer:
         empty = _keys_of(rebuilt) & wanted
         in_full = (wanted & self._new) | empty
         changed = (wanted & self._in_base) - empty
-        files = self._complete(folder, replayed, ((changed | in_full) - empty) & LOGGED_KEYS)
+        files = self._complete(folder, replayed, ((changed | in_full) - empty) & logged)
         uncertain = changed - base.coverage.through.keys
         if uncertain & selected:
             self._warnings.append(

@@ -4,10 +4,11 @@ A log has only transactional writes. It lacks the SST files that ADD INDEX, impo
 ingest, and the keys that its task's filter excludes. It has all data of a table only if the table
 was created after the base backup. The evidence for missing rows comes from these modules:
 
-    this one      records of a load: DDL jobs, import jobs, and the record of `restore --as-new`
-    task_scope    the task's filter
-    row_audit     index entries, ID counters, statistics, and deletes of unknown rows
-    witnesses     a later backup, and the running cluster
+    this one          records of a load: DDL jobs, import jobs, and the record of `restore --as-new`
+    point_restores    the definitions that `br restore point` writes
+    task_scope        the task's filter
+    row_audit         index entries, ID counters, statistics, and deletes of unknown rows
+    witnesses         a later backup, and the running cluster
 """
 
 from __future__ import annotations
@@ -23,10 +24,11 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import compose, format_ts
 from bkctl.errors import DamagedBackupError, UsageError
-from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs
 from bkctl.pitr.replay.commit_counts import CommitCounts
+from bkctl.pitr.replay.point_restores import loader_in, marked_loads
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed
 from bkctl.pitr.replay.row_audit import MOST_INDEXES, AuditedTable, AuditResult, Recent, RowAuditor
 from bkctl.pitr.replay.table_events import TableEvents, Tables, TableShape, decode_json
@@ -41,10 +43,20 @@ from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION
 from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, TEMPORARY_SUFFIX, IngestRecord
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Records, TableInfo
 from bkctl.tidb.schema.table_info_header import PUBLIC, read_head
-from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart, split_hash_key, string_key
+from bkctl.tidb.tablecodec import (
+    MAX_TABLE_ID,
+    SCHEMAS,
+    SCHEMAS_END,
+    TablePart,
+    split_hash_key,
+    string_key,
+    table_prefix,
+)
 
 _T = TypeVar("_T")
 _NEXT_ID = string_key(b"NextGlobalID")
+# Some system tables have fixed IDs from here on.
+_RESERVED_ID = MAX_TABLE_ID - 1001
 _INDEX_BEING_FILLED = re.compile(rb'"backfill_state":[1-9]')
 _BY_BR = "/*from(br)*/"
 # A load often shows only in later writes, such as the accident after the selected time.
@@ -111,7 +123,12 @@ class GapFinder:
     def __init__(self, log: LogWindow, base: LogBaseChain, cluster: Witness | None = None) -> None:
         self._log, self._base, self._br_tables = log, base, base.br_tables
         self._cluster = cluster
-        self.warnings: list[str] = []
+        self.warnings = [
+            f"{each.command} was running during the base backup, so tables that it created may "
+            f"be missing; use a backup from after {format_ts(each.times.last)}"
+            for each in log.log.restores
+            if each.is_point and each.times.first <= log.start_ts < min(each.times.last, log.end_ts)
+        ]
         self._look_until(max(log.end_ts, min(log.log.range.end_ts, log.end_ts + _LOOK_AHEAD)))
 
     @cached_property
@@ -190,8 +207,7 @@ class GapFinder:
         """Return the keys of the tables and partitions that were empty at the base backup."""
         jobs = [each.job for each in self._jobs]
         ids = {each for table in self._tables for each in table.physical_ids}
-        counter = next(self._log.versions(_NEXT_ID, _NEXT_ID + b"\0"), None)
-        last_id = (counter and counter.value) or b""
+        last_id = self._id_counter[0]
         allocated = {each for each in ids if last_id.isdigit() and each >= int(last_id)}
         # The counter's first change may have allocated several IDs, and has only the last of them.
         created = {each for job in jobs if job.creates_tables for each in job.resulting_ids}
@@ -210,6 +226,30 @@ class GapFinder:
             for each in job.resulting_ids
         } | {each for table in self._br_tables for each in _shape(table).adding_ids}
         return keys_of_ids(allocated | ((ids & (created | added)) - begun_before))
+
+    @cached_property
+    def _id_counter(self) -> tuple[bytes, bytes]:
+        """The first and the last logged value of TiDB's ID counter, which are empty without one."""
+        first = last = b""
+        for version in self._log.versions(_NEXT_ID, _NEXT_ID + b"\0"):
+            last = version.value or b""
+            first = first or last
+        return first, last
+
+    def unallocated_keys(self) -> KeySet:
+        """Return the keys of the table IDs that TiDB had not yet allocated at the selected time.
+
+        A later `br restore point` logs rows there with their original commit timestamps. In a
+        restored cluster, they would appear in the next tables that get these IDs.
+        """
+        in_base = (value for _, value in self._base.records(_NEXT_ID, _NEXT_ID + b"\0"))
+        if not (counter := self._id_counter[1] or next(in_base, b"")).isdigit():
+            return NO_KEYS
+        ids = (each for table in self._tables for each in table.physical_ids)
+        first = max([int(counter), *(each for each in ids if each < _RESERVED_ID)]) + 1
+        if first >= _RESERVED_ID:
+            return NO_KEYS
+        return KeySet.of([KeyRange(table_prefix(first), table_prefix(_RESERVED_ID))])
 
     def indexes(self) -> Iterator[LogGap]:
         """Yield the indexes that have entries in neither the base backup nor the log."""
@@ -394,10 +434,14 @@ class GapFinder:
         """
         ids = [each.id for each in table.partitions] or [table.id]
         ids = [each for each in ids if keys_of_ids([each]) & wanted & known]
+        if not ids or not (shape := _shape(table)).row_ids:
+            return
+        if shape.mode:
+            reason = f"{loader_in(shape.mode)} was still loading {_describe(table)} at that time"
+            yield LogGap(keys_of_ids(table.physical_ids), reason)
+            return
         audited: set[int] = set()
-        for each in (
-            ids if ids and decode_json(table.stored, TableShape, table.full_name).row_ids else ()
-        ):
+        for each in ids:
             keys = keys_of_ids([each])
             if reason := self.unobserved(each):
                 reason = f"the log may lack writes to {_describe(table)}, because {reason}"
@@ -546,7 +590,10 @@ class GapFinder:
             first, last = restore.times.first, restore.times.last
             if last > self._log.start_ts:
                 for ts in (first, max(first, min(last, self._log.end_ts))):
-                    yield restore.table_ids, Load.by("br restore", ts)
+                    load = Load.by(restore.command, ts, overwrites=restore.is_point)
+                    yield restore.table_ids, load
+        for marked, loader, ts in marked_loads(self._events, self._jobs):
+            yield marked, Load.by(loader, ts, overwrites=True)
         for ts, row in self._events.system_rows("tidb_import_jobs"):
             shapes = self._events.shapes(table_id := int(row.get("table_id") or 0))
             ids = {table_id, *(each for _, shape in shapes for each in shape.row_ids)}

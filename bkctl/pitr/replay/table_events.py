@@ -67,6 +67,7 @@ class TableShape(Struct, frozen=True):
     partition: PartitionsHead | None = None
     view: object = None
     sequence: object = None
+    mode: int = 0
 
     @property
     def row_ids(self) -> tuple[int, ...]:
@@ -156,8 +157,7 @@ class TableEvents:
 
     @cached_property
     def _logged_owners(self) -> Mapping[int, int]:
-        shapes = (each for table in self._logged.values() for each in table.shapes)
-        ordered = sorted(shapes, key=lambda each: each[0])
+        ordered = sorted(self.definitions(), key=lambda each: each[0])
         return {each: shape.id for _, shape in ordered for each in shape.row_ids}
 
     def owner(self, physical_id: int) -> int | None:
@@ -166,6 +166,10 @@ class TableEvents:
             return self._logged_owners[physical_id]
         table = self._given.get(physical_id)
         return None if table is None else table.id
+
+    def definitions(self) -> Iterator[tuple[int, TableShape]]:
+        """Yield the (timestamp, definition) pairs of all tables that the log has."""
+        return (each for table in self._logged.values() for each in table.shapes)
 
     def shapes(self, table_id: int) -> list[tuple[int, TableShape]]:
         """Return a table's (timestamp, definition) pairs in order; the base backup's has time 0."""

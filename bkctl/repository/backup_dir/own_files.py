@@ -21,6 +21,13 @@ LOG_DATA_FOLDER = "v1"
 # The spelling is br's.
 LOG_TRUNCATION_NAME = "v1_stream_trancate_safepoint.txt"
 
+BLOCKLISTS_NAME = "log_restore_tables_blocklists"
+_RECORD_FOLDERS = ("migrations", "compactions", "compaction_out", "ext_backups", BLOCKLISTS_NAME)
+LOG_FOLDERS = ("backupmeta", "global_checkpoint", *_RECORD_FOLDERS)
+"""The directories that br and TiKV create in a log's `v1`, besides one for each day."""
+LOG_LOCK = r"(APPEND_)?LOCK(\.[^/]+)?"
+"""The pattern of the lock files that br and tikv-ctl keep in a log's `v1` while they run."""
+
 _PATTERNS = (
     # SST files: br 6.1 and later have a directory per store.
     r"(\d+/)?\d+_\d+_\w+\.sst",
@@ -30,7 +37,7 @@ _PATTERNS = (
     rf"tags\.json|({CHECKPOINT_FOLDER}|{PARTS_FOLDER}|{PARTS_DONE_FOLDER})/.+",
     # br's log backup.
     rf"{LOG_DATA_FOLDER}/(backupmeta/.+\.meta|global_checkpoint/\d+\.ts|\d{{8}}/\d\d/.+\.log)",
-    rf"{LOG_DATA_FOLDER}/(migrations|compactions|ext_backups)/.+",
+    rf"{LOG_DATA_FOLDER}/(({'|'.join(_RECORD_FOLDERS)})/.+|{LOG_LOCK})",
     re.escape(LOG_TRUNCATION_NAME),
 )
 _OWN_NAME = re.compile("|".join(f"(?:{pattern})" for pattern in _PATTERNS), re.ASCII)

@@ -11,6 +11,8 @@ A log backup is not part of any backup chain: `br restore point` applies it to a
 
 from __future__ import annotations
 
+import re
+
 from msgspec import Struct
 
 from bkctl.codec.proto.log_backup_pb2 import Migration
@@ -27,6 +29,8 @@ CHECKPOINT_FOLDER = f"{LOG_DATA_FOLDER}/global_checkpoint"
 MIGRATIONS_FOLDER = f"{LOG_DATA_FOLDER}/migrations"
 BASE = f"{MIGRATIONS_FOLDER}/BASE"
 
+# macOS and file servers put files beside or below a file's name, such as `._1.ts`.
+_OF_FILE_SYSTEM = re.compile(r"(^|/)(\.|(@eaDir|lost\+found)(/|$))")
 _CHECKPOINT_SIZE = 8
 _MAX_TEXT = 4096
 # TiKV flushes a log backup every three minutes by default, even without writes.
@@ -58,8 +62,17 @@ class LogRange(Struct, frozen=True):
 def list_log_files(storage: Storage, backup_dir: BackupDir, folder: str) -> dict[str, int]:
     """Map the name of each file in a log backup's subdirectory `folder` to its size."""
     prefix = backup_dir.object_name("")
-    listed = storage.list(backup_dir.object_name(folder))
-    return {info.name.removeprefix(prefix): info.size for info in listed}
+    return {
+        name: info.size
+        for info in storage.list(backup_dir.object_name(folder))
+        if not _OF_FILE_SYSTEM.search(name := info.name.removeprefix(prefix))
+    }
+
+
+def list_log_folders(storage: Storage, backup_dir: BackupDir, folder: str) -> list[str]:
+    """Return the base names of the directories in a log backup's subdirectory `folder`."""
+    names = storage.list_folders(backup_dir.object_name(folder))
+    return [name for name in names if not _OF_FILE_SYSTEM.search(name)]
 
 
 def read_log_range(
@@ -78,7 +91,7 @@ def read_log_range(
         if name.endswith(".ts")
     ]
     # A task has written nothing before its first flush.
-    if not checkpoints and storage.list_folders(backup_dir.object_name(LOG_DATA_FOLDER)):
+    if not checkpoints and list_log_folders(storage, backup_dir, LOG_DATA_FOLDER):
         raise CorruptionError(
             f"{backup_dir.where}: the log backup has no checkpoint in {CHECKPOINT_FOLDER}, so it "
             "is not known to be complete up to any time; the file is lost, unless the task or a "

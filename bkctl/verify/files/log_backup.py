@@ -204,8 +204,8 @@ class LogChecker:
             ids, last = sorted(each.table_ids), each.times.last
             end = "did not finish" if last == MAX_TS else f"finished at {format_ts(last)}"
             self._found.notices.append(
-                f"a br restore began at {format_ts(each.times.first)} and {end}; the tables and "
-                f"partitions that it loaded ({len(ids):,}, IDs {min(ids, default=0)} to "
+                f"a {each.command} began at {format_ts(each.times.first)} and {end}; the tables "
+                f"and partitions that it loaded ({len(ids):,}, IDs {min(ids, default=0)} to "
                 f"{max(ids, default=0)}) need a base backup from after it"
             )
 

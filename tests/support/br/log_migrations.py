@@ -6,6 +6,7 @@ migrate(folder)                       merges all migrations into BASE, and carri
 
 from __future__ import annotations
 
+import hashlib
 import struct
 from collections import defaultdict
 from functools import reduce
@@ -22,6 +23,7 @@ from bkctl.codec.proto.log_backup_pb2 import (
     LogFileSubcompactions,
     Metadata,
     Migration,
+    RestoreBlocklist,
 )
 from bkctl.sst.write.writer import Compression, SstWriter
 
@@ -162,4 +164,20 @@ def restore(folder: Path, start_ts: int, end_ts: int, ids: list[int], uuid: int 
         run.rewritten_tables.add(upstream=each)
     write(folder, name, run.SerializeToString())
     append(folder, Migration(version=2, ingested_sst_paths=[name]))
+    return folder / name
+
+
+def point_restore(folder: Path, start_ts: int, end_ts: int, ids: list[int]) -> Path:
+    """Record a finished `br restore point` of the tables and partitions `ids`, in database 2."""
+    name = f"v1/log_restore_tables_blocklists/R{end_ts:016X}_S{start_ts:016X}.meta"
+    numbers = (end_ts, start_ts, start_ts + 1, *ids, 2)
+    run = RestoreBlocklist(
+        end_ts=end_ts,
+        start_ts=start_ts,
+        rewrite_ts=start_ts + 1,
+        table_ids=ids,
+        database_ids=[2],
+        checksum=hashlib.sha256(b"".join(each.to_bytes(8, "little") for each in numbers)).digest(),
+    )
+    write(folder, name, run.SerializeToString())
     return folder / name

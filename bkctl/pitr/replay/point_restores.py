@@ -1,0 +1,50 @@
+"""Find the tables of a `br restore point` by what it wrote into the logged cluster.
+
+br names them in a file only when it has succeeded. br 8.5 also omits that file if it resumes after
+the full backup's phase or has no full backup, and `br log truncate --dry-run` deletes it. But:
+
+    with a filter    the definitions have a mode until a DDL job resets it, as after an import
+    without one      the definitions are written without a DDL job, all with one timestamp, which
+                     br takes before it creates the database for its checkpoints
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from bkctl.pitr.log.schemas import FinishedJob
+from bkctl.pitr.replay.table_events import TableEvents
+from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE
+
+POINT_RESTORE, ANY_LOADER = "br restore point", "an import or a restore"
+_RESTORE_MODE = 2
+_CHECKPOINTS = "__TiDB_BR_Temporary_Log_Restore_Checkpoint"
+
+
+def loader_in(mode: int) -> str:
+    """Return what loads a table while its definition has the nonzero `mode`."""
+    return POINT_RESTORE if mode == _RESTORE_MODE else ANY_LOADER
+
+
+def marked_loads(
+    events: TableEvents, jobs: Sequence[FinishedJob]
+) -> Iterator[tuple[Iterable[int], str, int]]:
+    """Yield (table and partition IDs, loader, timestamp) for each sign of such a load."""
+    began = max((each.job.start_ts for each in jobs if _CHECKPOINTS in each.job.query), default=0)
+    has_job: dict[int, bool] = {}
+    for ts, shape in events.definitions():
+        ids = (shape.id, *shape.row_ids)
+        if shape.mode:
+            yield ids, loader_in(shape.mode), ts
+        elif ts < began and events.shapes(shape.id)[0][0] == ts:
+            if ts not in has_job:
+                has_job[ts] = any(each.job.start_ts <= ts <= each.commit_ts for each in jobs)
+            if not has_job[ts]:
+                yield ids, POINT_RESTORE, ts
+    # The mode may have been set before the base backup.
+    for each in jobs:
+        if each.job.type == ALTER_TABLE_MODE:
+            shapes = events.shapes(table_id := each.job.table_id)
+            own = {table_id, *(id for _, shape in shapes for id in shape.row_ids)}
+            mode = max((shape.mode for _, shape in shapes), default=0)
+            yield own, loader_in(mode), each.commit_ts
