@@ -354,6 +354,7 @@ def _report(
         lost=(*contents.source.omitted, *contents.source.lost),
         uncertain=tuple(contents.source.uncertain),
         known_tables=TablesByKey(names, exported),
+        unfinished=tuple(each.unfinished for each in contents.tables.tables if each.unfinished),
     )
 
 

@@ -27,7 +27,7 @@ from bkctl.tidb.schema.meta_reader import (
 )
 from bkctl.tidb.schema.restore_marks import LOADED_TABLES, LoadedTables
 from bkctl.tidb.schema.table_info import PUBLIC, Table
-from bkctl.tidb.schema.table_info_header import Named
+from bkctl.tidb.schema.table_info_header import Named, read_loader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, split_hash_key
 from bkctl.tidb.values.encode_default import with_read_time
@@ -55,7 +55,7 @@ class PhysicalTable(Struct):
     """A table ID or partition ID, with the successive definitions of its table, oldest first.
 
     `until` is the time at which the ID went out of use, or None if it is in use at the end.
-    If `restore --tidb` has filled the table in the history's time range, the commits up to
+    If `restore --tidb` or br has filled the table in the history's time range, the commits up to
     `loaded_until` are the restore's, and the rows lack their history before `backup_ts`.
     """
 
@@ -65,10 +65,17 @@ class PhysicalTable(Struct):
     loaded_until: int = 0
     backup_ts: int = 0
 
+    @property
+    def loader(self) -> str:
+        """What is still loading the table at the end, according to its mode, or else ""."""
+        return read_loader(self.definitions[-1].info.stored)
+
     def describe_restore(self) -> str:
         """Return a message if the table was restored in the time range, or else ""."""
-        if self.loaded_until in (0, MAX_TS):
-            return "bkctl restore had not finished loading it" if self.loaded_until else ""
+        if self.loader or self.loaded_until == MAX_TS:
+            return f"{self.loader or 'bkctl restore'} had not finished loading it"
+        if not self.loaded_until:
+            return ""
         return (
             "it was restored from a backup, and its history starts at "
             f"{self.loaded_until} ({format_ts(self.loaded_until)})"
@@ -184,9 +191,12 @@ def _note_restores(history: History, tables: Iterable[PhysicalTable]) -> None:
                 loads.update(dict.fromkeys(record.ids, (until, record.backup_ts)))
     for table in tables:
         ends = (*(each.since for each in table.definitions[1:]), MAX_TS)
+        is_loading = True  # A later load, by IMPORT INTO, leaves the earlier history intact.
         for definition, end in zip(table.definitions, ends, strict=True):
+            is_loading = is_loading and bool(read_loader(definition.info.stored))
             until, backup_ts = loads.get(definition.info.id, (0, 0))
-            if TEMPORARY_SUFFIX.search(definition.info.name):  # Earlier releases left only this.
+            # Earlier releases left only the temporary name.
+            if is_loading or TEMPORARY_SUFFIX.search(definition.info.name):
                 until = end
             table.loaded_until = max(table.loaded_until, until)
             table.backup_ts = max(table.backup_ts, backup_ts)

@@ -176,8 +176,9 @@ def make_restore_plan(
     if salvage_dir is not None and not any(is_in_metadata(each) for each in findings):
         salvage = ChainSalvage(ChainReader(loaded, request.backup.cipher), salvage_dir)
         findings, file_findings = [], findings
+    unfinished: list[str] = []
     if request.tables is not None and not findings:
-        selected, lost = _select_tables(storage, request, loaded, salvage)
+        selected, unfinished, lost = _select_tables(storage, request, loaded, salvage)
         requested &= selected
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
@@ -222,7 +223,11 @@ def make_restore_plan(
         holes,
         (coverage.uncovered & requested) - (NO_KEYS if request.tables else coverage.excluded),
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
-        warnings=(*catalog.choice_warnings(chain[-1], name, at, store_id=store_id), *plaintext),
+        warnings=(
+            *catalog.choice_warnings(chain[-1], name, at, store_id=store_id),
+            *plaintext,
+            *unfinished,
+        ),
         lost=tuple(lost),
         damage=() if salvage is None else tuple(salvage.warnings),
         requested=requested,
@@ -233,15 +238,15 @@ def make_restore_plan(
 
 def _select_tables(
     storage: Storage, request: RestoreRequest, loaded: LoadedChain, salvage: ChainSalvage | None
-) -> tuple[KeySet, list[Loss]]:
-    """Return the keys of the tables that --filter selects, and the meta keys that are lost."""
+) -> tuple[KeySet, list[str], list[Loss]]:
+    """Return the results of `_keys_of_tables`, and the meta keys that are lost."""
     reader, lost = (None, []) if salvage is None else salvage.schema_reader()
     if reader is not None and lost and not reader.tables():
         raise DamagedBackupError(
             "--filter: cannot select tables, because TiDB's schemas are lost "
             f"({lost[0].reason}) and backupmeta has none; omit --filter"
         )
-    return _keys_of_tables(storage, request, loaded if reader is None else reader.chain), lost
+    return *_keys_of_tables(storage, request, loaded if reader is None else reader.chain), lost
 
 
 def _plan_files(
@@ -268,8 +273,10 @@ def is_in_metadata(finding: Finding) -> bool:
     return finding.file.endswith(f"/{META_NAME}")
 
 
-def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChain) -> KeySet:
-    """Return the key ranges of the tables that `--filter` selects.
+def _keys_of_tables(
+    storage: Storage, request: RestoreRequest, chain: LoadedChain
+) -> tuple[KeySet, list[str]]:
+    """Return the key ranges of the tables that `--filter` selects, and warnings about them.
 
     Tables are matched by the names that they have in the newest backup of the chain.
     """
@@ -292,7 +299,8 @@ def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChai
             f"{storage.url}: cannot use --filter, because the backup has no TiDB table schemas. "
             "Select keys with --start-key and --end-key instead"
         )
-    return keys_of_tables(tables, request.tables, (each.name for each in schemas.databases))
+    keys = keys_of_tables(tables, request.tables, (each.name for each in schemas.databases))
+    return keys, [e.unfinished for e in tables if e.unfinished and e.matches(request.tables)]
 
 
 def _has_plain_keys(backup: LoadedBackup) -> bool:

@@ -17,6 +17,7 @@ from tests.tidb.made import Json, meta_key, name_of, row_key
 
 _NAMES = re.compile(r"`((?:[^`]|``)+)`\.`((?:[^`]|``)+)`")
 _FIRST_ID = 5000
+_CONDITION = "partial_condition_expr_string"
 
 
 class LivingTidb:
@@ -49,6 +50,12 @@ class LivingTidb:
             self.is_fast_check_broken = False
         if statement.startswith("ADMIN"):
             self._check(names)
+        if statement.startswith("ADMIN CHECK"):
+            self._check_partial(self.tables[names[0]], statement)
+        if "information_schema.tidb_indexes" in statement:
+            info = self.tables.get(tuple(re.findall(r"table_\w+ = '(.*?)'", statement)), {})
+            indexes = info.get("index_info") or ()
+            return [(e["idx_name"]["O"], e[_CONDITION]) for e in indexes if e.get(_CONDITION)]
         if statement.startswith("SELECT variable_value"):
             return [(self._collations,)]
         if statement.startswith("SELECT table_schema"):
@@ -120,6 +127,17 @@ class LivingTidb:
             raise SqlProblem(1064, "You have an error in your SQL syntax")
         if names and self.problem:
             raise SqlProblem(8134, self.problem)
+
+    def _check_partial(self, info: Json, statement: str) -> None:
+        """Fail as the slow check does, which a prefix index calls for, on a partial index."""
+        checked = [
+            each
+            for each in info["index_info"] or ()
+            if "CHECK TABLE" in statement or statement.endswith(f" `{each['idx_name']['O']}`")
+        ]
+        is_slow = any(part["length"] != -1 for each in checked for part in each["idx_cols"])
+        if is_slow and any(each.get(_CONDITION) for each in checked):
+            raise SqlProblem(8273, "a partial index needs tidb_enable_fast_table_check")
 
     def _new_id(self) -> int:
         self._last_id += 1

@@ -19,7 +19,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.repository.read.base_chain import BaseChain
 from bkctl.storage.base import Storage
-from bkctl.tidb.schema.table_info_header import read_name
+from bkctl.tidb.schema.table_info_header import describe_loading, read_loader, read_name
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, SCHEMAS, SCHEMAS_END
 
 _PD_SECONDS = 5.0
@@ -55,7 +55,7 @@ def with_unknown_features(
             elif own:
                 snapshot = BackupSnapshot(BackupDir(storage, report.name), own, cipher)
                 pairs = snapshot.pairs(SCHEMAS, SCHEMAS_END)
-            example = next(found := _unknown_tables(pairs), "")
+            example = next(found := _unknown_tables(pairs, notify), "")
             count = bool(example) + sum(1 for _ in found)
         except (CorruptionError, StorageError, UsageError) as e:
             notify(Routine(f"the table definitions were not checked for unknown features: {e}"))
@@ -65,9 +65,16 @@ def with_unknown_features(
     return replace(report, unknown=None if unknown == Unknown() else unknown)
 
 
-def _unknown_tables(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[str]:
+def _unknown_tables(
+    pairs: Iterable[tuple[bytes, bytes]], notify: Callable[[str], None]
+) -> Iterator[str]:
+    """Yield an example for each table with an unknown feature; warn of tables being loaded."""
+    loading, first = 0, ""
     for key, value in pairs:
         if b"Table:" in key:
+            if loader := read_loader(value):
+                loading += 1
+                first = first or describe_loading(ascii(read_name(value)), loader)
             from bkctl.tidb.values.supported_features import unknown_features
 
             with suppress(ValueError):  # It is corrupt, or the key is not TiDB's.
@@ -75,6 +82,9 @@ def _unknown_tables(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[str]:
                     own := unknown_features(document)
                 ):
                     yield f", such as {read_name(value)!a} with {own[0]}"
+    if loading:
+        others = f", as may {loading - 1:,} more" * (loading > 1)
+        notify(f"{first}{others}; take another backup when the load has ended")
 
 
 def _unknown_release(request: BackupRequest | None) -> str:

@@ -232,7 +232,7 @@ def exit_code(report: ExportReport) -> int:
         return _LOCKED
     if kinds:
         return _DAMAGED if CorruptionError.kind in kinds and report.backups else _FAILED
-    if report.damaged or report.left_out:
+    if report.damaged or report.left_out or report.unfinished:
         return _PARTIAL
     return _MINORITY if report.minority else 0
 
@@ -250,6 +250,7 @@ def print_report(report: ExportReport, *, as_json: bool) -> None:
         errors=(
             *(Failure(failure.kind, failure.message) for failure in report.failures),
             *(Failure("other", str(table)) for table in report.left_out),
+            *(Failure("other", message) for message in report.unfinished),
         ),
     )
     if as_json:
@@ -259,7 +260,7 @@ def print_report(report: ExportReport, *, as_json: bool) -> None:
 
 
 def _warn(report: ExportReport) -> None:
-    for note in report.notes[:_MAX_SHOWN]:
+    for note in (*report.unfinished, *report.notes[:_MAX_SHOWN]):
         log.warning("note", note)
     if len(report.notes) > _MAX_SHOWN:
         log.warning("note", f"and {len(report.notes) - _MAX_SHOWN:,} more notes (see --json)")

@@ -106,7 +106,8 @@ def into_tidb(
     damage_report.warn_of_damage(what, result.plan)
     damage_report.warn_of_scope(what, result.plan)
     document = _document(request, result, dry_run=dry_run)
-    warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
+    warnings = [each for each in result.plan.warnings if each not in result.problems]
+    warn_of_skipped(result.plan.damaged_newer, warnings)
     record_restore_result(document, result.plan, result.findings)
     for each in result.left_out:
         log.error("table_left_out", f"table {each.old_name}: not restored: {each.left_out}")

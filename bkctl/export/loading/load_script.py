@@ -26,6 +26,7 @@ from bkctl.export.model.tables import ExportedTable
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.tidb.rewrite.write_rules import UTC, WriteRules
 from bkctl.tidb.schema.ddl import quoted, string_literal
+from bkctl.tidb.schema.partial_indexes import NO_INDEX
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, Column
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import data_columns
@@ -247,7 +248,7 @@ def _table_commands(
     if files and not is_csv and value_sums.needs_sums(rules):
         query = (
             f"SET time_zone = '{UTC}', sql_mode = '{rules.lenient_mode}'; SELECT "
-            f"{', '.join(value_sums.sum_expressions(rules))} FROM {quoted(table.name)};"
+            f"{', '.join(value_sums.sum_expressions(rules))} FROM {_source(table)};"
         )
         sums = value_sums.unpacked(value_sums.added(file.crc64xor for file in files))
         yield _command("compare", *arguments[:2], query, *map(str, sums))
@@ -255,6 +256,11 @@ def _table_commands(
         remedy = f"ALTER TABLE {quoted(table.database, table.name)} CACHE"
         warning = _command("warn", f"table {table.shown_name} is no longer cached; run: {remedy}")
         yield f'{{ [ "$is_tidb" = 0 ] || {warning}; }}'
+    if names := ", ".join(each.name.text for each in table.model.indexes if each.condition):
+        lacks = f"table {table.shown_name} lacks the partial indexes {names}, which need TiDB."
+        yield f'{{ [ "$is_tidb" = 1 ] || {_command("warn", lacks)}; }}'
+    if table.unfinished:
+        yield _command("warn", f"{table.unfinished}.")
     if is_csv and table.is_computed:
         yield _command("warn", f"table {table.shown_name} is empty: {_ALL_GENERATED}")
     if files:
@@ -290,7 +296,12 @@ def _count_query(table: ExportedTable) -> str:
         for column in data_columns(table.model)
         if column.type.kind == kinds.ENUM
     ]
-    return f"SELECT COUNT(*), {' + '.join(invalid) or 0} FROM {quoted(table.name)};"
+    return f"SELECT COUNT(*), {' + '.join(invalid) or 0} FROM {_source(table)};"
+
+
+def _source(table: ExportedTable) -> str:
+    """Return the FROM clause of a query that must read all rows of a loaded table."""
+    return quoted(table.name) + NO_INDEX * any(each.condition for each in table.model.indexes)
 
 
 _ALL_GENERATED = "all of its columns are generated. Export it with --format sql to load its rows."

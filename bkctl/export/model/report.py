@@ -43,6 +43,7 @@ class ExportReport(Struct, frozen=True):
     - `backups`: the names of the source backups; empty if stores were read.
     - `minority`: the IDs of the Regions for which the stores read have no Raft quorum.
     - `left_out`: the tables that bkctl cannot export. They do not make the export incomplete.
+    - `unfinished`: a warning for each exported table that was still being loaded.
     - `lost`, `uncertain`: the damaged key ranges, whose rows `known_tables` finds.
     - `read_on`: where the backups were read, if hosts were available for that.
     """
@@ -64,6 +65,7 @@ class ExportReport(Struct, frozen=True):
     uncertain: tuple[UncoveredKeys, ...] = ()
     known_tables: TablesByKey = field(default_factory=lambda: TablesByKey({}))
     read_on: ReadPlace | None = None
+    unfinished: tuple[str, ...] = ()
 
     @property
     def is_whole(self) -> bool:

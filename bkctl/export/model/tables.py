@@ -52,6 +52,7 @@ class ExportedTable(Struct, frozen=True):
     - `notes`: warnings about how the exported definition differs from the original.
     - `refusal`: why bkctl cannot export the table. If set, `ids` and `model` are empty.
     - `fields`: for a table without a schema, the fields of its rows (see `rows_by_id`).
+    - `unfinished`: a warning if the table was still being loaded.
     """
 
     database: str
@@ -62,6 +63,7 @@ class ExportedTable(Struct, frozen=True):
     notes: tuple[str, ...] = ()
     refusal: str = ""
     fields: frozenset[int] = frozenset()
+    unfinished: str = ""
 
     @property
     def is_computed(self) -> bool:
@@ -236,7 +238,7 @@ def _exported(
     ]
     if info.document.get("cache_table_status"):
         model = replace(model, cache_table_status=1)
-    return ExportedTable(*name, model, ids, notes=tuple(notes))
+    return ExportedTable(*name, model, ids, notes=tuple(notes), unfinished=info.unfinished)
 
 
 def pairs_as_table(

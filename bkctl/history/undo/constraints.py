@@ -14,7 +14,7 @@ from bkctl.history.undo.literals import NULL
 from bkctl.history.undo.statements import TableStatements, key_of
 from bkctl.history.undo.steps import Guard
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tidb.schema.table_info import Column
+from bkctl.tidb.schema.table_info import Column, Index
 from bkctl.tidb.values.decode_column import TEXTS
 
 PARENT_GONE = "the parent row that the foreign key referred to was deleted or has another key"
@@ -40,7 +40,7 @@ Token = tuple[Role, bytes]
 
 
 class Reference(Struct, frozen=True):
-    """An enforced foreign key, with lowercase names. The `*_source` fields are quoted for SQL."""
+    """An enforced foreign key, with lowercase names. The `*_source` fields are FROM clauses."""
 
     child: str
     columns: tuple[str, ...]
@@ -54,20 +54,21 @@ class _Constraint(Struct, frozen=True):
     """The columns of a unique index, or the referencing or referenced columns of a foreign key.
 
     Values are compared only between constraints with the same `name`. `parts` are pairs of a column
-    position and a prefix length.
+    position and a prefix length. `partial` is the index if it does not cover all rows.
     """
 
     role: Role
     name: object
     parts: Sequence[tuple[int, int]]
     reference: Reference | None = None
+    partial: Index | None = None
 
 
 class Constraints:
     """The unique indexes of a table, and the foreign keys from and to it."""
 
     def __init__(self, sql: TableStatements, references: Iterable[Reference]) -> None:
-        self._columns = sql.columns
+        self._sql, self._columns = sql, sql.columns
         self._all: list[_Constraint] = []
         self.has_opaque_index = False
         """Whether only TiDB can compute the entries of some unique index."""
@@ -76,12 +77,12 @@ class Constraints:
                 continue
             name = sql.name, index.id
             parts = [(sql.places.get(one.name.folded, -1), one.length) for one in index.columns]
-            if index.condition or any(n < 0 for n, _ in parts):
-                self.has_opaque_index = True
+            role, partial = Role.UNIQUE, index if index.condition else None
+            if any(n < 0 for n, _ in parts):
                 sources = sql.sources_of(one.name.folded for one in index.columns)
-                self._all.append(_Constraint(Role.RELATED, name, [(n, -1) for n in sources]))
-            else:
-                self._all.append(_Constraint(Role.UNIQUE, name, parts))
+                role, parts = Role.RELATED, [(n, -1) for n in sources]
+            self.has_opaque_index |= role is Role.RELATED or partial is not None
+            self._all.append(_Constraint(role, name, parts, partial=partial))
         self.has_unique_index = bool(self._all)
         self._foreign: list[_Constraint] = []
         for each in references:
@@ -100,7 +101,7 @@ class Constraints:
         self.unreferenced_index = next(
             (
                 index
-                for index in sql.model.index_info or ()
+                for index in sorted(sql.model.index_info or (), key=lambda one: one.condition)
                 if index.is_unique and not (index.is_primary and sql.is_clustered)
                 if (sql.places.get(index.columns[0].name.folded), -1) not in referenced
             ),
@@ -151,10 +152,20 @@ class Constraints:
     def _tokens(self, constraints: Sequence[_Constraint], row: Row) -> set[Token]:
         found = set()
         for each in constraints:
-            if each.role is Role.RELATED or all(row[n] != NULL for n, _ in each.parts):
-                values = [_fold(self._columns[n], row[n], length) for n, length in each.parts]
-                digest = blake2b(repr((each.name, values)).encode(), digest_size=16).digest()
-                found.add((each.role, digest))
+            if each.role is not Role.RELATED and any(row[n] == NULL for n, _ in each.parts):
+                continue
+            role, parts = each.role, each.parts
+            if each.partial is not None:
+                has_entry = self._sql.has_entry(each.partial, self._sql.by_name(row))
+                if has_entry is None:
+                    tested = self._sql.expressions.names_in(each.partial.condition)
+                    role = Role.RELATED
+                    parts = [*parts, *((n, -1) for n in self._sql.sources_of(tested))]
+                elif not has_entry:
+                    continue
+            values = [_fold(self._columns[n], row[n], length) for n, length in parts]
+            digest = blake2b(repr((each.name, values)).encode(), digest_size=16).digest()
+            found.add((role, digest))
         return found
 
 

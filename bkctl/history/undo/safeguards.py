@@ -55,7 +55,7 @@ class Safeguards:
     ) -> None:
         self._sql, self._counters, self._expiry = sql, Counters(table, live), Expiry(table, live)
         self._constraints, self._is_net = constraints, entries.is_net
-        self._evidence = ZoneEvidence(table, sql.expressions, entries)
+        self._evidence = ZoneEvidence(table, sql, entries)
         self._finder = None if live is None else ZoneFinder(live)
         self._has_risks = bool(
             sql.expressions.needs_zone or sql.model.ttl or self._counters.has_column

@@ -19,12 +19,14 @@ from bkctl.history.schemas import Definition
 from bkctl.history.undo.column_history import ColumnHistory
 from bkctl.history.undo.decide import Row
 from bkctl.history.undo.literals import INVALID_ENUM, NULL, for_any_zone, for_utc
+from bkctl.history.undo.partial_indexes import is_covered
 from bkctl.history.undo.row_ids import row_id_of, substitute
 from bkctl.history.undo.steps import Action, Step, Values
 from bkctl.tidb.rewrite.expressions import UNKNOWN_VALUE, Expressions, Literals
 from bkctl.tidb.rewrite.write_rules import UTC, exact_value
 from bkctl.tidb.schema.ddl import quoted, string_literal
-from bkctl.tidb.schema.table_info import ON_UPDATE_NOW, Column
+from bkctl.tidb.schema.partial_indexes import NO_INDEX, parse_condition
+from bkctl.tidb.schema.table_info import ON_UPDATE_NOW, Column, Index
 from bkctl.tidb.tablecodec import table_of
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import TableRows
@@ -94,6 +96,11 @@ class TableStatements:
         self.content = [n for n in range(len(self.columns)) if n not in fixed]
         self._binary = {n for n, each in enumerate(self.columns) if _is_binary(each)}
         self._table = quoted(info.database.name, info.name)
+        self._conditions = {
+            each.id: parse_condition(each.condition)
+            for each in self.model.index_info or ()
+            if each.condition
+        }
         # Row IDs are not unique across partitions after EXCHANGE PARTITION.
         self._partitions: dict[int | None, str] = {
             each.id: f" PARTITION ({quoted(each.name)})" for each in info.partitions
@@ -115,6 +122,15 @@ class TableStatements:
             if index.is_unique and not index.condition
         )
         return [each for each in found if not (self.is_clustered and {*self.primary} <= {*each})]
+
+    def has_entry(self, index: Index, row: Literals) -> bool | None:
+        """Return whether `index` covers a row, or None if only TiDB can tell."""
+        if not index.condition:
+            return True
+        condition = self._conditions[index.id]
+        if condition is None or (n := self.places.get(condition.column)) is None:
+            return None
+        return is_covered(condition, self.columns[n], row[condition.column])
 
     def _placing_columns(self) -> list[str]:
         """Return the names of the columns that can determine a row's key."""
@@ -278,6 +294,10 @@ class TableStatements:
         return replace(step, check=f"SELECT 1 FROM {step.source} WHERE {condition}")
 
     def _source(self, row: Row) -> str:
+        """Return the FROM clause of a statement that finds `row` by its key."""
+        return self._target(row) + NO_INDEX * bool(self._conditions)
+
+    def _target(self, row: Row) -> str:
         if not self._partitions:
             return self._table
         return self._table + self._partitions[table_of(key_of(row))]
@@ -289,7 +309,7 @@ class TableStatements:
             row_id = row_id_of(key_of(row))
             names = [*names, _ROW_ID]
             values.append(str(self._safe_row_id(row_id) if self._safe_row_id else row_id))
-        head = f"INSERT INTO {self._source(row)} ({', '.join(names)})"
+        head = f"INSERT INTO {self._target(row)} ({', '.join(names)})"
         return f"{head} VALUES {_CUT}({', '.join(values)}){_CUT}"
 
     def _update(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence, Set
 
@@ -15,7 +16,12 @@ from bkctl.history.undo.constraints import Reference
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.restored import describe_older_commits
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tidb.schema.table_info import read_foreign_keys
+from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.schema.partial_indexes import without_partial_indexes
+from bkctl.tidb.schema.table_info import Name, read_foreign_keys, read_model
+from bkctl.tidb.schema.table_info_header import CONDITION
+
+_HAS_CONDITION = re.compile(CONDITION.encode() + rb'": ?"[^"]')
 
 
 class UndoRequest(Struct, frozen=True):
@@ -63,19 +69,34 @@ def by_name(tables: Iterable[PhysicalTable]) -> dict[str, list[PhysicalTable]]:
 def references(tables: Sequence[PhysicalTable]) -> list[Reference]:
     """Return the enforced foreign keys of the tables that exist at the end of the history."""
     newest = (table.definitions[-1].info for table in tables if table.until is None)
+    infos = {each.id: each for each in newest if not each.problem}.values()
+    named = {each.full_name.lower(): each for each in infos}
+
+    def source(database: str, name: str, columns: Iterable[Name] | None) -> str:
+        info = named.get(f"{database}.{name}".lower())
+        return quoted(database, name) + (_index_hint(info, columns or ()) if info else "")
+
     return [
         Reference(
             info.full_name.lower(),
             tuple(each.folded for each in key.cols or ()),
             f"{key.database.text or info.database.name}.{key.table.text}".lower(),
             tuple(each.folded for each in key.ref_cols or ()),
-            quoted(info.database.name, info.name),
-            quoted(key.database.text or info.database.name, key.table.text),
+            source(info.database.name, info.name, key.cols),
+            source(key.database.text or info.database.name, key.table.text, key.ref_cols),
         )
-        for info in {each.id: each for each in newest if not each.problem}.values()
+        for info in infos
         for key in read_foreign_keys(info)
         if key.is_enforced
     ]
+
+
+def _index_hint(info: TableInfo, columns: Iterable[Name]) -> str:
+    """Return the index hint for a query that finds rows by their values in `columns`."""
+    if not _HAS_CONDITION.search(info.stored):  # Parsing all related tables would be slow.
+        return ""
+    model = read_model(info.document, info.full_name)
+    return without_partial_indexes(model, {each.folded for each in columns})
 
 
 def survey(
@@ -117,7 +138,7 @@ def survey(
         found.is_changed |= bool(definitions)
         if is_restored:
             found.obstacle = found.obstacle or describe_older_commits(restored_ts)
-        if lacks_history:
+        if lacks_history or (definitions and part.loader):
             found.obstacle = found.obstacle or part.describe_restore()
         found.obstacle = found.obstacle or _find_obstacle(
             history, part, request, definitions, live, is_copy=is_copy

@@ -17,7 +17,8 @@ from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
 from bkctl.history.undo.literals import NULL, for_any_zone, for_utc, literals
 from bkctl.history.undo.live_table import LiveTables
-from bkctl.tidb.rewrite.expressions import UNKNOWN_VALUE, Expressions, Literals
+from bkctl.history.undo.statements import TableStatements
+from bkctl.tidb.rewrite.expressions import UNKNOWN_VALUE, Literals
 from bkctl.tidb.rewrite.write_rules import UTC, survives_in
 from bkctl.tidb.row.cells import SLACK
 from bkctl.tidb.schema.ddl import quoted, string_literal
@@ -57,9 +58,10 @@ class ZoneEvidence:
     """Builds SQL conditions that test whether a session time zone reverts a row correctly."""
 
     def __init__(
-        self, table: PhysicalTable, expressions: Expressions, entries: ChangedIndexEntries
+        self, table: PhysicalTable, sql: TableStatements, entries: ChangedIndexEntries
     ) -> None:
-        self._table, self._expressions, self._entries = table, expressions, entries
+        self._table, self._expressions, self._entries = table, sql.expressions, entries
+        self._has_entry = sql.has_entry
         self._info, self._model = table.definitions[-1].info, table.definitions[-1].model
 
     def condition(self, row: Reversal, *, with_checks: bool = False) -> str:
@@ -67,8 +69,10 @@ class ZoneEvidence:
 
         Return "" if the time zone does not matter.
         """
-        if self._expressions.has_zoned_filter:
-            return _UNKNOWN  # nothing shows that a row was left out of a partial index
+        images = [each for each in (row.wanted, row.current and row.current.values) if each]
+        for index in self._expressions.zoned_filters:
+            if any(self._has_entry(index, each) is None for each in images):
+                return _UNKNOWN  # nothing shows that a row was left out of a partial index
         parts = [*self._of_columns(row), *self._of_indexes(row), *self._of_partitions(row)]
         parts += self._of_checks(row) if with_checks else ()
         return " AND ".join(dict.fromkeys([*parts, *self._unambiguous(row)])) if parts else ""
@@ -99,6 +103,7 @@ class ZoneEvidence:
     def _of_indexes(self, row: Reversal) -> Iterator[str]:
         for index in self._expressions.zoned_indexes:
             names = [each.name.folded for each in index.columns]
+            names += self._expressions.names_in(index.condition)
             if not any(self._is_assigned(row, name) for name in names):
                 continue
             if row.current is not None:
@@ -117,7 +122,7 @@ class ZoneEvidence:
             if expressions.columns[each.name.folded].is_virtual
             and expressions.depends_on_zone(each.name.folded, image.values)
         }
-        if not zoned:
+        if not zoned or self._has_entry(index, image.values) is False:
             return
         if found := self._entries.find(self._model, index, image.key, image.ts):
             for place, each in zoned.items():
@@ -140,7 +145,7 @@ class ZoneEvidence:
 
     def _can_be_queried(self, index: Index) -> bool:
         columns = self._expressions.columns
-        is_partial = any(
+        is_partial = bool(index.condition) or any(
             each.length >= 0 or columns[each.name.folded].hidden for each in index.columns
         )
         return index in self._model.indexes and not index.is_invisible and not is_partial

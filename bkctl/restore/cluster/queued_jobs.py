@@ -13,7 +13,8 @@ from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.tidb.schema.ddl_jobs import decode_jobs
-from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo
+from bkctl.tidb.schema.table_info_header import MODE_FIELD
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.supported_features import UnsupportedTableError, read_known_model
@@ -36,6 +37,12 @@ def describe_queued_jobs(chain: ChainReader, restored: KeySet) -> list[str]:
         for table in chain.tables(wanted):
             describe = _describe_ddl if table.name.lower() == _DDL_JOBS else _describe_import
             found += filter(None, map(describe, _rows(chain, table, restored)))
+        with_mode = Needed(table=lambda database, table, stored: MODE_FIELD in stored)
+        found += (
+            f"{table.unfinished}; TiDB refuses statements on it until that load has ended"
+            for table in SchemaReader(chain.pairs).all_tables(with_mode, keep_unreadable=True)
+            if table.unfinished
+        )
     except (CorruptionError, UnsupportedTableError) as e:
         found.append(f"cannot tell whether TiDB will continue any DDL or IMPORT INTO job: {e}")
     if len(found) > _MOST_SHOWN:

@@ -34,6 +34,7 @@ from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName
 from bkctl.tidb.row.collations import new_collations
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader
+from bkctl.tidb.schema.repair_statements import stored_indexes
 from bkctl.tidb.schema.table_info import PUBLIC, Index, Table
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart, part_of, table_prefix
@@ -122,7 +123,7 @@ class BackedUpTables:
         }
         self._usable = [each for each in self.chosen if not each.refusal]
         self.notes = {each.new_name: list(each.notes) for each in self.chosen}
-        self.problems: list[str] = []
+        self.problems = [each.unfinished for each in self._usable if each.unfinished]
         self._damage: dict[TableName, TableDamage] = {}
         if plan.losses:
             self._examine_damage(wanted)
@@ -177,6 +178,7 @@ class BackedUpTables:
             for index in each.table.indexes
             if (each.table.id, index.id) in self._empty_indexes
             or (index.is_global and each.partition_ids)
+            or (each.unfinished and index in stored_indexes(each.table))
             or (damage is not None and not damage.is_consistent(index))
         ]
 
@@ -184,12 +186,14 @@ class BackedUpTables:
         """Return whether a table is so damaged that its rows may violate a unique index."""
         damage = self._damage.get(each.new_name)
         unique = (index for index in each.table.indexes if index.is_unique)
+        if each.unfinished:  # br replays its log in no order.
+            return any(unique)
         return damage is not None and not all(map(damage.is_consistent, unique))
 
     def has_doubted_counters(self, each: ChosenTable) -> bool:
-        """Return whether a table's ID counters in the backup are damaged."""
+        """Return whether a table's ID counters in the backup may be too low."""
         damage = self._damage.get(each.new_name)
-        return damage is not None and damage.has_doubted_counters
+        return bool(each.unfinished) or (damage is not None and damage.has_doubted_counters)
 
     def loaded_parts(self, each: ChosenTable, created: Table) -> list[MovedPart]:
         """Return the old and new key prefixes of a table's rows and of each index to load.

@@ -23,9 +23,10 @@ from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.rewrite.write_rules import UTC, WriteRules
 from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.partial_indexes import NO_INDEX
 from bkctl.tidb.schema.table_info import Index, Name, Table
 
-_DUPLICATE_ENTRY, _UNKNOWN_INDEX = 1062, 1176
+_DUPLICATE_ENTRY, _UNKNOWN_INDEX, _NEEDS_FAST_CHECK = 1062, 1176, 8273
 _OTHER_VALUES = (8134, 8223)  # An index entry differs from its row.
 _WEAK_PRIMARY = "former_primary_key"
 _INVALID_QUERY = (1054, 1064, _UNKNOWN_INDEX)  # also an unknown column, or a syntax error
@@ -52,8 +53,8 @@ def _plan(table: Table, name: str, record: TableProgress) -> repair.Rebuild:
 
 
 def _is_like(built: Index, index: Index) -> bool:
-    """Return whether an index that TiDB has built has the columns and the uniqueness of `index`."""
-    return built.is_unique == index.is_unique and [
+    """Return whether an index that TiDB has built has the columns and the kind of `index`."""
+    return (built.is_unique, not built.condition) == (index.is_unique, not index.condition) and [
         (each.name.folded, each.length) for each in built.columns
     ] == [(each.name.folded, each.length) for each in index.columns]
 
@@ -110,7 +111,7 @@ class TableCompleter:
 
     def _zone_of_rebuild(self, each: ChosenTable, record: TableProgress) -> str:
         rules, notes = WriteRules(each.table), self._tables.notes[each.new_name]
-        zoned = each.table.indexes if rules.has_zoned_filter else rules.zoned_indexes
+        zoned = *rules.zoned_indexes, *rules.zoned_filters
         if not any(index in zoned for index in _plan(each.table, "", record).indexes):
             return UTC
         notes.append(
@@ -207,7 +208,7 @@ class TableCompleter:
         """
         name = self._name(each)
         try:
-            count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}")[0][0])
+            count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}{NO_INDEX}")[0][0])
             if count != rows and each.new_name in self._tables.in_place:
                 self.changed.append(
                     f"table {each.display_name} has {count:,} rows, but {rows:,} were restored; "
@@ -231,43 +232,62 @@ class TableCompleter:
 
         Sessions in other zones may have written them, so only the other indexes have to pass.
         """
-        name, rules = self._name(each), WriteRules(each.table)
+        rules = WriteRules(each.table)
         zoned = [
             index
             for index in each.table.indexes
-            if index in rules.zoned_indexes or (rules.has_zoned_filter and index.condition)
+            if index in (*rules.zoned_indexes, *rules.zoned_filters)
         ]
         try:
             with self._sql.in_zone(self._sql.server_zone if zoned else UTC):
-                self._check_table(name)
+                self._check_table(each)
         except StatementRejectedError as e:
             if not zoned or e.code not in _OTHER_VALUES:
                 raise
-            for index in each.table.indexes:
-                if index not in zoned and not (index.is_primary and each.table.is_clustered):
-                    self._sql.rows(f"ADMIN CHECK INDEX {name} {quoted(index.name.text)}")
+            self._check_indexes(each, zoned)
             self._tables.notes[each.new_name].append(
                 f"its indexes {', '.join(e.name.text for e in zoned)} do not match the rows "
                 f"in the server's time zone, {self._sql.server_zone}, and are assumed to be from "
                 "sessions in another one; run ADMIN CHECK TABLE in the application's time zone"
             )
 
-    def _check_table(self, name: str) -> None:
-        """Run ADMIN CHECK TABLE, and raise StatementRejectedError if it fails.
+    def _check_table(self, each: ChosenTable) -> None:
+        """Run ADMIN CHECK TABLE, and raise StatementRejectedError if it fails."""
+        if not self._check(f"ADMIN CHECK TABLE {self._name(each)}"):
+            self._check_indexes(each, ())
 
-        TiDB's fast mode of this statement does not work if a name contains a backquote or `*/`.
-        Such a table is checked in the slower mode, which compares it row by row.
+    def _check_indexes(self, each: ChosenTable, omitted: Collection[Index]) -> None:
+        """Check a table's indexes one by one, and note those that TiDB cannot check."""
+        for index in repair.stored_indexes(each.table):
+            statement = f"ADMIN CHECK INDEX {self._name(each)} {quoted(index.name.text)}"
+            if index not in omitted and not self._check(statement):
+                note = f"TiDB cannot compare the partial index {index.name.text!a} with the rows"
+                if note not in self._tables.notes[each.new_name]:
+                    self._tables.notes[each.new_name].append(note)
+
+    def _check(self, statement: str) -> bool:
+        """Run an ADMIN CHECK statement; return False if a partial index makes it impossible.
+
+        Only TiDB's fast mode can check a partial index. That mode does not work if a name contains
+        a backquote or `*/`, and TiDB does not use it for prefix and multi-valued indexes.
         """
         try:
-            self._sql.rows(f"ADMIN CHECK TABLE {name}")
+            self._sql.rows(statement)
+            return True
         except StatementRejectedError as e:
-            if e.code not in _INVALID_QUERY:
+            if e.code not in (*_INVALID_QUERY, _NEEDS_FAST_CHECK):
                 raise
-            self._sql.rows("SET SESSION tidb_enable_fast_table_check = OFF")
-            try:
-                self._sql.rows(f"ADMIN CHECK TABLE {name}")
-            finally:
-                self._sql.rows("SET SESSION tidb_enable_fast_table_check = DEFAULT")
+            is_fast = e.code == _NEEDS_FAST_CHECK
+        self._sql.rows(f"SET SESSION tidb_enable_fast_table_check = {'ON' if is_fast else 'OFF'}")
+        try:
+            self._sql.rows(statement)
+        except StatementRejectedError as e:
+            if e.code != _NEEDS_FAST_CHECK and not (is_fast and e.code in _INVALID_QUERY):
+                raise
+            return False
+        finally:
+            self._sql.rows("SET SESSION tidb_enable_fast_table_check = DEFAULT")
+        return True
 
     def _raise_counters(
         self, each: ChosenTable, found: Table, children: Collection[Reference], *, doubted: bool
@@ -314,7 +334,7 @@ def set_statistics(
     try:
         sql.rows(_SET_COUNT, tso(), table.id, record.rows, record.rows)
         for each in table.partitions:
-            query = f"SELECT COUNT(*) FROM {name} PARTITION ({quoted(each.name.text)})"
+            query = f"SELECT COUNT(*) FROM {name} PARTITION ({quoted(each.name.text)}){NO_INDEX}"
             rows = int(sql.rows(query)[0][0])
             sql.rows(_SET_COUNT, tso(), each.id, rows, rows)
     except StatementRejectedError as e:

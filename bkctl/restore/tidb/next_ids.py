@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.tidb.schema.counters import MAX_SIGNED, MAX_UNSIGNED
 from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.partial_indexes import without_partial_indexes
 from bkctl.tidb.schema.sequences import last_value
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, UNSIGNED, Table
 
@@ -35,7 +36,7 @@ def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
     limit = largest_id(table)
 
     def next_after(expression: str, at_least: int) -> int:
-        found = sql.rows(f"SELECT MAX({expression}) FROM {name}")
+        found = sql.rows(f"SELECT MAX({expression}) FROM {name}{without_partial_indexes(table)}")
         highest = found[0][0] if found else None
         return at_least if highest is None else max(at_least, min(int(highest) + 1, limit))
 

@@ -30,6 +30,7 @@ from bkctl.tidb.rewrite.write_rules import (
     offset_at,
 )
 from bkctl.tidb.schema.ddl import LIST, RANGE, partition_definition, quoted, string_literal
+from bkctl.tidb.schema.partial_indexes import without_partial_indexes
 from bkctl.tidb.schema.repair_statements import free_index_name
 from bkctl.tidb.schema.table_info import (
     NOT_NULL,
@@ -170,7 +171,8 @@ class PutBack:
         heirs = [each for each in self._live.partitions if each.name.folded not in others]
         if self._live.partitions and not heirs:
             return True
-        if self._shares_rows(self._target + _only(heirs), self._name + _only(unmatched)):
+        live = self._target + _only(heirs) + without_partial_indexes(self._live)
+        if self._shares_rows(live, self._name + _only(unmatched)):
             self.notes.append(
                 "no statements are printed, because the live table still has rows of the copy. "
                 "Without a unique key on NOT NULL columns, the statements would double them. Use "

@@ -28,8 +28,15 @@ from bkctl.restore.tidb.session import RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
+from bkctl.tidb.schema.partial_indexes import ignoring
 from bkctl.tidb.schema.repair_statements import auto_random_counter
-from bkctl.tidb.schema.table_info import Column, ForeignKey, Table, read_foreign_keys
+from bkctl.tidb.schema.table_info import Column, ForeignKey, Name, Table, read_foreign_keys
+
+_UNKNOWN_COLUMN = 1054
+_PARTIAL_INDEXES = (
+    "SELECT DISTINCT key_name, predicate FROM information_schema.tidb_indexes "
+    "WHERE table_schema = %s AND table_name = %s AND is_visible = 'YES' AND predicate != ''"
+)
 
 
 class Reference(Struct, frozen=True):
@@ -49,8 +56,8 @@ class Reference(Struct, frozen=True):
             if referred.folded == parent_column.name.folded:
                 yield quoted(own.text)
 
-    def orphans_query(self, child: TableName, parent: TableName) -> str:
-        """Return the query that counts the orphans, given the current names of the two tables."""
+    def orphans_query(self, child: TableName, parent: TableName, hints: Sequence[str]) -> str:
+        """Return the query that counts the orphans, given the two tables' names and index hints."""
         pairs = [
             (f"c.{quoted(own.text)}", f"p.{quoted(referred.text)}")
             for own, referred in zip(self.key.cols or (), self.key.ref_cols or (), strict=False)
@@ -58,8 +65,8 @@ class Reference(Struct, frozen=True):
         known = "".join(f"{own} IS NOT NULL AND " for own, _ in pairs)
         equal = " AND ".join(f"{referred} = {own}" for own, referred in pairs)
         return (
-            f"SELECT LOW_PRIORITY COUNT(*) FROM {quoted(*child)} c WHERE {known}NOT EXISTS "
-            f"(SELECT 1 FROM {quoted(*parent)} p WHERE {equal})"
+            f"SELECT LOW_PRIORITY COUNT(*) FROM {quoted(*child)} c{hints[0]} WHERE {known}NOT "
+            f"EXISTS (SELECT 1 FROM {quoted(*parent)} p{hints[1]} WHERE {equal})"
         )
 
 
@@ -130,6 +137,7 @@ def above_children(sql: SqlClient, table: Table, children: Collection[Reference]
         # This can scan a live table. It has no deadline, because a reused ID would adopt old rows.
         queries = (
             f"SELECT LOW_PRIORITY MAX({text}) FROM {quoted(*each.child)}"
+            + _index_hint(sql, each.child, each.key.cols if len(each.key.cols or ()) == 1 else ())
             for text, each in expressions
         )
         used = (value for query in queries for (value,) in sql.rows(query))
@@ -163,15 +171,31 @@ def count_orphans(
     """Count the rows that a foreign key finds no parent for, until a `time.monotonic` deadline."""
     current = {each.new_name: tables.temporary_name(each) for each in tables.unpublished}
     child, parent = reference.child, reference.parent
-    query = reference.orphans_query(current.get(child, child), current.get(parent, parent))
+    names = current.get(child, child), current.get(parent, parent)
+    hints = (
+        _index_hint(sql, names[0], reference.key.cols),
+        _index_hint(sql, names[1], reference.key.ref_cols),
+    )
+    query = reference.orphans_query(*names, hints)
     found = Orphans(
         ".".join(child),
         reference.key.name.text,
         ".".join(parent),
-        reference.orphans_query(child, parent),
+        reference.orphans_query(child, parent, hints),
     )
     try:
         counted = sql.rows_until(deadline, query)
     except StatementRejectedError as e:
         return replace(found, obstacle=str(e))
     return replace(found, rows=next((int(count) for (count,) in counted), None))
+
+
+def _index_hint(sql: SqlClient, table: TableName, not_null: Sequence[Name] | None) -> str:
+    """Return the hint that keeps a query for values in some columns from partial indexes."""
+    try:
+        indexes = [(name, condition) for name, condition in sql.rows(_PARTIAL_INDEXES, *table)]
+    except StatementRejectedError as e:
+        if e.code != _UNKNOWN_COLUMN:
+            raise
+        return ""  # This TiDB has no partial indexes.
+    return ignoring(indexes, {each.folded for each in not_null or ()})

@@ -44,6 +44,7 @@ class ChosenTable(Struct, frozen=True):
     - `notes`: messages about table features that the restore omits.
     - `refusal`: the reason why the table cannot be restored, or empty if it can.
     - `partition_ids`: the only partitions to load, or none for all.
+    - `unfinished`: a warning if the table was still being loaded at the backup's time.
     """
 
     old_name: TableName
@@ -55,6 +56,7 @@ class ChosenTable(Struct, frozen=True):
     refusal: str = ""
     partition_ids: tuple[int, ...] = ()
     is_cached: bool = False
+    unfinished: str = ""
 
     @property
     def source_ids(self) -> tuple[int, ...]:
@@ -141,6 +143,7 @@ def choose_tables(
         own = ChosenTable(
             *about, kept, tuple(model.foreign_keys), tuple(notes), is_cached=is_cached
         )
+        own = replace(own, unfinished=table.unfinished)
         chosen.append(_with_only_partitions(own, table, wanted) if wanted.partitions else own)
     return tuple(chosen)
 

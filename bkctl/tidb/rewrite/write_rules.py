@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 
 from bkctl.tidb.schema.ddl import KEY, quoted
+from bkctl.tidb.schema.partial_indexes import parse_condition
 from bkctl.tidb.schema.table_info import UNSIGNED, Column, Partition, Table
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import data_columns
@@ -47,7 +48,7 @@ class WriteRules:
 
     - `zoned_columns`: stored generated columns.
     - `zoned_indexes`: indexes on virtual columns or expressions.
-    - `has_zoned_filter`: the condition of a partial index.
+    - `zoned_filters`: partial indexes whose condition compares a TIMESTAMP with a local time.
     - `has_zoned_values`: any of these, or the choice of the partition.
     - `zoned_checks`: CHECK constraints, which store nothing.
     - `needs_zone`: any of them all.
@@ -68,7 +69,12 @@ class WriteRules:
         self.zoned_indexes = [
             index for index in indexes if any(one.name.folded in virtual for one in index.columns)
         ]
-        self.has_zoned_filter = any(self._is_zoned(e.condition) for e in indexes)
+        self.zoned_filters = [
+            each
+            for each in indexes
+            if self._is_zoned(each.condition)
+            and ((found := parse_condition(each.condition)) is None or found.constant)
+        ]
         self._placing = self.partition_columns(table.partition) if table.partitions else []
         is_hashed = table.partition is not None and table.partition.type == KEY
         self._zoned_placing = [
@@ -77,7 +83,7 @@ class WriteRules:
             if name in virtual or (is_hashed and self.columns[name].type.kind == kinds.TIMESTAMP)
         ]
         self.has_zoned_values = bool(
-            self.zoned_columns or self.zoned_indexes or self.has_zoned_filter or self._zoned_placing
+            self.zoned_columns or self.zoned_indexes or self.zoned_filters or self._zoned_placing
         )
         checks = [each for each in table.constraints if each.enforced]
         self.zoned_checks = [each for each in checks if self._is_zoned(each.expr_string)]

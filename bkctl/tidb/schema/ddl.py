@@ -159,7 +159,8 @@ def create_statement(table: Table, name: str, foreign_keys: Iterable[str] = ()) 
     lines = ",\n".join(f"  {line}" for line in inside)
     for index in table.indexes:
         line = f",\n  {index_definition(table, index)}"
-        lines += f" {conditional('!80013', line)}" if _is_computed(table, index) else line
+        marker = _servers_with(table, index)
+        lines += f" {conditional(marker, line)}" if marker else line
     for constraint in table.constraints:
         unless = "" if constraint.enforced else " /*!80016 NOT ENFORCED */"
         named = quoted(constraint.name.text)
@@ -343,9 +344,14 @@ def _default(column: Column) -> str:
     return f"DEFAULT {string_literal(text)}"
 
 
-def _is_computed(table: Table, index: Index) -> bool:
-    """Return whether an index is an expression index, which MariaDB does not support."""
-    return any((table.cols or [])[each.offset].hidden for each in index.columns)
+def _servers_with(table: Table, index: Index) -> str:
+    """Return the comment marker of the servers that support an index, or "" if all do.
+
+    Only TiDB has partial indexes, and MariaDB has no expression indexes.
+    """
+    if index.condition:
+        return "T!"
+    return "!80013" * any((table.cols or [])[each.offset].hidden for each in index.columns)
 
 
 def index_definition(table: Table, index: Index) -> str:
@@ -370,8 +376,8 @@ def index_definition(table: Table, index: Index) -> str:
     line = f"{kind} ({', '.join(parts)})"
     if index.condition:
         line += f" WHERE {index.condition}"
-    # An expression index is itself written in a comment, and comments cannot be nested.
-    is_in_comment = _is_computed(table, index)
+    # Some indexes are themselves written in a comment, and comments cannot be nested.
+    is_in_comment = bool(_servers_with(table, index))
     if index.is_invisible:
         line += " INVISIBLE" if is_in_comment else " /*!80000 INVISIBLE */"
     if index.comment:

@@ -27,7 +27,15 @@ from msgspec import Struct, structs
 from bkctl.codec.json_text import loads
 from bkctl.errors import CorruptionError, NoSuchTableError
 from bkctl.tidb.schema.counters import KINDS, with_counters
-from bkctl.tidb.schema.table_info_header import PUBLIC, Named, peek_name, read_head, read_name
+from bkctl.tidb.schema.table_info_header import (
+    PUBLIC,
+    Named,
+    describe_loading,
+    peek_name,
+    read_head,
+    read_loader,
+    read_name,
+)
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import field_of, hash_range
 
@@ -127,6 +135,12 @@ class TableInfo(Struct, frozen=True, dict=True):
     def document(self) -> Document:
         """The table's full definition as parsed JSON. Raises CorruptionError if it is too large."""
         return _parse(self.stored, self.name.encode())
+
+    @property
+    def unfinished(self) -> str:
+        """A warning if br or IMPORT INTO was still loading the table, or else ""."""
+        loader = read_loader(self.stored)
+        return loader and describe_loading(self.full_name, loader)
 
     def matches(self, wanted: TableFilter) -> bool:
         """Return whether the table filter `wanted` selects this table.

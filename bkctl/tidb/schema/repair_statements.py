@@ -121,6 +121,7 @@ def duplicates_query(table: Table, name: str, index: Index) -> str:
         text = f"({column.generated_expr_string})" if column.hidden else quoted(column.name.text)
         parts.append(text if part.length == -1 else f"LEFT({text}, {part.length})")
     listed, known = ", ".join(parts), " AND ".join(f"{each} IS NOT NULL" for each in parts)
+    known += f" AND ({index.condition})" if index.condition else ""
     return (
         f"SELECT {listed}, COUNT(*) FROM {name} USE INDEX () WHERE {known} "
         f"GROUP BY {listed} HAVING COUNT(*) > 1"

@@ -13,6 +13,9 @@ PUBLIC = 5
 """The schema state of an object that is not being added or dropped."""
 CONDITION, CONDITION_IN_8_5 = "condition_expr_string", "partial_condition_expr_string"
 """The JSON field with the condition of a partial index, which TiDB 8.5 names differently."""
+MODE_FIELD = b'"mode"'
+"""Text without which a table's JSON definition has the normal mode."""
+_LOADERS = {1: "IMPORT INTO", 2: "br restore"}
 
 
 class Name(Struct, frozen=True):
@@ -129,3 +132,26 @@ def read_head(data: bytes, meta_entry_name: bytes) -> TableHead:
             "the definition has no valid ID"
         )
     return head
+
+
+class _Mode(Struct, frozen=True):
+    mode: int = 0
+    view: object = None
+    sequence: object = None
+
+
+def read_loader(data: bytes) -> str:
+    """Return what is still loading the table with this JSON definition, or "" if nothing is.
+
+    TiDB refuses all statements on a table until its loader sets the mode back.
+    """
+    try:
+        found = msgspec.json.decode(data, type=_Mode) if MODE_FIELD in data else _Mode()
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+        return ""  # Whatever reads the whole definition reports it.
+    return "" if found.view or found.sequence else _LOADERS.get(found.mode, "")
+
+
+def describe_loading(table: str, loader: str) -> str:
+    """Return the warning about a table for which `read_loader` has returned `loader`."""
+    return f"table {table}: {loader} had not finished loading it, so it may lack rows"

@@ -157,8 +157,6 @@ def describe_omissions(document: Document) -> Iterator[str]:
     """Yield a note for each feature of a table that is lost when bkctl re-creates the table."""
     for index in _find_broken_indexes(read_model(document, "")):
         yield f"index {index.name.text!a} is left out: it refers to a column that no longer exists"
-    if document.get("mode"):
-        yield "an import or a restore was still loading the table, so it may lack rows"
     if _is_set(document.get("affinity")):
         yield "the AFFINITY option is not set on the re-created table"
     if _is_set(document.get("table_split_policy")):

@@ -42,7 +42,7 @@ def export_document(report: ExportReport) -> dict[str, object]:
             }
             for each in report.tables
         ],
-        "notes": list(report.notes),
+        "notes": [*report.unfinished, *report.notes],
         "damaged_rows": list(report.damaged),
         **{
             kind: range_documents(ranges, report.known_tables)
@@ -69,7 +69,7 @@ def _status(report: ExportReport) -> str:
         return "planned"
     if report.failures:
         return "failed"
-    return "partial" if report.left_out else "ok"
+    return "partial" if report.left_out or report.unfinished else "ok"
 
 
 def without_names(report: ExportReport) -> ExportReport:
@@ -88,6 +88,7 @@ def without_names(report: ExportReport) -> ExportReport:
         tables=tuple(replace(each, database=MARK, table=MARK) for each in report.tables),
         known_tables=TablesByKey({}),
         notes=tuple(map(hidden, report.notes)),
+        unfinished=tuple(map(hidden, report.unfinished)),
         left_out=tuple(replace(each, database=MARK, table=MARK) for each in report.left_out),
         damaged=tuple(map(hidden, report.damaged)),
         failures=tuple(replace(each, message=hidden(each.message)) for each in report.failures),
@@ -121,4 +122,6 @@ def print_export(page: Page, report: ExportReport) -> None:
         outcome = "incomplete; run the command again with --resume to continue the export"
     if report.left_out:
         outcome += f"; {format_count(len(report.left_out), 'table')} left out"
+    if report.unfinished:
+        outcome += f"; {format_count(len(report.unfinished), 'table')} still being loaded"
     page.line(f"{page.bold(report.to)}: {outcome}, {as_of}")

@@ -38,6 +38,7 @@ _SKIPS = {
         "not checked, because bkctl restore --tidb has not finished them (if it is no longer "
         "running, repeat it with --resume, or drop them)"
     ),
+    Skip.UNFINISHED_LOAD: "not checked, because br restore or IMPORT INTO is still loading them",
     Skip.UNDECODABLE: "not compared, because rows do not decode",
     Skip.MULTI_VALUED: "multi-valued indexes, only counted",
     Skip.PARTIAL: "partial indexes, only counted",

@@ -28,6 +28,7 @@ class Skip(str, Enum):
     UNKNOWN_SCHEMA = "unknown_schema"
     UNFINISHED_DDL = "unfinished_ddl"
     UNFINISHED_RESTORE = "unfinished_restore"
+    UNFINISHED_LOAD = "unfinished_load"
     UNDECODABLE = "undecodable"
     MULTI_VALUED = "multi_valued"
     PARTIAL = "partial"

@@ -161,6 +161,9 @@ def _table(
     if TEMPORARY_SUFFIX.search(info.name):
         skip(SkippedCheck(place, Skip.UNFINISHED_RESTORE))
         return None
+    if info.unfinished:
+        skip(SkippedCheck(place, Skip.UNFINISHED_LOAD))
+        return None
     model, unknown = _without_unknown_defaults(model)
     indexes = []
     for index in model.index_info or ():

@@ -37,3 +37,14 @@ def test_an_unknown_release_or_table_is_told_once_and_stays_in_the_status(tmp_pa
         cluster.state.version = "12.1.0"
         assert night() == ({"release": "12.1", "tables": 0}, True, True)
         assert night() == ({"release": "12.1", "tables": 0}, False, True)
+
+
+def test_a_backup_warns_of_tables_that_are_being_loaded(tmp_path):
+    with Cluster(tmp_path, stores=1, bounds=BOUNDS, has_raft=True) as cluster:
+        shop = Shop(cluster, tmp_path / "repo")
+        shop.create_table("test", "first", mode=1)
+        shop.create_table("test", "second", mode=2)
+        done = bkctl(*shop.backup_words("--confirm", "none"))
+    assert (done.code, done.document.get("unknown")) == (0, None)
+    assert "table 'first': IMPORT INTO had not finished loading it" in done.stderr
+    assert "as may 1 more" in done.stderr

@@ -61,7 +61,8 @@ class World:
 
     `id` is the clustered key; a table without it has row IDs. `!` marks a unique column, and `>` a
     foreign key to the `id` of a table, which cascades. `@` marks an ON UPDATE column, which the
-    statements must set themselves. `pk!` is a nonclustered primary key.
+    statements must set themselves. `pk!` is a nonclustered primary key. A word that starts with `?`
+    is the condition of the table's unique indexes, with `_` for a space.
     """
 
     def __init__(self, **tables: str) -> None:
@@ -79,6 +80,7 @@ class World:
         self._db.close()
 
     def _create(self, id, name, columns):
+        condition = columns.pop()[1:].replace("_", " ") if columns[-1][0] == "?" else ""
         names = [each.rstrip("!@").partition(">")[0] for each in columns]
         is_clustered = "id" in names
         parts = [] if is_clustered else ["_tidb_rowid INTEGER PRIMARY KEY AUTOINCREMENT"]
@@ -89,10 +91,11 @@ class World:
             info = made.column(n + 1, column, flags, _BIGINT)
             cols.append(info | {"default": None, "offset": n})
             if text.endswith("!"):
-                parts[-1] += " UNIQUE"
+                parts[-1] += "" if condition else " UNIQUE"
                 own = [{"name": made.name_of(column), "offset": n}]
                 indexes.append(made.index(n + 1, column) | {"is_unique": True, "idx_cols": own})
                 indexes[-1]["is_primary"] = column == "pk"
+                indexes[-1]["partial_condition_expr_string"] = condition
             if parent := text.partition(">")[2]:
                 parts[-1] += f" REFERENCES {parent} (id) ON DELETE CASCADE ON UPDATE CASCADE"
                 named = {"fk_name": column, "ref_table": parent, "ref_schema": "d"}
@@ -102,6 +105,9 @@ class World:
                     | {"version": 1}
                 )
         self._db.execute(f"CREATE TABLE d.{name} ({', '.join(parts)})")
+        for column in (each["idx_name"]["O"] for each in indexes if condition):
+            index = f"d.{name}_{column} ON {name} ({column})"
+            self._db.execute(f"CREATE UNIQUE INDEX {index} WHERE {condition}")
         document = made.table_info(
             id, name, cols=cols, pk_is_handle=is_clustered, index_info=indexes, fk_info=keys
         )
@@ -182,7 +188,7 @@ class World:
         for words in (" FOR UPDATE", " NOWAIT", " FROM DUAL"):
             statement = statement.replace(words, "")
         statement = re.sub(r"BINARY (`\w+`)", r"CAST(\1 AS BLOB)", statement)
-        return self._db.execute(statement.replace("<=>", "IS")).fetchall()
+        return self._db.execute(_for_sqlite(statement)).fetchall()
 
     @contextlib.contextmanager
     def transaction(self):
@@ -204,7 +210,7 @@ class _Transaction:
             self._world._is_marked |= statement == "EXECUTE bkctl_mark"
             return 0
         try:
-            return self._world._db.execute(statement.replace("<=>", "IS")).rowcount
+            return self._world._db.execute(_for_sqlite(statement)).rowcount
         except sqlite3.IntegrityError as e:
             raise StatementRejectedError(str(e), 1062) from None
 
@@ -216,3 +222,7 @@ class _Transaction:
         self._world._record()
         self._world.transactions += 1
         self.is_committed = True
+
+
+def _for_sqlite(statement: str) -> str:
+    return re.sub(r" (USE|IGNORE) INDEX \(.*?\)", "", statement).replace("<=>", "IS")
