@@ -9,7 +9,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
 AZURITE := $(CACHE)/azurite
 GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 
-.PHONY: release-check lock gcs-emulator azurite dist corpus sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
+.PHONY: release-check upstream lock gcs-emulator azurite dist corpus sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -94,6 +94,12 @@ corpus: $(STAMP)  ## export, load, undo and restore the tables of TiDB's own SQL
 	rm -rf dist/corpus
 	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.corpus "$(TIDB)" dist/corpus $(CORPUS)
 
+# TIDB, TIKV and KVPROTO are checkouts of the same release or branch. They are only read.
+upstream: $(STAMP)  ## list the fields, job types, folders and flags that bkctl does not know
+	@test -n "$(TIDB)" -a -n "$(TIKV)" -a -n "$(KVPROTO)" || \
+		{ echo "usage: make upstream TIDB=CHECKOUT TIKV=CHECKOUT KVPROTO=CHECKOUT" >&2; exit 2; }
+	$(BIN)/python -m tests.upstream "$(TIDB)" "$(TIKV)" "$(KVPROTO)"
+
 # SETS selects data sets; see examples/real/README.md.
 real-data: $(STAMP)  ## record examples/real again, with the programs in BKCTL_CLUSTER_BIN
 	$(BIN)/python -m tests.integration.record $(SETS)
@@ -168,7 +174,7 @@ dist: $(STAMP) rescue  ## build the wheel, the source archive and the single fil
 	$(BIN)/python -m hatchling build
 	sh tests/examples/try_dist.sh "$$($(BIN)/python -m hatchling version)"
 
-# BKCTL_CLUSTER_BIN and OLDEST_BIN name the newest and the oldest cluster programs; TIDB is as for `corpus`.
+# BKCTL_CLUSTER_BIN and OLDEST_BIN name the newest and the oldest cluster programs; the checkouts are as for `upstream`.
 release-check: $(STAMP)  ## run all checks of a release (many hours); continues after an interruption
 	$(BIN)/python -m tests.release dist/release
 

@@ -37,6 +37,7 @@ _CLUSTER = (
 )
 _OLDEST = 'BKCTL_CLUSTER_BIN="$OLDEST_BIN" BKCTL_CLUSTER_NEWER_BIN="$BKCTL_CLUSTER_BIN"'
 CHECKS = (
+    Check("upstream", "make upstream", ("TIDB", "TIKV", "KVPROTO")),
     Check("ci", ".ci/run"),
     Check("dist", "make dist"),
     Check("cluster", _CLUSTER, ("BKCTL_CLUSTER_BIN",)),
