@@ -59,10 +59,10 @@ def test_indexes_that_br_has_restored_are_rebuilt(cluster, sql, tmp_path):
     document, _ = restore(cluster, tmp_path / "moved", "*", "--rename", "shop=moved", "--verify")
     assert_usable(sql, "moved", tables)
 
-    check = run_bkctl("verify", "--storage", tmp_path / "moved", "--level", "rows", exit_code=None)
-    if not check.returncode:
+    if sql.number("SELECT COUNT(v) FROM shop.clustered PARTITION (p0) FORCE INDEX (g)"):
         pytest.skip("this br gives the entries their new partition IDs")
-    assert rebuilt(document) >= {"shop.clustered", "shop.common", "shop.keyed"}
+    assert rebuilt(document) >= {"moved.clustered", "moved.common", "moved.keyed"}
+    check = run_bkctl("verify", "--storage", tmp_path / "moved", "--level", "rows", exit_code=5)
     doctor = run_bkctl("doctor", *cluster.db_options, exit_code=None)
     statements = re.findall(r"(?:ALTER|SET SESSION) [^;]+;", check.stdout)
     assert [each for each in statements if each not in doctor.stdout] == []
