@@ -29,12 +29,12 @@ from bkctl.errors import ClusterError, CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process import interrupts
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.cluster.preflight import Layout, Reader
-from bkctl.tidb.settings.bootstrap import (
+from bkctl.restore.cluster.bootstrap import (
     earliest_release,
     has_other_cluster_id,
     read_bootstrap_version,
 )
+from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,

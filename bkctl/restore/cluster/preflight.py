@@ -24,10 +24,10 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.read.pair_batches import PairBatch
+from bkctl.restore.cluster.bootstrap import BOOTSTRAP_KEY
 from bkctl.restore.plan import RestorePlan
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tidb.schema.restore_marks import mark_range, unfinished_mark
-from bkctl.tidb.settings.bootstrap import BOOTSTRAP_KEY
 from bkctl.verify.files.file import DEFAULT, WRITE
 
 # Earlier releases have RocksDB 6.4, which reads SST format versions up to 4. Backups that br or
