@@ -27,6 +27,8 @@ from bkctl.tidb.schema.table_info import Column, Name, Table
 # The column flags that say whether a column is in a primary key, a unique index or another index.
 _INDEX_FLAGS = 2 | 4 | 8
 _ROWS = 0
+# Checkpoints of earlier releases have digests of columns without this field.
+_UNSET_FIELD = ", 'changing_type': None"
 
 
 class Stage(IntEnum):
@@ -112,7 +114,7 @@ class Progress(Struct):
 def digest_of(value: object) -> str:
     """Return a short digest of anything that can be written as JSON."""
     # Names and defaults can have surrogates, which JSON's encoder refuses.
-    plain = ascii(msgspec.to_builtins(value, builtin_types=(bytes,)))
+    plain = ascii(msgspec.to_builtins(value, builtin_types=(bytes,))).replace(_UNSET_FIELD, "")
     return hashlib.sha256(plain.encode()).hexdigest()[:16]
 
 
