@@ -10,8 +10,11 @@ the full backup's phase or has no full backup, and `br log truncate --dry-run` d
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
 
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.schemas import FinishedJob
 from bkctl.pitr.replay.table_events import TableEvents
 from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE
@@ -29,17 +32,21 @@ def loader_in(mode: int) -> str:
 def marked_loads(
     events: TableEvents, jobs: Sequence[FinishedJob]
 ) -> Iterator[tuple[Iterable[int], str, int]]:
-    """Yield (table and partition IDs, loader, timestamp) for each sign of such a load."""
+    """Yield (table and partition IDs, loader, timestamp) for each sign of such a load.
+
+    `jobs` must be in the order in which they finished.
+    """
     began = max((each.job.start_ts for each in jobs if _CHECKPOINTS in each.job.query), default=0)
-    has_job: dict[int, bool] = {}
+    ends = [each.commit_ts for each in jobs]
+    # For each position in `ends`, the earliest start of the jobs from there on.
+    starts = [*accumulate((e.job.start_ts for e in reversed(jobs)), min, initial=MAX_TS)][::-1]
     for ts, shape in events.definitions():
         ids = (shape.id, *shape.row_ids)
         if shape.mode:
             yield ids, loader_in(shape.mode), ts
-        elif ts < began and events.shapes(shape.id)[0][0] == ts:
-            if ts not in has_job:
-                has_job[ts] = any(each.job.start_ts <= ts <= each.commit_ts for each in jobs)
-            if not has_job[ts]:
+        elif ts < began:
+            has_job = starts[bisect_left(ends, ts)] <= ts
+            if not has_job and events.shapes(shape.id)[0][0] == ts:
                 yield ids, POINT_RESTORE, ts
     # The mode may have been set before the base backup.
     for each in jobs:

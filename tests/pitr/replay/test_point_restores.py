@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from bkctl.errors import DamagedBackupError
 from bkctl.pitr.log import restores
 from bkctl.pitr.log.backup import open_log
+from bkctl.pitr.log.schemas import FinishedJob
+from bkctl.pitr.replay.point_restores import POINT_RESTORE, marked_loads
+from bkctl.pitr.replay.table_events import TableShape
 from bkctl.repository.backup_dir.own_files import select_own_files
 from bkctl.storage.local import LocalStorage
-from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE
+from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE, DdlJob
 from bkctl.tidb.tablecodec import string_key
 from tests.pitr.replay.test_gaps import BARE, NEW, PLAIN, Scene, definition
 from tests.support.br.log_migrations import point_restore, write
@@ -142,3 +146,18 @@ def test_other_tables_are_not_taken_for_those_of_an_unfiltered_restore(scene):
     scene.log.meta(b"DB:2", b"Table:%d" % PLAIN, definition(PLAIN), 20)  # Its job still runs.
     scene.log.job(2, CREATE_DATABASE, DEFINED + 3)
     assert scene.gaps() == ""
+
+
+def test_only_definitions_outside_all_jobs_are_looked_up_in_the_base_backup():
+    # A long job that overlaps a shorter one, a job of one instant, and that of the checkpoints.
+    times = {12: 14, 10: 20, 24: 24, 28: 29}
+    jobs = [
+        FinishedJob(end, DdlJob(**CREATE_DATABASE | {"start_ts": start}))
+        for start, end in times.items()
+    ]
+    written = {ts: (ts, TableShape(ts)) for ts in range(8, 32)}
+    events = Mock(definitions=written.values, shapes=Mock(side_effect=lambda id: [written[id]]))
+    outside = [8, 9, 21, 22, 23, 25, 26, 27]
+    found = [(loader, ts) for _, loader, ts in marked_loads(events, jobs)]
+    assert found == [(POINT_RESTORE, ts) for ts in outside]
+    assert events.shapes.call_count == len(outside)
