@@ -333,8 +333,10 @@ def set_statistics(
                 why = str(e)
     try:
         sql.rows(_SET_COUNT, tso(), table.id, record.rows, record.rows)
+        # A checked index is less to read than the rows, if it has exactly the partition's entries.
+        hint = NO_INDEX * any(each.condition or each.is_global for each in table.indexes)
         for each in table.partitions:
-            query = f"SELECT COUNT(*) FROM {name} PARTITION ({quoted(each.name.text)}){NO_INDEX}"
+            query = f"SELECT COUNT(*) FROM {name} PARTITION ({quoted(each.name.text)}){hint}"
             rows = int(sql.rows(query)[0][0])
             sql.rows(_SET_COUNT, tso(), each.id, rows, rows)
     except StatementRejectedError as e:
