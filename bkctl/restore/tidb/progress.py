@@ -26,7 +26,7 @@ from bkctl.tidb.schema.table_info import Column, Name, Table
 
 # The column flags that say whether a column is in a primary key, a unique index or another index.
 _INDEX_FLAGS = 2 | 4 | 8
-_ROWS = 0
+_NO_INDEX = 0
 # Checkpoints of earlier releases have digests of columns without this field.
 _UNSET_FIELD = ", 'changing_type': None"
 
@@ -86,12 +86,12 @@ class TableProgress(Struct, omit_defaults=True):
         self.slices.add(number)
         self.rows, self.size, self.ts = self.rows + totals.rows, self.size + totals.size, now
         if job.hasher is not None:
-            part = job.part.old.index_id or _ROWS
+            part = job.part.old.index_id or _NO_INDEX
             self.targets[part] = self.targets.get(part, TargetSums()) + totals.targets
 
     def indexes_with_wrong_partitions(self) -> set[int]:
         """Return the IDs in the backup of a loaded table's global indexes that must be rebuilt."""
-        rows = self.targets.get(_ROWS, TargetSums())
+        rows = self.targets.get(_NO_INDEX, TargetSums())
         return {id for id, sums in self.targets.items() if sums.names_wrong_partitions(rows)}
 
 
