@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import compress
 from typing import Any
 
+import numpy as np
+
+from bkctl.codec.strings import ByteStrings
 from bkctl.history.undo.decide import Author, Row, RowDecision
 from bkctl.history.undo.dependencies import DecidedRow
 from bkctl.history.undo.literals import OLD_TYPE, value_of
@@ -15,10 +17,6 @@ from bkctl.tidb.values.column_fit import fits
 
 CONVERTED = "a column was converted to another type, which may not hold the old value unchanged"
 NARROWED = "the old value does not fit its column, which was modified since"
-MISREAD = (
-    "a column was modified since, and now shows the old row with another value; bkctl changes "
-    "shows the old value"
-)
 NOT_FILLED = (
     "the restored row has the default in a column that was added later and filled in other "
     "rows; set its value"
@@ -28,9 +26,9 @@ _UPDATES = """
     SELECT key, before, key, after, id, author, ts FROM writes
     WHERE before NOT NULL AND after NOT NULL
 """
-_REPLACED = f"""
+_REPLACED = """
     SELECT key, before, key, coalesce(after, before), id, ts, after IS NULL FROM writes
-    WHERE before NOT NULL AND author = {Author.SELECTED:d}
+    WHERE before NOT NULL
 """
 _EMPTY_ROW = b"\x80" + bytes(5)
 
@@ -44,10 +42,11 @@ class ColumnChanges:
         self._columns = columns = writes.sql.column_history
         self._damaged: set[str] = set()
         self._filled: dict[int, str] = {}
-        self._narrowed = {n: each for n, each in enumerate(present) if columns.is_narrowed(each)}
-        if columns.may_misread:
+        now = map(columns.with_running_conversion, present)
+        self._narrowed = {n: each for n, each in enumerate(now) if columns.is_narrowed(each)}
+        if columns.has_old_defaults:
             for batch in writes.batches(_REPLACED):
-                self._doubt_misread(batch)
+                self._add_old_defaults(batch)
         if columns.has_conversions:
             for batch in writes.batches(_UPDATES):
                 with self._sql.stored_rows([(each[0], each[3]) for each in batch]) as rows:
@@ -93,15 +92,17 @@ class ColumnChanges:
             return []
         return [n for n, default in sorted(self._filled.items()) if wanted[n] == default]
 
-    def _doubt_misread(self, batch: Sequence[Sequence[Any]]) -> None:
-        """Make a conflict of each write in `batch` whose old value the newest columns misread."""
+    def _add_old_defaults(self, batch: Sequence[Sequence[Any]]) -> None:
+        """Store in the old rows of `batch` the defaults that MODIFY COLUMN has replaced since."""
         old, new = ([(each[0], each[n]) for each in batch] for n in (1, 3))
-        ids, times, are_deleted = zip(*(each[4:] for each in batch), strict=True)
+        times, is_delete = (np.array([each[n] for each in batch]) for n in (5, 6))
+        images = ByteStrings.of([each[1] for each in batch])
         with self._sql.stored_rows(old) as olds, self._sql.stored_rows(new) as news:
-            are_misread = self._columns.are_misread(olds, news, times, are_deleted)
+            images = self._columns.add_old_defaults(images, olds, news, times, is_delete != 0)
+        pairs = zip(images.tolist(), batch, strict=True)
         self._database.executemany(
-            "UPDATE writes SET doubt = ? WHERE id = ? AND doubt = ''",
-            ((MISREAD, id) for id in compress(ids, are_misread)),
+            "UPDATE writes SET before = ? WHERE id = ?",
+            ((image, each[4]) for image, each in pairs if image != each[1]),
         )
 
     def _examine(self, batch: Sequence[Sequence[Any]]) -> None:

@@ -13,15 +13,18 @@ from decimal import Decimal
 from itertools import pairwise
 
 import numpy as np
+from msgspec.structs import replace
 
-from bkctl.codec.strings import Mask
+from bkctl.codec.string_assembly import replaced
+from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.literals import NULL, OLD_TYPE, literals, value_of
-from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.tidb.rewrite.rewrite_rows import RowIds
 from bkctl.tidb.schema.ddl import string_literal
 from bkctl.tidb.schema.table_info import NOT_NULL, PUBLIC, UNSIGNED, ZEROFILL, Column, Table
 from bkctl.tidb.values import decode_column as kinds
-from bkctl.tidb.values.column_fit import fits, is_narrowed, may_be_misread, shown_values
+from bkctl.tidb.values.column_fit import fits, has_other_default, is_narrowed, loses_top_bit
+from bkctl.tidb.values.encode_default import stored_default
 from bkctl.tidb.values.table_decoder import TableRows, data_columns
 
 SCHEMA = """
@@ -62,45 +65,47 @@ class ColumnHistory:
         first = {each.id for each in models[0].columns}
         self.added = [one for one in data_columns(models[-1]) if self._origin(one).id not in first]
         self.has_conversions = bool(self._targets)
-        # For each column ID, its successive definitions, each with the time until which it applied.
-        self._forms: dict[int, list[tuple[Column, int]]] = {}
-        ends = (*(each.since for each in definitions[1:]), MAX_TS)
-        for model, until in zip(models, ends, strict=True):
-            for column in data_columns(model):
-                forms = self._forms.setdefault(column.id, [])
-                if forms and forms[-1][0] == column:
-                    forms.pop()
-                forms.append((column, until))
-        for column, _ in self.dropped:
-            self._forms.pop(column.id, None)
-        self._misread = [
-            forms
-            for forms in self._forms.values()
-            if any(may_be_misread(old, forms[-1][0]) for old, _ in forms)
+        self._forms: dict[int, list[Column]] = {}
+        for column in (each for model in models for each in model.columns):
+            self._forms.setdefault(column.id, []).append(column)
+        # Each definition of a column with another default, and the times between which it applied.
+        times = (0, *(each.since for each in definitions[1:]))
+        self._old_defaults = [
+            (column, since, until)
+            for model, (since, until) in zip(models, pairwise(times), strict=False)
+            for column in data_columns(model)
+            if has_other_default(column, self._forms[column.id][-1])
         ]
-        self.may_misread = bool(self._misread)
+        self.has_old_defaults = bool(self._old_defaults)
+        self._ids = {id: id for id in every}
+        self._running = {_converts(each): each.type for each in models[-1].cols or ()}
+
+    def with_running_conversion(self, column: Column) -> Column:
+        """Return a column with the integer or string type into which TiDB is converting it."""
+        target = self._running.get(column.name.folded)
+        for family in kinds.INTEGER_TYPES, kinds.TEXTS:
+            if target is not None and {target.kind, column.type.kind} <= family:
+                return replace(column, changing_type=target)
+        return column
 
     def is_narrowed(self, column: Column) -> bool:
         """Return whether a column's ID has had values that may not fit `column`."""
-        return any(is_narrowed(old, column) for old, _ in self._forms[column.id])
+        return any(is_narrowed(old, column) for old in self._forms[column.id])
 
-    def are_misread(
-        self, before: TableRows, after: TableRows, times: Sequence[int], are_deleted: Sequence[bool]
-    ) -> Mask:
-        """Return a mask of the writes that replaced a value which now reads as another value.
+    def add_old_defaults(
+        self, images: ByteStrings, before: TableRows, after: TableRows, times: I64, is_delete: Mask
+    ) -> ByteStrings:
+        """Return the rows that writes replaced, with the defaults that they showed at `times`.
 
-        `times` has the commit times. `after` can have any row for a delete.
+        `images` are these rows as stored, and `before` decodes them. A column stays absent if the
+        row `after` lacks it too, so that both show the same value.
         """
-        found = np.zeros(len(before), np.bool_)
-        for forms in self._misread:
-            now, since = shown_values(forms[-1][0], before), 0
-            for old, until in forms[:-1]:
-                was, written = shown_values(old, before), shown_values(old, after)
-                for n, ts in enumerate(times):
-                    if since < ts <= until and was[n] != now[n]:
-                        found[n] |= are_deleted[n] or was[n] != written[n]
-                since = until
-        return found
+        for column, since, until in self._old_defaults:
+            is_lost = ~before.stores(column) & (is_delete | after.stores(column))
+            if len(places := np.flatnonzero(is_lost & (since < times) & (times <= until))):
+                rewriter = RowIds(self._ids, {column.id: stored_default(column)})
+                images = replaced(images, [(places, rewriter.renumber(images.take(places)))])
+        return images
 
     def learn(self, rows: TableRows, times: Sequence[int]) -> None:
         """Record how TiDB converted values, from rows that have both the old and the new column.
@@ -122,7 +127,8 @@ class ColumnHistory:
 
         The literal of a value that cannot be converted ends with `OLD_TYPE`.
         """
-        found = literals(column, rows.cells(column))
+        shown = next((e for e in self._forms[column.id] if loses_top_bit(e, column)), column)
+        found = literals(shown, rows.cells(column))
         if former := self._former.get(column.id):
             old = self.literals(former, rows)
             for n in np.flatnonzero(~rows.stores(column)).tolist():
@@ -191,7 +197,7 @@ def _converts(column: Column) -> str:
 def _successors(old: Table, new: Table) -> Iterator[tuple[Column, Column | None]]:
     """Yield each column of `old` that `new` lacks, with its converted column or None if dropped."""
     before, after = ({each.id: each for each in data_columns(one)} for one in (old, new))
-    replaced = {each.id: _converts(each) for each in old.cols or ()}
-    came = {replaced.get(id) or after[id].name.folded: after[id] for id in after.keys() - before}
+    origins = {each.id: _converts(each) for each in old.cols or ()}
+    came = {origins.get(id) or after[id].name.folded: after[id] for id in after.keys() - before}
     for id in sorted(before.keys() - after):
         yield before[id], came.get(before[id].name.folded)

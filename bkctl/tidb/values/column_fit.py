@@ -50,11 +50,18 @@ def fits(value: bytes | None, column: Column) -> bool:
 
 def may_be_misread(old: Column, new: Column) -> bool:
     """Return whether a stored row can show another value in the column `new` than in `old`."""
-    if old.type.kind not in kinds.INTEGER_TYPES | kinds.TEXTS:
-        return False
-    # Only BIGINT UNSIGNED shows numbers from 2**63 on. The smaller types show them as negative.
-    loses_top_bit = old.has(UNSIGNED) and old.type.kind == kinds.LONGLONG != new.type.kind
-    return loses_top_bit or old.origin_default != new.origin_default
+    return has_other_default(old, new) or loses_top_bit(old, new)
+
+
+def has_other_default(old: Column, new: Column) -> bool:
+    """Return whether the rows that do not store a column show another value in `new` than `old`."""
+    can_narrow = old.type.kind in kinds.INTEGER_TYPES | kinds.TEXTS
+    return can_narrow and old.origin_default != new.origin_default
+
+
+def loses_top_bit(old: Column, new: Column) -> bool:
+    """Return whether the column `new` shows the numbers of `old` from 2**63 on as negative."""
+    return old.has(UNSIGNED) and old.type.kind == kinds.LONGLONG != new.type.kind
 
 
 def shown_values(column: Column, rows: TableRows) -> list[bytes | None]:
@@ -81,7 +88,8 @@ def _counts_bytes(kind: FieldType) -> bool:
 
 def _is_narrower(new: FieldType, old: FieldType) -> bool:
     if new.kind in kinds.INTEGER_TYPES:
-        return kinds.INTEGER_BITS[new.kind] < kinds.INTEGER_BITS.get(old.kind, 0)
+        has_other_sign = bool((new.flags ^ old.flags) & UNSIGNED)
+        return has_other_sign or kinds.INTEGER_BITS[new.kind] < kinds.INTEGER_BITS.get(old.kind, 0)
     if new.kind in kinds.REALS:
         return new.decimals >= 0 and (new.length, new.decimals) != (old.length, old.decimals)
     if new.kind not in kinds.TEXTS:
@@ -98,7 +106,7 @@ def _holds(kind: FieldType, value: bytes) -> bool:
         return lowest <= int(value) < lowest + (1 << bits)
     if kind.kind in kinds.REALS and kind.decimals >= 0:
         number, stored = float(value), np.float32 if kind.kind == kinds.FLOAT else np.float64
-        is_in_range = abs(number) < 10.0 ** (kind.length - kind.decimals)
+        is_in_range = abs(number) <= 10.0 ** (kind.length - kind.decimals) - 10.0**-kind.decimals
         return is_in_range and bool(stored(round(number, kind.decimals)) == stored(number))
     if kind.kind not in kinds.TEXTS or kind.length < 0:
         return True

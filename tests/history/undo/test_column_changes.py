@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from bkctl.history.model import Version
-from bkctl.history.undo.column_changes import CONVERTED, MISREAD, NARROWED, NOT_FILLED
+from bkctl.history.undo.column_changes import CONVERTED, NARROWED, NOT_FILLED
 from bkctl.history.undo.column_history import same_value
 from bkctl.history.undo.literals import bytes_literal, value_of
 from bkctl.history.undo.live_table import LiveTables
@@ -24,7 +24,7 @@ from bkctl.tidb.schema.table_info import (
     FieldType,
     Name,
 )
-from bkctl.tidb.values.decode_column import DATE, DECIMAL, LONG, TINY
+from bkctl.tidb.values.decode_column import DATE, DECIMAL, LONG, LONGLONG, TINY
 from tests.history.undo.world import MemoryHistory
 from tests.tidb import made
 from tests.tidb.sql_values import signed
@@ -137,16 +137,34 @@ def test_old_value_returns_only_if_it_fits_its_narrowed_column(old, new, good, b
     assert (plan.total("conflicts"), plan.is_exact) == (2, False)
 
 
+def test_old_value_must_fit_a_conversion_that_is_running():
+    plan = planned(CHANGING, {1: (1, 5), TXN: (1, 0)}, {1: (1, 500), TXN: (1, 0)})
+    assert (statements(plan), conflicts(plan)) == (["SET `b` = 5"], [("`id` = 2", NARROWED)])
+
+
 def test_column_that_was_widened_again_takes_its_old_values():
     plan = planned({20: [A, column(3, "b", TINY)], 30: [A, B]}, {1: (1, 500), TXN: (1, 0)})
     assert (plan.is_exact, statements(plan)) == (True, ["SET `b` = 500"])
 
 
-def test_row_without_the_column_does_not_return_with_the_new_default():
+@pytest.mark.parametrize(("default", "literal"), [(None, "NULL"), ("5", "5")])
+def test_row_without_the_column_returns_with_the_default_that_it_had(default, literal):
     rows = [{1: (1, None), TXN: after} for after in ((1, 0), None, (0, None))]
-    plan = planned({20: [A, column(3, "b", TINY, origin_default="7")]}, *rows)
-    assert statements(plan) == ["SET `a` = 1"]
-    assert conflicts(plan) == [("`id` = 1", MISREAD), ("`id` = 2", MISREAD)]
+    ddl = {20: [A, column(3, "b", TINY, origin_default="7")]}
+    plan = planned(ddl, *rows, first=B | {"origin_default": default})
+    expected = f"SET `b` = {literal}", "SET `a` = 1", f"(`id`, `a`, `b`) VALUES (2, 1, {literal})"
+    assert (sorted(statements(plan)), plan.is_exact) == (sorted(expected), True)
+
+
+def test_write_that_only_stored_the_old_default_has_not_changed_it():
+    ddl, rows = {20: [A, column(3, "b", TINY)]}, {1: (1, None), TXN: (0, 5)}
+    assert statements(planned(ddl, rows, first=B | {"origin_default": "5"})) == ["SET `a` = 1"]
+
+
+def test_conflict_shows_the_largest_unsigned_value():
+    old, new = (made.column(3, "b", UNSIGNED, kind) for kind in (LONGLONG, LONG))
+    plan = planned({20: [A, new]}, {1: (1, b"\xff" * 8), TXN: (1, 0)}, first=old)
+    assert [each.values[0].before for each in plan.conflicts()] == [str(2**64 - 1)]
 
 
 def test_column_that_was_narrowed_after_the_source_ends():
