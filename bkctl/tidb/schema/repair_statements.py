@@ -120,11 +120,14 @@ def duplicates_query(table: Table, name: str, index: Index) -> str:
     for part, column in zip(index.columns, _columns(table, index), strict=True):
         text = f"({column.generated_expr_string})" if column.hidden else quoted(column.name.text)
         parts.append(text if part.length == -1 else f"LEFT({text}, {part.length})")
-    listed, known = ", ".join(parts), " AND ".join(f"{each} IS NOT NULL" for each in parts)
+    # TiDB would not even read the rows for groups that a unique index says have one row each.
+    listed = ", ".join(f"COALESCE({each})" for each in parts)
+    known = " AND ".join(f"{each} IS NOT NULL" for each in parts)
     known += f" AND ({index.condition})" if index.condition else ""
+    places = ", ".join(str(n + 1) for n in range(len(parts)))
     return (
         f"SELECT {listed}, COUNT(*) FROM {name} USE INDEX () WHERE {known} "
-        f"GROUP BY {listed} HAVING COUNT(*) > 1"
+        f"GROUP BY {places} HAVING COUNT(*) > 1"
     )
 
 
