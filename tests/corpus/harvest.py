@@ -52,6 +52,7 @@ TRAIT = re.compile(
     r"|range|list|columns|maxvalue|interval|shard_\w+|pre_split\w+|(utf8|gbk|latin1|ascii)\w*|like"
     r"|add|drop|modify|change|rename|convert|exchange|reorganize|coalesce|remove|truncate|first"
     r"|after|cache|cycle|view|sequence|temporary|force|partition|increment|definer|union|with"
+    r"|where|affinity"
 )
 VALUES = {
     "zero-date": r"0000-|-00",

@@ -81,7 +81,7 @@ from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable
 from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.restore.tidb.verify import TableVerifier
 from bkctl.tidb.rewrite.compare_created import differences, losses
-from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild
+from bkctl.tidb.rewrite.id_mapping import describe_reordering, indexes_to_rebuild
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.ingest_record import IngestRecord
@@ -455,6 +455,7 @@ class _TableRestore:
                         self._source.loaded_parts(each, table),
                         tables.notes[each.new_name],
                     )
+                    notes += (e for e in describe_reordering(each.table, table) if e not in notes)
                     self._unloaded.append(UnloadedTable(each, table, parts, record, notes))
         except UsageError:
             if not self._continues:

@@ -89,6 +89,14 @@ def indexes_to_rebuild(old: Table, new: Table) -> list[Index]:
     return [index for index in old.indexes if _needs_rebuild(old, index, same_index(index, new))]
 
 
+def describe_reordering(old: Table, new: Table) -> Iterator[str]:
+    """Yield a note if the indexes of `indexes_to_rebuild` get other places in the definition."""
+    rebuilt = indexes_to_rebuild(old, new)
+    if rebuilt and old.indexes[-len(rebuilt) :] != rebuilt:
+        names = ", ".join(ascii(each.name.text) for each in rebuilt)
+        yield f"TiDB builds these indexes from the rows, so they come last: {names}"
+
+
 def _needs_rebuild(old: Table, index: Index, other: Index | None) -> bool:
     if other is None or not index.is_global:
         return False

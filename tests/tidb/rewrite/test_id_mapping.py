@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bkctl.tidb.rewrite.compare_created import differences
-from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild, moved_parts
+from bkctl.tidb.rewrite.id_mapping import describe_reordering, indexes_to_rebuild, moved_parts
 from bkctl.tidb.schema.table_info import Table, read_model
 from tests.tidb.made import column, index, partitioned, table_info
 
@@ -46,3 +46,10 @@ def test_a_global_index_is_either_moved_or_rebuilt(
     moved = {part.old.index_id for part in moved_parts(old, new)}
     assert moved == ({None, 1} if is_rebuilt else {None, 1, 2})
     assert [each.id for each in indexes_to_rebuild(old, new)] == ([2] if is_rebuilt else [])
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_a_rebuilt_index_that_changes_its_place_is_noted(is_last: bool) -> None:
+    indexes = [index(1, "g", is_global=True) | {"global_index_version": 1}, index(2, "local")]
+    own = read_model(table_info(7, "t", index_info=indexes[:: -1 if is_last else 1]), "")
+    assert [each[-3:] for each in describe_reordering(own, own)] == ["'g'"] * (not is_last)
