@@ -8,6 +8,8 @@ from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.partial_indexes import Condition, parse_condition, without_partial_indexes
 from bkctl.tidb.schema.table_info import read_model
 from tests.export.exported import export, tables_in
+from tests.export.mariadb import running
+from tests.export.recipes import SCRIPT, recipe, run
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.inline_execution import inline
@@ -82,6 +84,13 @@ def test_an_export_has_the_index_only_for_tidb(made, tmp_path):
     assert "/*!99999 ,\n  UNIQUE KEY `some` (`v`) WHERE `id` > 6 */" in schema
     assert "FROM `plain` USE INDEX ();" in loader
     assert "lacks the partial indexes some" in loader
+
+
+def test_mariadb_loads_the_table_without_the_index(made, tmp_path):
+    export(tmp_path, "--storage", made[0].repository, "--filter", "shop.plain", "--format", "sql")
+    with running() as server:
+        assert "lacks the partial indexes some" in run(recipe(SCRIPT), tmp_path, server)
+        assert server.rows("SELECT * FROM shop.plain") == [(b"1", b"one")]
 
 
 def test_a_restore_reads_no_rows_through_the_index(made, tmp_path):
