@@ -95,7 +95,11 @@ def test_the_verdict_is_that_of_admin_check_table(cluster, tables, tmp_path, see
     with cluster.sql() as sql:
         # A table that fails the restore's own check keeps its temporary name.
         (name,) = sql.table_names(f"sample{seed}")
+        jobs = sql.run(f"ADMIN SHOW DDL JOBS 20 WHERE db_name = 'sample{seed}'")
+    # TiDB 8.5.7 can give a global index another format. It is then built from the intact rows.
+    is_rebuilt = kind == "global" and any(job[3].startswith(b"add index") for job in jobs)
+    stays_faulty = is_faulty and not is_rebuilt
     error = error_of(cluster, f"ADMIN CHECK TABLE sample{seed}.`{name}`")
-    assert bool(code) == is_faulty
-    assert error in (INCONSISTENT if is_faulty else {None})
+    assert bool(code) == stays_faulty
+    assert error in (INCONSISTENT if stays_faulty else {None})
     assert json.loads(done.stdout)["status"] == ("inconsistent" if is_faulty else "ok")
