@@ -12,6 +12,7 @@ _SCHEMA = (
     "CREATE TABLE test.parts (id INT PRIMARY KEY) AFFINITY = 'partition' "
     "PARTITION BY HASH (id) PARTITIONS 2",
     "CREATE TABLE test.cached (id INT PRIMARY KEY) AFFINITY = 'table'",
+    "ALTER TABLE test.cached ATTRIBUTES = 'merge_option=deny'",
     "ALTER TABLE test.cached CACHE",
 )
 _CLUSTER_ID = "SELECT variable_value FROM mysql.tidb WHERE variable_name = 'cluster_id'"
@@ -51,3 +52,6 @@ def test_affinity_and_the_cluster_id_are_right_after_the_printed_statements(rele
             assert _has_groups(sql) == [True] * 4
             assert sql.number(_CLUSTER_ID) == target.ask_pd("cluster")["id"] != source_id
             assert _definitions(sql) == definitions
+            assert sql.run("SELECT id FROM information_schema.attributes") == [
+                (b"schema/test/cached",)
+            ]

@@ -219,9 +219,10 @@ class SettingsRestore:
 
     def _tiflash_replica(self, each: TiFlashReplicas) -> Setting:
         """Return the statements for a table's replicas, without one that TiDB would reject."""
-        sql, reason = each.sql, ""
+        sql, reason = each.sql + each.creation, ""
         if each.count > self._tiflash_stores:
-            sql, reason = sql[:1], f"when the cluster has enough TiFlash stores, run: {sql[1]}"
+            later = " ".join(each.creation)
+            sql, reason = each.sql, f"when the cluster has enough TiFlash stores, run: {later}"
         return Setting(SettingKind.TIFLASH_REPLICA, each.name, SettingStatus.MANUAL, reason, sql)
 
     def check(self) -> None:

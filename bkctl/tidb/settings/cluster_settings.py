@@ -49,8 +49,9 @@ class Statements(Struct, frozen=True):
 
 
 class TiFlashReplicas(Statements, frozen=True):
-    """The statements that remove a table's replicas, and that create `count` of them."""
+    """The statements that remove a table's replicas, and the `creation` of `count` new ones."""
 
+    creation: tuple[str, ...]
     count: int
 
 
@@ -241,7 +242,12 @@ def _add_table(
     except _DECODE_ERRORS as e:
         settings.unreadable_tables.append(f"cannot read the settings of {table.full_name}: {e}")
         return
-    alter = f"ALTER TABLE {quoted(table.database.name, table.name)}"
+
+    def alter(change: str) -> tuple[str, ...]:
+        # TiDB alters no cached table.
+        steps = ("NOCACHE", change, "CACHE") if own.cache_table_status else (change,)
+        return tuple(f"ALTER TABLE {quoted(table.database.name, table.name)} {e};" for e in steps)
+
     names = table.physical_names
     if own.policy_ref_info is not None:
         use = PolicyUse(table.full_name, table.physical_ids)
@@ -255,27 +261,25 @@ def _add_table(
         wanted = f"{replica.count} LOCATION LABELS {labels}" if labels else replica.count
         # TiDB ignores a statement that sets the count that the table already has. Setting 0 also
         # clears the flag that marks the replica as available for queries.
-        sql = tuple(f"{alter} SET TIFLASH REPLICA {count};" for count in (0, wanted))
-        settings.tiflash_replicas.append(TiFlashReplicas(table.full_name, sql, replica.count))
-    clauses = {each.id: f" PARTITION {quoted(each.name)}" for each in table.partitions}
+        removal, creation = (alter(f"SET TIFLASH REPLICA {count}") for count in (0, wanted))
+        replicas = TiFlashReplicas(table.full_name, removal, creation, replica.count)
+        settings.tiflash_replicas.append(replicas)
+    clauses = {each.id: f"PARTITION {quoted(each.name)} " for each in table.partitions}
     for physical_id in table.physical_ids:
         if physical_id in attributes:
             text = string_literal(attributes[physical_id].text)
-            statement = f"{alter}{clauses.get(physical_id, '')} ATTRIBUTES={text};"
-            settings.attributes.append(Statements(names[physical_id], (statement,)))
+            sql = alter(f"{clauses.get(physical_id, '')}ATTRIBUTES={text}")
+            settings.attributes.append(Statements(names[physical_id], sql))
     # TiDB 8.5 records the old database in `old_schema_id` but does not read that field. For a
     # version that does, the statement is harmless.
     last_id = max(counters.values(), default=0)
     if own.auto_id_cache == 1 and last_id > counters.get(table.database.id, 0):
-        statement = f"{alter} AUTO_INCREMENT={min(last_id + 1, (1 << 64) - 1)};"
-        settings.auto_increments.append(Statements(table.full_name, (statement,)))
+        sql = alter(f"AUTO_INCREMENT={min(last_id + 1, (1 << 64) - 1)}")
+        settings.auto_increments.append(Statements(table.full_name, sql))
     if own.affinity is not None:
         # Setting the same level again creates the groups that PD lacks.
-        steps = [f"AFFINITY={string_literal(own.affinity.level)}"]
-        if own.cache_table_status:  # TiDB alters no cached table.
-            steps = ["NOCACHE", *steps, "CACHE"]
-        sql = tuple(f"{alter} {step};" for step in steps)
+        sql = alter(f"AFFINITY={string_literal(own.affinity.level)}")
         settings.affinities.append(Statements(table.full_name, sql))
     if own.ttl_info is not None and own.ttl_info.enable:
-        enable = f"{alter} TTL_ENABLE='ON';"
+        enable = " ".join(alter("TTL_ENABLE='ON'"))
         settings.ttl_tables.append(TtlTable(table.full_name, table.meta_key, enable))

@@ -24,12 +24,16 @@ GROUP_PATH = "/resource-manager/api/v1/config/group"
 SSD_SQL = "ALTER PLACEMENT POLICY `ssd` CONSTRAINTS='[+disk=ssd]';"
 TABLE_SQL = [
     "ALTER TABLE `test`.`placed` PARTITION `P0` ATTRIBUTES='merge_option=deny';",
+    "ALTER TABLE `test`.`moved` NOCACHE;",
     "ALTER TABLE `test`.`moved` AUTO_INCREMENT=4001;",
+    "ALTER TABLE `test`.`moved` CACHE;",
     "ALTER TABLE `test`.`placed` AFFINITY='partition';",
     "ALTER TABLE `test`.`cached` NOCACHE;",
     "ALTER TABLE `test`.`cached` AFFINITY='table';",
     "ALTER TABLE `test`.`cached` CACHE;",
+    "ALTER TABLE `test`.`fl``ash` NOCACHE;",
     "ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 0;",
+    "ALTER TABLE `test`.`fl``ash` CACHE;",
 ]
 
 
