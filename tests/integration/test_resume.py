@@ -28,6 +28,8 @@ pytestmark = pytest.mark.cluster
 
 KILLS = 10
 _INGESTIONS = "tikv_import_ingest_duration_count"
+# On some releases, `--tidb` writes transactions by default, for which a quorum is enough.
+_INGESTING = ("tests.corpus.forced_method", "ingestion")
 _SETTINGS = Settings(
     stores=3,
     tikv="""
@@ -96,6 +98,7 @@ class Restore:
     tables: dict[str, object]
     hosts: SshHosts | None
     on_hosts: list[object]
+    program: tuple[str, ...] = ("bkctl",)
 
     def _words(self) -> list[object]:
         cluster = self.cluster
@@ -129,7 +132,8 @@ class Restore:
 
     def run_until(self, share: float, jobs: int) -> subprocess.Popen[str]:
         """Start a run, and return it once it has the lock and the restore has come so far."""
-        command = [sys.executable, "-m", "bkctl", *map(str, self._words()), "--jobs", str(jobs)]
+        words = *self.program, *self._words(), "--jobs", jobs
+        command = [sys.executable, "-m", *map(str, words)]
         process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
         while (self._read("*.lock") or {}).get("pid") != process.pid or self._share() < share:
             assert process.poll() is None, process.communicate()[1]
@@ -178,7 +182,7 @@ def test_a_restore_is_killed_at_random_moments(restore):
 
 
 def test_a_store_comes_back_and_another_one_is_lost(restore):
-    cluster = restore.cluster
+    cluster, restore.program = restore.cluster, _INGESTING
 
     def lose(name: str, share: float) -> None:
         process = restore.run_until(share, 2)
@@ -207,7 +211,7 @@ def test_a_store_comes_back_and_another_one_is_lost(restore):
 
 @pytest.mark.parametrize("restore", ["--tidb --topology"], indirect=True)
 def test_a_frozen_host_that_wakes_after_the_restore_changes_nothing(restore):
-    cluster, hosts = restore.cluster, restore.hosts
+    cluster, hosts, restore.program = restore.cluster, restore.hosts, _INGESTING
     work_dir = cluster.home / "work"
     work_dir.mkdir()
     restore.on_hosts += ["--work-dir", work_dir]
