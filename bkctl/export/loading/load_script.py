@@ -53,11 +53,14 @@ client=("$@" --batch --skip-column-names --skip-force --binary-mode --default-ch
 client+=(--comments) # A view can have optimizer hints.
 directory=$(dirname -- "${BASH_SOURCE[0]}")
 failures=0
+# The schema files that have run, the table that this run is filling, and those that it left wrong.
+created=() filling='' incomplete=()
 
 warn() { printf 'warning: %s\n' "$1" >&2; }
 fail() {
   printf 'error: %s\n' "$1" >&2
   failures=$((failures + 1))
+  [ -z "$filling" ] || incomplete+=("$filling")
   return 1
 }
 
@@ -68,7 +71,10 @@ is_among() {
 }
 
 # wanted NAME: succeeds unless --table selects other tables.
-wanted() { [ ${#chosen[@]} = 0 ] || { is_among "$1" "${chosen[@]}" && seen+=("$1"); }; }
+wanted() {
+  filling=''
+  [ ${#chosen[@]} = 0 ] || { is_among "$1" "${chosen[@]}" && seen+=("$1"); }
+}
 
 # sql DATABASE [OPTION]...: runs the statements on the standard input. DATABASE is in backticks.
 sql() { { printf '%s' "${1:+USE $1; }" && cat; } | "${client[@]}" "${@:2}"; }
@@ -83,9 +89,14 @@ contents() {
 
 # create DATABASE NAME FILE: runs a schema file.
 create() {
-  [ "$mode" = --check-only ] || contents "$3" | sql "$1" ||
-    fail "cannot create $2 from $3; see the error above"
+  filling=''
+  [ "$mode" = --check-only ] && return
+  contents "$3" | sql "$1" || fail "cannot create $2 from $3; see the error above" || return
+  created+=("$3") filling=$2
 }
+
+# has_run FILE: succeeds if this run has created the object of a schema file.
+has_run() { is_among "$1" "${created[@]}"; }
 
 # load DATABASE NAME ROWS COUNT_QUERY MYSQL_LOAD_DATA TIDB_LOAD_DATA SETTINGS [FILE]...
 # Loads a table and checks the result. The LOAD DATA statements are empty for SQL files.
@@ -161,6 +172,7 @@ _CONNECTING = f"""is_tidb=$(echo 'SELECT {for_tidb("1 +")} 0' | sql '') ||
 
 """
 _END = r"""
+filling=''
 for name in damaged-rows.txt left-out-tables.txt; do
   [ ! -e "$directory/$name" ] || warn "the export itself is missing the data listed in $name."
 done
@@ -169,7 +181,10 @@ for name in "${chosen[@]}"; do
 done
 if [ "$failures" != 0 ]; then
   echo "error: the load is incomplete (errors: $failures). For each table named above, correct" \
-    'the cause, drop the table, and run this script again with --table DB.TABLE.' >&2
+    'the cause, and run this script again with --table DB.TABLE. A table or view that already' \
+    'existed was left as it is.' >&2
+  [ ${#incomplete[@]} = 0 ] ||
+    printf 'First drop the table %s, which this run has created.\n' "${incomplete[@]}" >&2
   exit 1
 fi
 if [ "$mode" = --schema-only ]; then
@@ -200,7 +215,9 @@ def load_script(
         lines.append(_if_wanted(table, *commands))
     for table in schemas.tables:
         if (name := schemas.view_files.get(table.stem)) is not None:
-            lines.append(_if_wanted(table, _create(table, name)))
+            # The view's file drops the table with its name, which must be our placeholder.
+            is_ours = _command("has_run", schemas.table_files[table.stem])
+            lines.append(_if_wanted(table, is_ours, _create(table, name)))
     return _BEGINNING + _CONNECTING + "".join(f"{line}\n" for line in lines) + _END
 
 

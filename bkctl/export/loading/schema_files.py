@@ -119,7 +119,7 @@ class SchemaFiles:
         elif model.view is not None:
             # A placeholder table lets other views refer to this view before it is created.
             columns = ",".join(f"{quoted(each.name.text)} int" for each in model.columns)
-            self._add(file, f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
+            self._add(file, f"CREATE TABLE {name} ({columns})")
             drops = f"DROP TABLE IF EXISTS {name}", f"DROP VIEW IF EXISTS {name}"
             self.view_files[table.stem] = f"{table.stem}-schema-view.sql"
             self._add(self.view_files[table.stem], *drops, statement)

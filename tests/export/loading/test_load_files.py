@@ -164,6 +164,23 @@ def test_views_partitions_and_non_table_keys_are_loaded(
 
 
 @SERVERS
+@pytest.mark.parametrize("kind", ["TABLE", "VIEW"])
+def test_an_object_with_the_name_of_an_exported_view_is_kept(
+    shop: Shop, tmp_path: Path, server: Server, kind: str
+) -> None:
+    export(tmp_path / "out", "--db", shop.path, "--at", shop.second, "--filter", "shop.*")
+    server.rows("CREATE DATABASE shop")
+    server.rows("CREATE TABLE shop.own (n INT)")
+    server.rows("INSERT INTO shop.own VALUES (7)")
+    own = {"TABLE": "RENAME TABLE shop.own TO shop.seen"}
+    server.rows(own.get(kind, "CREATE VIEW shop.seen AS SELECT n FROM shop.own"))
+    errors = run(recipe(SCRIPT), tmp_path / "out", server, code=1)
+    assert re.findall(r"^error: cannot create (\S+)", errors, re.M) == ["shop.seen"]
+    assert "drop" not in errors.lower()
+    assert server.rows("SELECT * FROM shop.seen") == [(b"7",)]
+
+
+@SERVERS
 @FORMATS
 def test_lost_or_changed_rows_fail_only_the_affected_table(
     store: Path, tmp_path: Path, server: Server, kind: str
@@ -181,6 +198,8 @@ def test_lost_or_changed_rows_fail_only_the_affected_table(
         assert server.column("SELECT BINARY v FROM shop.invalid") == [b"a\xffb"]
         tables.remove("shop.invalid")
     assert set(re.findall(r"^error: .*?table (shop\.\w+)", errors, re.M)) == set(tables[:-1])
+    assert set(re.findall(r"^First drop the table (shop\.\w+),", errors, re.M)) <= set(tables[:-1])
+    assert "First drop the table shop.bits," in errors
     assert "table shop.bits has 0 rows, but the export has 5" in errors
     check_orders(server)
 
