@@ -40,6 +40,7 @@ from bkctl.storage.base import Storage
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.schema.repair_statements import stored_indexes
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import TablePart, part_of
 from bkctl.tidb.values.encode_default import with_read_time
@@ -190,7 +191,7 @@ class TableVerifier:
             self._parts[shapes[0].part] = _Part(name, f"rows{where}", *shapes)
         old_ids, ids = ([(e.name.folded, e.id) for e in one.columns] for one in models)
         indexes = {each.name.folded: each.id for each in new.indexes}
-        for index in old.indexes:
+        for index in stored_indexes(old):
             if index.id in rebuilt or index.name.folded not in indexes:
                 continue  # A missing index is among the table's notes.
             is_same = old_ids == ids and not index.is_global

@@ -24,6 +24,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.tidb.rewrite.compare_created import same_index
 from bkctl.tidb.rewrite.rewrite_entries import EntryIds
 from bkctl.tidb.rewrite.rewrite_rows import Fills, RowIds, without_checksums
+from bkctl.tidb.schema.repair_statements import stored_indexes
 from bkctl.tidb.schema.table_info import Column, Index, Table
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tidb.values.encode_default import stored_default
@@ -111,10 +112,9 @@ def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:
     Each item is a pair: the index in the backed-up table `old`, and the same index in the newly
     created table `new`.
     """
-    for index in old.indexes:
+    for index in stored_indexes(old):
         other = same_index(index, new)
-        is_handle = index.is_primary and old.is_clustered
-        if other is not None and not is_handle and not _needs_rebuild(old, index, other):
+        if other is not None and not _needs_rebuild(old, index, other):
             yield index, other
 
 

@@ -31,7 +31,10 @@ class Rebuild(Struct, frozen=True):
 
 
 def stored_indexes(table: Table) -> list[Index]:
-    """Return the indexes that have entries in TiKV."""
+    """Return the indexes that have entries in TiKV.
+
+    REORGANIZE PARTITION can leave entries of a clustered primary key, which TiDB never uses.
+    """
     return [
         each
         for each in table.indexes

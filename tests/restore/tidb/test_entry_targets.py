@@ -92,6 +92,9 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
                 tidb.put(*entry(form, table, STATES.get(state, int)(own), n))
                 if n or state != "lost":
                     tidb.put(*row(form, own, n))
+                if form.startswith("common"):
+                    # REORGANIZE PARTITION leaves such entries, which --verify must not expect.
+                    tidb.put(index_key(own, PRIMARY["id"], row(form, own, n)[0][11:]), b"0")
         end_ts = tidb.mark()
     with inline():
         backup(folder / "store", folder / "backups", end_ts=end_ts, name="all")
