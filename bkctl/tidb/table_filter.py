@@ -126,6 +126,10 @@ class TableFilter(Struct, frozen=True):
                 return rule.takes
         return False
 
+    def names(self, database: str, table: str) -> bool:
+        """Return whether an include rule has a table's exact name, which needs no quotes."""
+        return any(e.takes and e.normal == f"{database}.{table}".lower() for e in self.rules)
+
     def includes(self, other: TableFilter) -> bool:
         """Return whether the rules prove that this filter selects every table that `other` does."""
 

@@ -86,6 +86,12 @@ def plan_undo(
     """
     tables = physical_tables(history, wanted, with_foreign_keys=True)
     changed, surveyed = {}, by_name(select_tables(history, tables, wanted))
+    if internal := [name for name, parts in surveyed.items() if _is_internal(parts, wanted)]:
+        surveyed = {name: parts for name, parts in surveyed.items() if name not in internal}
+        plan.notes.append(
+            f"{len(internal)} of TiDB's internal tables, such as {internal[0]}, are not reverted; "
+            "--filter selects such a table only by its exact name"
+        )
     names = {each.definitions[-1].info.full_name.lower() for each in tables if each.until is None}
     space, restored_ts = 0, restored_until(history)
     for name, parts in surveyed.items():
@@ -459,3 +465,17 @@ class _Planner:
         if before and key_of(before) in places:
             former = Conflict(outcome.table, condition_of(before), _FORMER_KEY, [], is_overwritten)
             self._plan.add_conflict(former, is_counted=False)
+
+
+def _is_internal(parts: Sequence[PhysicalTable], wanted: TableFilter | None) -> bool:
+    """Return whether only a pattern selects a system table that TiDB itself keeps its state in.
+
+    Reverting its GC queue or DDL history would harm the cluster.
+    """
+    infos = [each.info for part in parts for each in part.definitions]
+    return wanted is not None and all(
+        each.database.is_system
+        and each.full_name.lower() not in RELOADS
+        and not wanted.names(each.database.name, each.name)
+        for each in infos
+    )
