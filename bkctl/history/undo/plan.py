@@ -89,7 +89,7 @@ def plan_undo(
     if internal := [name for name, parts in surveyed.items() if _is_internal(parts, wanted)]:
         surveyed = {name: parts for name, parts in surveyed.items() if name not in internal}
         plan.notes.append(
-            f"{len(internal)} of TiDB's internal tables, such as {internal[0]}, are not reverted; "
+            f"TiDB's internal tables, such as {internal[0]}, are not reverted; "
             "--filter selects such a table only by its exact name"
         )
     names = {each.definitions[-1].info.full_name.lower() for each in tables if each.until is None}
