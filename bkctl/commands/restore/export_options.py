@@ -101,7 +101,10 @@ class Files(OptionGroup, frozen=True):
     file_size: Annotated[
         str,
         option(
-            "--file-size", metavar="SIZE", help="Start a new output file after this many bytes."
+            "--file-size",
+            metavar="SIZE",
+            help="Start a new output file after this many bytes. A CSV file ends earlier if TiDB "
+            "could not load more in one transaction.",
         ),
     ] = "256MiB"
     compression: Annotated[

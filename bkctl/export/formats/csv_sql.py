@@ -25,6 +25,7 @@ from bkctl.export.formats.arrow import binary_array, is_bytes
 from bkctl.export.formats.sql_comments import for_tidb
 from bkctl.export.formats.sql_literals import holds_unchecked_bytes, json_wrapper
 from bkctl.export.formats.time_zone import repeats_in_some_zone
+from bkctl.export.formats.transaction_size import TRANSACTION_BYTES, memory_beyond_text
 from bkctl.export.model.row_batch import RowBatch
 from bkctl.tidb.rewrite.write_rules import (
     FROM_UTC,
@@ -130,7 +131,7 @@ class CsvRows(TextRows):
 
 
 class SqlRows(TextRows):
-    """Formats rows as INSERT statements of about one megabyte each."""
+    """Formats rows as INSERT statements of up to about one megabyte each."""
 
     _escapes = (
         (b"\\", b"\\\\"),
@@ -171,14 +172,15 @@ class SqlRows(TextRows):
         joined = _concatenate(pieces, len(rows))
         if value_sums.needs_sums(self._rules):
             self.sums = value_sums.added([self.sums, value_sums.sums_of(self._rules, rows)])
+        memory = memory_beyond_text(self._rules, rows)
         if not (zones := self._own_zones(rows)):
-            yield from self._in_modes(joined, has_invalid_enum)
+            yield from self._in_modes(joined, memory, has_invalid_enum)
             return
         zones[ZONE_VARIABLE] = sorted(set(range(len(rows))).difference(*zones.values()))
         for zone, own in zones.items():
             yield _set_time_zone(zone).encode()
             if own:
-                yield from self._in_modes(joined.take(own), has_invalid_enum[own])
+                yield from self._in_modes(joined.take(own), memory[own], has_invalid_enum[own])
 
     def _own_zones(self, rows: RowBatch) -> dict[str, list[int]]:
         """Group the rows that may be in a repeated hour by the SQL for a zone that keeps them."""
@@ -194,14 +196,16 @@ class SqlRows(TextRows):
             zones.setdefault(zone, []).append(row)
         return zones
 
-    def _in_modes(self, joined: pa.Array, has_invalid_enum: Mask) -> Iterator[memoryview | bytes]:
+    def _in_modes(
+        self, joined: pa.Array, memory: I64, has_invalid_enum: Mask
+    ) -> Iterator[memoryview | bytes]:
         if not has_invalid_enum.any():
-            yield from self._statements(joined)
+            yield from self._statements(joined, memory)
             return
         # Strict mode rejects the error value of an ENUM, so these rows are loaded without it.
-        yield from self._statements(joined.filter(~has_invalid_enum))
+        yield from self._statements(joined.filter(~has_invalid_enum), memory[~has_invalid_enum])
         yield self._set_mode(LENIENT_MODE).encode()
-        yield from self._statements(joined.filter(has_invalid_enum))
+        yield from self._statements(joined.filter(has_invalid_enum), memory[has_invalid_enum])
         yield self._set_mode(STRICT_MODE).encode()
 
     def _set_mode(self, mode: str) -> str:
@@ -210,18 +214,21 @@ class SqlRows(TextRows):
             return f"/*!40101 SET SQL_MODE=IFNULL({MODE_VARIABLE}, '{mode}')*/;\n"
         return _set_sql_mode(mode)
 
-    def _statements(self, joined: pa.Array) -> Iterator[memoryview | bytes]:
+    def _statements(self, joined: pa.Array, memory: I64) -> Iterator[memoryview | bytes]:
         """Group formatted rows into INSERT statements of about one megabyte, and yield their bytes.
 
-        Each row in `joined` must end with a comma and a newline.
+        Each row in `joined` must end with a comma and a newline. A statement ends earlier if the
+        `memory` that its rows need in TiDB is too much for one transaction.
         """
         names = ",".join(quoted(each.name.text) for each in self._columns)
         prefix = f"INSERT INTO {quoted(self._table)} ({names}) VALUES\n".encode()
         ends = np.frombuffer(joined.buffers()[1], np.int32)[joined.offset :][: len(joined) + 1]
+        needed = np.concatenate(([0], np.cumsum(memory)))
         first = 0
         while first < len(joined):
             last = int(np.searchsorted(ends, ends[first] + _STATEMENT_BYTES, "right")) - 1
-            last = min(max(last, first + 1), len(joined))
+            fitting = int(np.searchsorted(needed, needed[first] + TRANSACTION_BYTES, "right")) - 1
+            last = max(min(last, fitting), first + 1)
             yield prefix
             yield _data(joined, first, last)[:-2]
             yield b";\n"

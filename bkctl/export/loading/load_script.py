@@ -51,6 +51,7 @@ while :; do
 done
 client=("$@" --batch --skip-column-names --skip-force --binary-mode --default-character-set=utf8mb4)
 client+=(--comments) # A view can have optimizer hints.
+client+=(--max-allowed-packet=1G) # With escapes, one row can exceed the client's default.
 directory=$(dirname -- "${BASH_SOURCE[0]}")
 failures=0
 # The schema files that have run, the table that this run is filling, and those that it left wrong.
@@ -114,7 +115,9 @@ load() {
         warnings=$((warnings + ${output##*$'\n'}))
         [ "$output" = 0 ] || shown=$(head -n 3 <<<"${output%$'\n'*}")
       }
-    fi || fail "table $name is incomplete: cannot load $file; see the error above" || return
+    fi || fail "table $name is incomplete: cannot load $file; see the error above${statement:+.
+If it is too large for one transaction, export with --format sql or a smaller --file-size.}" ||
+      return
   done
   output=$(printf '%s\n' "$query" | sql "$database") ||
     fail "cannot count the rows of table $name; see the error above" || return

@@ -1,7 +1,8 @@
 """Writes the rows of one key range of an export into data files.
 
-A file holds rows of one table, and is finished once it is large enough. A corrupt row fails the
-range; with `--skip-damaged` the row is skipped instead, and listed in a separate file.
+A file holds rows of one table, and is finished once it is large enough. A CSV file is also
+finished before it is too much for one transaction of TiDB. A corrupt row fails the range; with
+`--skip-damaged` the row is skipped instead, and listed in a separate file.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from bkctl.errors import BkctlError, CorruptionError, LowSpaceError
 from bkctl.export.formats.arrow import TooNarrowError
 from bkctl.export.formats.csv_sql import CsvRows, SqlRows
 from bkctl.export.formats.time_zone import time_zone_converter
+from bkctl.export.formats.transaction_size import TRANSACTION_BYTES, memory_beyond_text
 from bkctl.export.model.file_names import file_name
 from bkctl.export.model.raw_kv import Pairs, raw_pairs
 from bkctl.export.model.row_batch import RowBatch
@@ -76,7 +78,8 @@ class RowFiles:
         self._table: ExportedTable | None = None
         self._file: RowsFile | None = None
         self._files: list[PendingFile] = []
-        self._rows = self._count = 0
+        self._rules: WriteRules | None = None
+        self._rows = self._count = self._memory = 0
         self._damaged: list[str] = []
         self._new_fields: dict[int, set[int]] = {}
         self._saved_bytes = self.total_kvs = 0
@@ -227,7 +230,10 @@ class RowFiles:
                 return
             try:
                 rows = TableRows(table.model, raw_keys.trimmed(RECORD_SIZE, 0), stored)
-                self._write_rows(table, rows)
+                memory = self._memory_of(table, rows)
+                if memory > TRANSACTION_BYTES // 4 and len(rows) > 1:
+                    break
+                self._write_rows(table, rows, memory)
             except DamagedRowError as e:
                 row_and_reason = f"{_row_name(table, raw_keys[e.row])}: {e}"
                 if not self._skips_damaged:
@@ -242,12 +248,24 @@ class RowFiles:
                 raw_keys, stored = raw_keys.take(others), stored.take(others)
             else:
                 return
-        # With many corrupt rows, split the batch so that each retry decodes fewer rows.
+        # With many corrupt rows, split the batch so that each retry decodes fewer rows. With many
+        # index entries, split it so that a CSV file can end within it.
         half, count = len(raw_keys) // 2, len(raw_keys)
         for start, stop in ((0, half), (half, count)):
             self._write_table(table, raw_keys.slice(start, stop), stored.slice(start, stop))
 
-    def _write_rows(self, table: ExportedTable, rows: RowBatch) -> None:
+    def _rules_of(self, table: ExportedTable) -> WriteRules:
+        if self._rules is None or self._rules.table is not table.model:
+            self._rules = WriteRules(table.model)
+        return self._rules
+
+    def _memory_of(self, table: ExportedTable, rows: RowBatch) -> int:
+        """Return what rows add to their file's transaction, beyond their text. Only CSV has one."""
+        if self._format.file_format != "csv":
+            return 0
+        return int(memory_beyond_text(self._rules_of(table), rows).sum())
+
+    def _write_rows(self, table: ExportedTable, rows: RowBatch, memory: int | None = None) -> None:
         if table is not self._table:
             self._save()
             self._table = table
@@ -260,7 +278,9 @@ class RowFiles:
             raise TooNarrowColumnError(ids) from None
         self._rows += len(rows)
         self.total_kvs += len(rows)
-        if self._file.size >= self._format.file_size:
+        self._memory += self._memory_of(table, rows) if memory is None else memory
+        is_full = self._memory > 0 and self._memory + self._file.plain_bytes >= TRANSACTION_BYTES
+        if is_full or self._file.size >= self._format.file_size:
             self._save()
 
     def _begin(self, table: ExportedTable) -> RowsFile:
@@ -276,7 +296,7 @@ class RowFiles:
             return ParquetFile(output, columns, table.wide, compression, size)
         kind = CsvRows if self._format.file_format == "csv" else SqlRows
         zone = time_zone_converter(self._format.time_zone)
-        text = kind(table.name, columns, zone, WriteRules(table.model))
+        text = kind(table.name, columns, zone, self._rules_of(table))
         return TextFile(output, text, self._format.compression)
 
     def _save(self) -> None:
@@ -287,7 +307,7 @@ class RowFiles:
         file, self._file = self._file, None
         assert self._table is not None
         self._hand_over(file, self._name, self._table.stem, self._rows)
-        self._rows = 0
+        self._rows = self._memory = 0
 
     def _save_damaged(self) -> None:
         name = f"{DAMAGED}.{self._number:09}.txt"

@@ -146,6 +146,7 @@ verify.rows.passes _BATCH_BYTES:4096
 _KEPT = """
 codec.crc64 _LONGEST_WINDOW
 codec.log _CHUNK
+export.formats.transaction_size TRANSACTION_BYTES
 export.model.file_names _MOST_BYTES
 export.output.row_files _FEW_DAMAGED
 export.sources.from_stores _RAW_KEYS
