@@ -14,7 +14,7 @@ from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.fill import filled, locate_older
 from bkctl.commands.options.topology import host_workers, with_tiup_certificates
 from bkctl.commands.restore.options import RestoreOptions
-from bkctl.commands.restore.other_backups import naming_other_backup
+from bkctl.commands.restore.other_backups import naming_other_backup, typed_options
 from bkctl.commands.restore.overwrite import put_back
 from bkctl.commands.restore.to_cluster import into_cluster
 from bkctl.commands.restore.to_directory import into_directory
@@ -23,6 +23,7 @@ from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
 from bkctl.process.capacity import cores
 from bkctl.process.watchdog import WATCHDOG
+from bkctl.ui.terminal.shell import shell_command
 
 if TYPE_CHECKING:
     from bkctl.commands.options.key_range import KeysOfKeyspace
@@ -30,6 +31,11 @@ if TYPE_CHECKING:
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.plan import RestoreRequest
     from bkctl.security import Tls
+
+_OF_ONE_STEP = (
+    *("name", "at", "tables", "start_key", "end_key", "key_format", "keyspace"),
+    *("resume", "dry_run", "into_nonempty", "disable_ttl"),
+)
 
 HELP = """\
 Select the backup by NAME, with latest (the default), or with --at TS for the newest backup that
@@ -88,8 +94,8 @@ Example:
 Exit codes: 0 restored, or dry run completed; 1 failure; 2 no such backup,
 invalid option, or --to is not empty or was modified; 5 the backup is corrupt,
 or --verify found different data; 8 --tidb skipped tables that it cannot
-restore, keys are lost (--skip-damaged) or older (--fill-from), or damaged
-tables need repair; 129/130/143 interrupted.
+restore, keys are lost (--skip-damaged) or older (--fill-from), damaged
+tables need repair, or the backup lacks TiDB's accounts; 129/130/143 interrupted.
 """
 
 
@@ -122,7 +128,8 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
     request = replace(request, keys=KeyRange(*restore_window(options.keys, request)))
     if pd is not None:
         into = options.cluster.request(request, pd, options.tls.make())
-        storage = request.backup.storage
+        command = shell_command(["restore", *typed_options(ctx, options, _OF_ONE_STEP)])
+        into, storage = replace(into, command=command), request.backup.storage
         with nullcontext() if remote is None else host_workers(remote, storage) as pool:
             code = _into_running_cluster(options, replace(into, hosts=pool), empty_indexes)
         raise typer.Exit(code)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,16 @@ from bkctl.ui.terminal.shell import shell_command
 if TYPE_CHECKING:
     from bkctl.commands.restore.export_options import ExportOptions
     from bkctl.commands.restore.options import RestoreOptions
+
+
+def typed_options(
+    ctx: typer.Context, options: RestoreOptions | ExportOptions, omitted: Iterable[str]
+) -> list[str]:
+    """Return the options of the command line, except those with the `omitted` field names."""
+    typed = {name: v for name, v in options.values().items() if is_typed(ctx, name)}
+    typed |= dict.fromkeys(omitted)
+    words = arguments_for(type(options), typed, explicit=typed)
+    return words + (["--config", str(config)] if (config := typed_config(ctx)) else [])
 
 
 @contextmanager
@@ -41,14 +51,8 @@ def naming_other_backup(
             found = newest_with_tables(storage, wanted, options.backups.store_id, cipher)
         if found is None:
             raise
-        typed = {name: v for name, v in options.values().items() if is_typed(ctx, name)}
-        typed |= dict.fromkeys(("name", "at", "resume", *options.log_backup.values()))
-        words = [
-            str(ctx.command.name),
-            found.name,
-            *arguments_for(type(options), typed, explicit=typed),
-        ]
-        words += ["--config", str(config)] if (config := typed_config(ctx)) else []
+        omitted = "name", "at", "resume", *options.log_backup.values()
+        words = [str(ctx.command.name), found.name, *typed_options(ctx, options, omitted)]
         missing = re.sub(r"(?<=this filter).*", "", str(e))
         what = "partition" if wanted.partitions else "table"
         log_advice = (

@@ -236,7 +236,8 @@ def _status(result: ClusterResult, *, dry_run: bool) -> str:
         return "incomplete"
     if dry_run:
         return "planned"
-    return "partial" if result.plan.is_inexact or result.repair.needs_action else "ok"
+    needs_action = result.repair.needs_action or result.missing.is_unusable
+    return "partial" if result.plan.is_inexact or needs_action else "ok"
 
 
 def _document(
@@ -256,6 +257,7 @@ def _document(
         "regions": result.regions,
         "regions_to_split": result.borders,
         "pairs_read_back": result.pairs_read,
+        "missing_system_tables": [*result.missing.absent, *result.missing.unselected],
         "queued_jobs": list(result.queued_jobs),
         "differences": [
             {
@@ -294,6 +296,8 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
         state = "the backup would be restored into this cluster (dry run)"
     elif result.has_failed_settings:
         state = "the data is restored, but PD did not accept all settings"
+    elif result.missing.is_unusable:
+        state = "the data is restored, but TiDB cannot be used without its system tables"
     else:
         state = f"restored in {format_duration(result.seconds)}"
     page.line(f"{page.bold(where)}: {state}")

@@ -43,8 +43,9 @@ _TABLES = table_prefix(0), table_prefix((1 << 63) - 1)
 _KEYSPACES = KeyRange(b"x", b"y")
 _STARTUP_KEYS = (b"BootstrapKey", b"DDLTableVersion", b"NextGlobalID", b"SchemaVersionKey")
 _STARTUP_TABLES = ("mysql.tidb", "mysql.global_variables", "mysql.user")
+_MAY_NOT_START = "TiDB may not start or accept logins"
 _IF_NO_START = (
-    "TiDB may not start or accept logins. In that case, restore into a new cluster with "
+    f"{_MAY_NOT_START}. In that case, restore into a new cluster with "
     "--fill-from, or start TiDB in a new cluster and restore the tables with --tidb"
 )
 
@@ -109,6 +110,12 @@ class IndexRepair:
     def report(self) -> RepairReport:
         """The damaged tables, and the repairs made so far."""
         return RepairReport(tuple(self._tables), tuple(dict.fromkeys(self._problems)))
+
+    @property
+    def startup_problems(self) -> list[str]:
+        """The problems that can keep TiDB from starting, without a remedy."""
+        found = (each for each in self.report.problems if each.endswith(_IF_NO_START))
+        return [each.removesuffix(_IF_NO_START) + _MAY_NOT_START for each in found]
 
     def remove_dangling_entries(self, loader: Loader, folder: Path) -> None:
         """Delete the index entries that point to lost rows; this can be repeated.

@@ -35,6 +35,8 @@ class ClusterRequest(Struct, frozen=True):
     - `deadline`: how many seconds to retry a Region that rejects data.
     - `disable_ttl`: restore TiDB's tables with TTL_ENABLE='OFF'.
     - `hosts`: the workers that load the data in place of this machine, if they can.
+    - `command`: the command line for advice, without the options that select a backup or its keys,
+      or that apply to only one step of a restore.
     """
 
     what: RestoreRequest
@@ -48,6 +50,7 @@ class ClusterRequest(Struct, frozen=True):
     deadline: float = TIMEOUT_SECONDS
     disable_ttl: bool = False
     hosts: HostPool | None = None
+    command: str = "bkctl restore"
 
     def loader(
         self, stores: StoreClient, layout: Layout, folder: Path, guard: Guard = unguarded

@@ -44,7 +44,7 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.process.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.cluster.advice import how_to_resume, warn_of_stopped_stores
+from bkctl.restore.cluster.advice import Commands, how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import Numbers, open_file_checkpoint
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
@@ -76,6 +76,7 @@ from bkctl.restore.cluster.queued_jobs import describe_queued_jobs
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import Space, SpaceEstimate, stored_size
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
+from bkctl.restore.cluster.system_tables import MissingTables, describe_empty_tables
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import VERIFYING, Compared, RangeDifference, ReadBack
 from bkctl.restore.cluster.workers import LocalWork, Workers, local_pool
@@ -106,6 +107,7 @@ class ClusterResult(Struct, frozen=True):
     - `route`: whether the cluster's hosts or this machine read the backup.
     - `queued_jobs`: warnings about the jobs that TiDB will continue when it starts.
     - `space`: the disk space that the restore needs, and that the stores had before it.
+    - `missing`: the system tables that TiDB needs, and that the cluster does not get.
     """
 
     plan: RestorePlan
@@ -122,6 +124,7 @@ class ClusterResult(Struct, frozen=True):
     route: ReadPlace = ReadPlace()
     queued_jobs: tuple[str, ...] = ()
     space: SpaceEstimate | None = None
+    missing: MissingTables = MissingTables()
 
     @property
     def has_failed_settings(self) -> bool:
@@ -220,6 +223,8 @@ class _ClusterRestore:
         self._taken_up = sum(each.number in self._ingested for each in plan.files)
         self._bypassed: list[str] = []
         self._queued_jobs: list[str] = []
+        self._commands = Commands(request, plan)
+        self._incomplete: list[str] = []
 
     @cached_property
     def _chain(self) -> ChainReader:
@@ -231,6 +236,21 @@ class _ClusterRestore:
         if not request.read_back:
             return None
         return ReadBack(request.what, plan.loaded, plan.schemas, self._layout)
+
+    @cached_property
+    def _missing(self) -> MissingTables:
+        if not (self._table_ids.has_ids and self._table_ids.counted_at):
+            return MissingTables()
+        return MissingTables.of(self._plan, self._chain, self._is_in_cluster)
+
+    def _advise_on_schemas(self) -> str:
+        """Return the commands that get the selected rows into a usable TiDB."""
+        if not self._table_ids.counted_at or self._missing.is_unusable:
+            return f". For a usable cluster, {self._commands.instead()}"
+        return (
+            ". Before TiDB first starts, restore the entire backup, or add the schemas and the "
+            f"system tables; run: {self._commands.in_steps()}"
+        )
 
     @cached_property
     def _is_in_use(self) -> bool:
@@ -248,7 +268,7 @@ class _ClusterRestore:
         """Check the cluster, and decide whether the hosts load the data, or this machine does.
 
         `warn` receives a message for each log backup task and changefeed that misses the data,
-        about missing keyspaces, and about the jobs that TiDB will continue.
+        about missing keyspaces and system tables, and about the jobs that TiDB will continue.
         """
         self._check(warn)
         self._check_space(warn)
@@ -261,7 +281,13 @@ class _ClusterRestore:
         self._bypassed = [describe_bypass(each, "the restored rows") for each in found]
         if self._table_ids.has_ids and self._table_ids.counted_at:
             self._queued_jobs = describe_queued_jobs(self._chain, KeySet.of(self._windows))
-        for message in (*self._bypassed, *self._queued_jobs):
+        self._incomplete = [*self._missing.describe(self._commands)]
+        if self._table_ids.has_counter and not self._missing.is_unusable:
+            self._incomplete += describe_empty_tables(self._plan, self._chain)
+        if self._repair is not None and not self._missing.is_unusable:
+            for message in self._repair.startup_problems:  # The report repeats them.
+                self._warn(f"{message}. In that case, {self._commands.instead()}")
+        for message in (*self._bypassed, *self._queued_jobs, *self._incomplete):
             warn(message)
         self._route, self._hosts = choose_route(
             self._request, self._plan, self._stores, self._layout, self._fence, self._warn
@@ -276,7 +302,7 @@ class _ClusterRestore:
         if self._layout.api_version == API_V2:
             keys = self._plan.requested & self._plan.loaded.coverage.complete_keys
             check_keyspaces(self._request, self._chain, keys | KeySet.of(self._windows), warn)
-        self._table_ids.check(self._pd, self._layout)
+        self._table_ids.check(self._pd, self._layout, self._advise_on_schemas)
         if self._settings is not None:
             self._settings.check()
         elif self._request.disable_ttl and self._table_ids.has_ids:
@@ -315,7 +341,7 @@ class _ClusterRestore:
             self._request, pool, self._pd.cluster_id, self._layout, permit, self._is_in_use
         )
         settings, findings = self._ingest(workers, advance)
-        for message in (*self._bypassed, *self._queued_jobs):
+        for message in (*self._bypassed, *self._queued_jobs, *self._incomplete):
             self._warn(message)
         result = self.result(started_at, findings)
         if findings:
@@ -445,6 +471,7 @@ class _ClusterRestore:
             route=self._route,
             queued_jobs=tuple(self._queued_jobs),
             space=self._estimate,
+            missing=self._missing,
         )
 
     def _prepare_regions(self) -> AbstractContextManager[None]:

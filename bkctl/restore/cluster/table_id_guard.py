@@ -8,7 +8,7 @@ or into a cluster that has the same schemas, unchanged since an earlier restore.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -93,12 +93,13 @@ class TableIds(Struct, frozen=True):
             _COUNTER in keys_of(plan.losses.lost),
         )
 
-    def check(self, pd: PdClient, layout: Layout) -> None:
+    def check(self, pd: PdClient, layout: Layout, advise: Callable[[], str] = lambda: "") -> None:
         """Raise UsageError if the backup's table IDs could collide with the cluster's.
 
-        The restored rows would then appear in unrelated tables that have the same IDs.
+        The restored rows would then appear in unrelated tables that have the same IDs. `advise`
+        says what to run if the cluster is empty and the restore lacks the schemas.
         """
-        if problem := self._problem(pd, layout):
+        if problem := self._problem(pd, layout, advise):
             raise UsageError(problem)
 
     def check_again(self, pd: PdClient, layout: Layout) -> None:
@@ -107,13 +108,13 @@ class TableIds(Struct, frozen=True):
         Raise ClusterError if it now fails, which means that a TiDB started in the cluster during
         the restore.
         """
-        if table_id_conflict := self._problem(pd, layout):
+        if table_id_conflict := self._problem(pd, layout, lambda: ""):
             raise ClusterError(
                 "the cluster changed during the restore and must be re-created: "
                 f"{table_id_conflict}. Restore into a new cluster, and start TiDB only afterwards"
             )
 
-    def _problem(self, pd: PdClient, layout: Layout) -> str:
+    def _problem(self, pd: PdClient, layout: Layout, advise: Callable[[], str]) -> str:
         if not self.has_any:
             return ""
         now = Reader(layout, pd, pd.tso())
@@ -134,15 +135,9 @@ class TableIds(Struct, frozen=True):
         is_of_tidb = self.counted_at or self.is_foreign
         if self.has_counter or not self.has_ids or not is_of_tidb:
             return ""
-        instead = (
-            "restore the entire backup, or first restore the schemas with --start-key 6D "
-            "--end-key 6E; or, "
-            if self.counted_at
-            else ""
-        )
         return (
             "cannot restore table rows alone: without TiDB's schemas, the backup's rows would "
-            f"appear in future tables that are assigned the same IDs; {instead}{_BY_TIDB}"
+            f"appear in future tables that are assigned the same IDs; {_BY_TIDB}{advise()}"
         )
 
     def _is_as_restored(self, pd: PdClient, layout: Layout, now: Reader) -> bool:

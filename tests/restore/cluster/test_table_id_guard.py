@@ -64,7 +64,7 @@ def test_a_cluster_in_which_another_tidb_has_started_is_refused(
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        (("all", "--filter", "test.one"), "or first restore the schemas with --start-key 6D"),
+        (("all", "--filter", "test.one"), "--name all --start-key 6D --end-key 6E && bkctl "),
         (("rows",), "use --tidb HOST:PORT"),
     ],
 )
