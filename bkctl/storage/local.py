@@ -7,6 +7,8 @@
 
 Every path is opened one component at a time without following symbolic links. No name or link under
 the root can therefore lead outside it, even if the link is created during a call.
+
+Files are named in UTF-8 in every locale. Directories have the names that the user typed.
 """
 
 from __future__ import annotations
@@ -76,6 +78,9 @@ _SHARED_NAME = re.compile(r"bkctl\.lock|\.bkctl-(locks|checks)(/.*)?|[^/]+/tags\
 _OPENING, _READING = "cannot be opened", "cannot be read"
 _LOOKING_UP, _LISTING = "cannot be looked up", "cannot be listed"
 
+# It belongs to a file system, which can be mounted at any depth, and only root may look into it.
+_LOST_AND_FOUND = "lost+found"
+
 _DAY = 86400.0
 _TRIES = 10
 _CHECKS = {
@@ -111,8 +116,7 @@ class LocalStorage(Storage):
         return f"local://{self._root}"
 
     def stat(self, name: str) -> ObjectInfo | None:
-        check_name(name)
-        *folder, leaf = name.split("/")
+        folder, leaf = _split(name)
         with self._reporting(_LOOKING_UP, name):
             try:
                 with self._folder(folder) as fd:
@@ -150,7 +154,7 @@ class LocalStorage(Storage):
         with self._folder(folder) as fd, os.scandir(fd) as entries:
             for entry in entries:
                 progress.made()
-                parts = (*folder, entry.name)
+                parts = (*folder, os.fsencode(entry.name).decode(errors="surrogateescape"))
                 if entry.is_dir(follow_symlinks=False):
                     folders.append(entry.name)
                 elif entry.is_file(follow_symlinks=False) and _is_listed(parts):
@@ -191,8 +195,7 @@ class LocalStorage(Storage):
             return reader.read_at(0, reader.size)
 
     def open(self, name: str) -> LocalReader:
-        check_name(name)
-        *folder, leaf = name.split("/")
+        folder, leaf = _split(name)
         # A directory that fails says nothing about the file, so its error is one of the lookup.
         with self._reporting(_LOOKING_UP, name):
             try:
@@ -251,8 +254,7 @@ class LocalStorage(Storage):
         The existing file is locked during the update, so that only one of several concurrent
         callers succeeds.
         """
-        check_name(name)
-        *folder, leaf = name.split("/")
+        folder, leaf = _split(name)
         with self._reporting("cannot be replaced or removed", name):
             try:
                 with self._folder(folder) as fd, locked_content(fd, leaf, len(old) + 1) as content:
@@ -287,7 +289,7 @@ class LocalStorage(Storage):
             for name, (leaf, path) in zip(names, files.items(), strict=True):
                 check_name(name)
                 with self._reporting(f"cannot be saved from {path}", name):
-                    move_into(fd, leaf, path)
+                    move_into(fd, _on_disk(leaf), path)
 
     def _sync(self, name: str, path: Path) -> None:
         """Sync the local file at `path` to disk before it is stored as `name`."""
@@ -329,7 +331,7 @@ class LocalStorage(Storage):
                     for leaf in os.listdir(fd):
                         progress.made()
                         if not is_temporary(leaf):
-                            if parts and _is_directory(fd, leaf):
+                            if parts and leaf != _LOST_AND_FOUND and _is_directory(fd, leaf):
                                 self.discard_staging("/".join((*parts, leaf)))
                         elif not parts and not _is_old(fd, leaf):
                             continue
@@ -357,7 +359,7 @@ class LocalStorage(Storage):
             error_name = "/".join((*parts, *leaves)) if len(leaves) == 1 else folder
             with self._reporting("cannot be deleted", error_name), suppress(FileNotFoundError):
                 with self._folder(parts) as fd:
-                    is_changed = remove_files(fd, leaves)
+                    is_changed = remove_files(fd, [*map(_on_disk, leaves)])
                 if is_changed:
                     self._remove_empty(parts)
 
@@ -392,8 +394,7 @@ class LocalStorage(Storage):
         Yields the directory's file descriptor and the object's file name. The directory is created
         if necessary, and is synced to disk when the block ends.
         """
-        check_name(name)
-        *folder, leaf = name.split("/")
+        folder, leaf = _split(name)
         with self._reporting(what, name), self._folder(folder, create=True) as fd:
             yield fd, leaf
             fsync_directory(fd)
@@ -424,13 +425,24 @@ class LocalStorage(Storage):
             close_descriptor(fd)
 
 
+def _split(name: str) -> tuple[list[str], str]:
+    """Check an object's name, and return its directories and its file's name on disk."""
+    check_name(name)
+    *folder, leaf = name.split("/")
+    return folder, _on_disk(leaf)
+
+
+def _on_disk(leaf: str) -> str:
+    """Return the text that Python passes to the file system as `leaf` in UTF-8."""
+    return os.fsdecode(leaf.encode())
+
+
 def _is_shared(name: str) -> bool:
     return _SHARED_NAME.fullmatch(name) is not None
 
 
 def _is_listed(parts: tuple[str, ...]) -> bool:
-    # A file system's own lost+found is no backup, and only root may look into it.
-    return parts != ("lost+found",) and is_valid_name("/".join(parts))
+    return parts[-1] != _LOST_AND_FOUND and is_valid_name("/".join(parts))
 
 
 def _is_old(folder: int, leaf: str) -> bool:

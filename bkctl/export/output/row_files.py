@@ -289,7 +289,7 @@ class RowFiles:
             ending += ENDINGS[self._format.compression]
         self._name = file_name(table.database, table.name, self._number, self._count, ending)
         self._count += 1
-        output = self._stage(self._name)
+        output = self._stage()
         columns = data_columns(table.model)
         if self._format.file_format == "parquet":
             compression, size = self._format.compression, self._format.file_size
@@ -311,16 +311,14 @@ class RowFiles:
 
     def _save_damaged(self) -> None:
         name = f"{DAMAGED}.{self._number:09}.txt"
-        listed = _List(self._stage(name), self._damaged)
+        listed = _List(self._stage(), self._damaged)
         self._hand_over(listed, name, DAMAGED, len(self._damaged))
 
-    def _stage(self, name: str) -> OutputFile:
-        """Create the local file that will be saved as `name`."""
+    def _stage(self) -> OutputFile:
+        """Create the local file that will be saved under its final name."""
         task = self._task
-        if task.writer:
-            # A lost host may have left this file unfinished in a shared staging directory.
-            name = uuid4().hex
-        return OutputFile(task.staging / name, self._saver.grown, task.staging_cipher)
+        # The locale may lack the final name's characters, and a lost host may have left that file.
+        return OutputFile(task.staging / uuid4().hex, self._saver.grown, task.staging_cipher)
 
     def _hand_over(self, file: RowsFile | _List, name: str, table: str, rows: int) -> None:
         """Queue a complete export file to be closed and saved to the destination in the background.

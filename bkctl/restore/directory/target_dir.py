@@ -77,6 +77,11 @@ def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDire
     `local_root`, or is not empty. With `--update`, it may hold an unmodified earlier restore.
     """
     path = Path(os.path.realpath(request.target))
+    if os.path.ismount(path):
+        raise UsageError(
+            f"cannot restore into {path}: it is a mount point. Specify a subdirectory of it "
+            "with --to"
+        )
     older: RestoredDirectory | None = None
     try:
         if exists(path) and (not is_dir(path) or any(path.iterdir())):
@@ -94,11 +99,6 @@ def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDire
         raise UsageError(
             f"{path}: cannot read the target directory: {os_error_reason(e)}. Check --to"
         ) from None
-    if os.path.ismount(path):
-        raise UsageError(
-            f"cannot restore into {path}: it is a mount point. Specify a subdirectory of it "
-            "with --to"
-        )
     if local_root is not None and path.is_relative_to(os.path.realpath(local_root)):
         raise UsageError(
             f"cannot restore into {path}: it is inside the backup repository. Specify a "

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from tests.export.exported import QUIET, export, tables_in
 from tests.export.shop import Shop
 from tests.support.console import Outcome, bkctl
 from tests.support.soak import some
+from tests.tidb.stores import opened
 
 FEW = ("--filter", "shop.came")
 
@@ -112,3 +115,34 @@ def test_destination_must_be_a_dedicated_directory(chain: Path, to: str, told: s
 def test_export_to_noop_storage_reports_the_row_count(chain: Path) -> None:
     outcome = export("noop://", "--storage", chain, *FEW)
     assert "noop://: 1 row" in outcome.stdout
+
+
+def test_export_leaves_the_lost_and_found_of_a_volume_alone(chain: Path, tmp_path: Path) -> None:
+    (lost := tmp_path / "volume" / "lost+found").mkdir(parents=True)
+    for name in ("#12", ".bkctl-tmp-1"):
+        (lost / name).write_text("recovered")
+    lost.chmod(0)
+    try:
+        export(lost.parent, "--storage", chain, *FEW)
+    finally:
+        lost.chmod(0o700)
+    assert sorted(os.listdir(lost)) == ["#12", ".bkctl-tmp-1"]
+    assert tables_in(lost.parent) == {("shop", "came"): [(b"5", b"new")]}
+
+
+def test_file_names_are_utf8_in_every_locale(tmp_path: Path) -> None:
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        tidb.create_database("café")
+        tidb.insert(tidb.create_table("café", "订单")["id"], 1, b"paid")
+    source = "--db", str(tmp_path / "store"), "--jobs", "1"
+    names = []
+    for locale in ("C.UTF-8", "C"):
+        subprocess.run(
+            [sys.executable, "-m", "bkctl", "export", *source, "--to", str(tmp_path / locale)],
+            env=os.environ | {"LC_ALL": locale, "PYTHONUTF8": "0"},
+            check=True,
+        )
+        names.append(sorted(os.listdir(bytes(tmp_path / locale))))
+    assert names[0] == names[1]
+    assert "café.订单-schema.sql".encode() in names[0]
