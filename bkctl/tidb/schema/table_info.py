@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError
 from bkctl.tidb.schema.counters import decode_next_value
 from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
+from bkctl.tidb.schema.old_charsets import with_current_charsets
 from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5
 from bkctl.tidb.schema.table_info_header import PUBLIC as PUBLIC
 from bkctl.tidb.schema.table_info_header import Name as Name
@@ -341,7 +342,7 @@ def read_model(document: Document, table_name: str) -> Table:
         ]
         document = document | {"index_info": indexes}
     try:
-        table = msgspec.convert(document, Table)
+        table = msgspec.convert(with_current_charsets(document), Table)
     except msgspec.ValidationError as e:
         table_name_prefix = f"table {table_name}: " if table_name else ""
         raise CorruptionError(

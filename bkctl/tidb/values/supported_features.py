@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.tidb.schema.ddl import create_statement
 from bkctl.tidb.schema.meta_reader import Document, TableInfo
+from bkctl.tidb.schema.old_charsets import too_long_for_utf8mb4
 from bkctl.tidb.schema.table_info import Index, IndexColumn, Table, read_model
 from bkctl.tidb.values.encode_default import stored_default, with_read_time
 
@@ -157,6 +158,11 @@ def describe_omissions(document: Document) -> Iterator[str]:
     """Yield a note for each feature of a table that is lost when bkctl re-creates the table."""
     for index in _find_broken_indexes(read_model(document, "")):
         yield f"index {index.name.text!a} is left out: it refers to a column that no longer exists"
+    for name in too_long_for_utf8mb4(document):
+        yield (
+            f"column {name!a} is created as utf8, because it or its index is too long for "
+            "utf8mb4. Its values are kept, but it rejects new four-byte characters"
+        )
     if _is_set(document.get("affinity")):
         yield "the AFFINITY option is not set on the re-created table"
     if _is_set(document.get("table_split_policy")):
