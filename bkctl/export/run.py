@@ -10,14 +10,14 @@ from __future__ import annotations
 import contextlib
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.export.formats.value_sums import needs_sums
 from bkctl.export.loading.load_files import load_files
-from bkctl.export.loading.load_script import describe_time_zone
+from bkctl.export.loading.load_script import ZoneSamples, describe_time_zone
 from bkctl.export.loading.schema_files import SchemaFiles
 from bkctl.export.model.report import ExportReport, LeftOutTable, TableCounts
 from bkctl.export.model.request import ExportRequest
@@ -76,7 +76,7 @@ def plan_export(request: ExportRequest, contents: Contents) -> ExportReport:
         for each in _all_tables(contents.tables)
         if each is not contents.tables.pairs or sizes.get(pairs)
     ]
-    report = _report(request, contents, counts)
+    report = _report(request, contents, counts, {})
     return replace(report, is_planned=True, failures=tuple(contents.source.refused))
 
 
@@ -124,8 +124,10 @@ def export(
             schemas = SchemaFiles(
                 [*contents.databases, database], [*supported, *by_id], contents.schemas.policies
             )
+        is_loadable = request.files.file_format == "sql" and not result.cancelled
+        zones = contents.sample_zones() if is_loadable and not result.failures else {}
         report = replace(
-            _report(request, contents, _counts(run.tables, files)),
+            _report(request, contents, _counts(run.tables, files), zones),
             failures=tuple(result.failures),
             is_cancelled=result.cancelled,
             read_on=None if hosts is None else hosts.take_place(),
@@ -134,7 +136,11 @@ def export(
         report = replace(report, notes=(*report.notes, *schemas.notes))
         report = _with_schema_losses(report, request, contents, by_id)
         if report.is_whole:
-            report = _finish(request, destination, contents, schemas, files, report, started_at)
+            pairs = contents.tables.pairs
+            if pairs is not None and any(file.cf == pairs.stem for file in files):
+                schemas.add_pairs(pairs)
+            texts = schemas.texts | load_files(request, schemas, files, zones)
+            report = _finish(destination, contents, texts, files, report, started_at)
     return replace(report, seconds=round(time.time() - started_at, 3))
 
 
@@ -326,7 +332,7 @@ def _counts(tables: ExportedTables, files: Sequence[BackupFile]) -> list[TableCo
 
 
 def _report(
-    request: ExportRequest, contents: Contents, counts: Iterable[TableCounts]
+    request: ExportRequest, contents: Contents, counts: Iterable[TableCounts], zones: ZoneSamples
 ) -> ExportReport:
     names = {table_id: table.shown_name for table_id, table in contents.tables.by_id.items()}
     exported = [each for each in contents.schemas.tables if each.physical_ids[-1] in names]
@@ -341,7 +347,8 @@ def _report(
             *_computed(request, contents),
             *_table_notes(contents),
             *filter(
-                None, (describe_time_zone(request, e) for e in contents.tables.tables if e.ids)
+                None,
+                (describe_time_zone(request, e, zones) for e in contents.tables.tables if e.ids),
             ),
         ),
         backups=contents.backups,
@@ -375,15 +382,14 @@ def _computed(request: ExportRequest, contents: Contents) -> Iterator[str]:
 
 
 def _finish(
-    request: ExportRequest,
     destination: Destination,
     contents: Contents,
-    schemas: SchemaFiles,
+    texts: Mapping[str, str],
     files: Sequence[BackupFile],
     report: ExportReport,
     started_at: float,
 ) -> ExportReport:
-    """Complete an export: write its schema files, load scripts and lists of skipped data.
+    """Complete an export: write `texts` (schema files and scripts) and lists of skipped data.
 
     The file `metadata`, which marks the export as complete, is written last.
     """
@@ -403,10 +409,6 @@ def _finish(
     if report.left_out:
         destination.write(_LEFT_OUT_FILE, "".join(f"{each}\n" for each in report.left_out))
         named.append(_LEFT_OUT_FILE)
-    pairs = contents.tables.pairs
-    if pairs is not None and any(file.cf == pairs.stem for file in files):
-        schemas.add_pairs(pairs)
-    texts = schemas.texts | load_files(request, schemas, files)
     map_concurrently(lambda each: destination.write(*each), texts.items())
     named += texts
     destination.finish(_metadata(report, started_at), named)

@@ -15,7 +15,7 @@ import re
 from collections.abc import Iterable
 
 from bkctl.export.formats.time_zone import sql_time_zone
-from bkctl.export.loading.load_script import load_script
+from bkctl.export.loading.load_script import ZoneSamples, load_script
 from bkctl.export.loading.schema_files import SchemaFiles
 from bkctl.export.model.file_names import LIGHTNING_CONFIG, LOAD_SCRIPT
 from bkctl.export.model.request import ExportRequest
@@ -29,7 +29,7 @@ _PATTERN_SPECIAL = re.compile(r"[\\.+*?()|\[\]{}^$]")
 
 
 def load_files(
-    request: ExportRequest, schemas: SchemaFiles, files: Iterable[BackupFile]
+    request: ExportRequest, schemas: SchemaFiles, files: Iterable[BackupFile], zones: ZoneSamples
 ) -> dict[str, str]:
     """Generate `load.sh` and `lightning.toml` for an export, and return their contents by name.
 
@@ -42,7 +42,7 @@ def load_files(
         by_stem.setdefault(file.cf, []).append(file)
     with_rows = [table for table in schemas.tables if table.stem in by_stem]
     return {
-        LOAD_SCRIPT: load_script(request, schemas, by_stem),
+        LOAD_SCRIPT: load_script(request, schemas, by_stem, zones),
         LIGHTNING_CONFIG: lightning_config(request, with_rows),
     }
 

@@ -20,16 +20,20 @@ from bkctl.export.formats.csv_sql import MODE_VARIABLE, CsvRows, session_setting
 from bkctl.export.formats.sql_comments import for_tidb
 from bkctl.export.formats.sql_literals import holds_unchecked_bytes
 from bkctl.export.formats.time_zone import is_fixed_offset, sql_time_zone
+from bkctl.export.formats.zone_conditions import OFFSETS
 from bkctl.export.loading.schema_files import SchemaFiles
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.tables import ExportedTable
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.tidb.rewrite.write_rules import UTC, WriteRules
+from bkctl.tidb.rewrite.write_rules import SERVER_ZONE, UTC, WriteRules
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.partial_indexes import NO_INDEX
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, Column
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import data_columns
+
+ZoneSamples = Mapping[str, Sequence[str]]
+"""Maps the stems of tables to SQL conditions that hold in the time zone of their writers."""
 
 _CSV_INPUT = "/dev/fd/3"
 _BEGINNING = r"""#!/usr/bin/env bash
@@ -73,7 +77,7 @@ is_among() {
 
 # wanted NAME: succeeds unless --table selects other tables.
 wanted() {
-  filling=''
+  filling='' table_zone=$zone
   [ ${#chosen[@]} = 0 ] || { is_among "$1" "${chosen[@]}" && seen+=("$1"); }
 }
 
@@ -99,6 +103,30 @@ create() {
 # has_run FILE: succeeds if this run has created the object of a schema file.
 has_run() { is_among "$1" "${created[@]}"; }
 
+# infer_zone NAME SAMPLES SETTINGS QUERY ASSUMPTION: sets table_zone, unless --time-zone is given.
+# QUERY counts the stored values, out of SAMPLES, that the session's time zone reproduces.
+infer_zone() {
+  local each found best shown="the server's time zone"
+  [ "$mode" = all ] && [ -z "$zone" ] || return 0
+  best=$(printf '%s\n' "$3 $4" | sql '')
+  [[ $best =~ ^[0-9]+$ ]] || { warn "$5" && return; }
+  for each in "${offsets[@]}"; do
+    [ "$best" -lt "$2" ] || break
+    # MySQL and MariaDB reject the outermost offsets.
+    found=$(printf '%s\n' "$3 SET time_zone = '$each'; $4" | sql '' 2>/dev/null)
+    [[ $found =~ ^[0-9]+$ ]] && [ "$found" -gt "$best" ] &&
+      best=$found table_zone=$each shown="the time zone $each"
+  done
+  if [ "$best" = "$2" ]; then
+    warn "table $1: its generated values are computed in $shown, which reproduces all $2 sampled \
+values. If other rows were written in another one, specify it with load.sh --time-zone."
+  else
+    warn "table $1: its generated values are computed in $shown, which reproduces only $best of \
+$2 sampled values, so some will differ from the source. The writers used several time zones, or \
+one with daylight saving time; specify its name with load.sh --time-zone."
+  fi
+}
+
 # load DATABASE NAME ROWS COUNT_QUERY MYSQL_LOAD_DATA TIDB_LOAD_DATA SETTINGS [FILE]...
 # Loads a table and checks the result. The LOAD DATA statements are empty for SQL files.
 load() {
@@ -107,8 +135,8 @@ load() {
   [ "$is_tidb" = 0 ] || statement=$6
   [ "$mode" = --check-only ] || for file in "${@:8}"; do
     if [ -z "$statement" ]; then
-      { printf '%s' "${zone:+SET @bkctl_time_zone = '$zone'; }$7" && contents "$file"; } |
-        sql "$database"
+      { printf '%s' "${table_zone:+SET @bkctl_time_zone = '$table_zone'; }$7" &&
+        contents "$file"; } | sql "$database"
     else
       output=$(contents "$file" |
         sql "$database" --local-infile=1 3<&0 < <(printf '%s\n' "$statement")) && {
@@ -170,7 +198,8 @@ check_foreign_keys() {
 }
 
 """
-_CONNECTING = f"""is_tidb=$(echo 'SELECT {for_tidb("1 +")} 0' | sql '') ||
+_CONNECTING = f"""offsets=({" ".join(OFFSETS)})
+is_tidb=$(echo 'SELECT {for_tidb("1 +")} 0' | sql '') ||
   fail 'cannot connect to the server; check the client and its options' || exit 1
 
 """
@@ -201,7 +230,10 @@ _UTF8_KINDS = kinds.TEXTS | {kinds.ENUM, kinds.SET, kinds.JSON, kinds.VECTOR}
 
 
 def load_script(
-    request: ExportRequest, schemas: SchemaFiles, files: Mapping[str, Sequence[BackupFile]]
+    request: ExportRequest,
+    schemas: SchemaFiles,
+    files: Mapping[str, Sequence[BackupFile]],
+    zones: ZoneSamples,
 ) -> str:
     """Return the text of `load.sh`, the script that loads an export into a database server.
 
@@ -214,7 +246,7 @@ def load_script(
         lines.append("check_foreign_keys")
     lines += [_command("create", "", "a database or policy", name) for name in schemas.setup_files]
     for table in sorted(schemas.tables, key=lambda table: table.model.sequence is None):
-        commands = _table_commands(request, schemas, table, files.get(table.stem, ()))
+        commands = _table_commands(request, schemas, table, files.get(table.stem, ()), zones)
         lines.append(_if_wanted(table, *commands))
     for table in schemas.tables:
         if (name := schemas.view_files.get(table.stem)) is not None:
@@ -238,7 +270,11 @@ def _if_wanted(table: ExportedTable, *commands: str) -> str:
 
 
 def _table_commands(
-    request: ExportRequest, schemas: SchemaFiles, table: ExportedTable, files: Sequence[BackupFile]
+    request: ExportRequest,
+    schemas: SchemaFiles,
+    table: ExportedTable,
+    files: Sequence[BackupFile],
+    zones: ZoneSamples,
 ) -> Iterator[str]:
     """Yield the shell commands of `load.sh` that create `table` and load its data files `files`.
 
@@ -261,7 +297,14 @@ def _table_commands(
     arguments = quoted(table.database), table.shown_name, rows, _count_query(table), *statements
     rules = WriteRules(table.model)
     lenient = f"SET {MODE_VARIABLE} = '{rules.lenient_mode}'; " * rules.needs_lenient_mode
-    if files and (note := describe_time_zone(request, table)):
+    note = describe_time_zone(request, table, {})
+    if files and (samples := zones.get(table.stem)):
+        settings = f"SET sql_mode = '{rules.lenient_mode}'; "
+        settings += f"{for_tidb(f'SET time_zone = {SERVER_ZONE}')};"
+        query = f"SELECT {' + '.join(f'(({each}) IS TRUE)' for each in samples)} AS matches;"
+        count = str(len(samples))
+        yield _command("infer_zone", table.shown_name, count, settings, query, f"{note}.")
+    elif files and note:
         warning = _command("warn", f"{note}.")
         yield warning if is_csv else f'{{ [ -n "$zone" ] || {warning}; }}'
     yield _command("load", *arguments, lenient, *(file.name for file in files))
@@ -287,12 +330,14 @@ def _table_commands(
         yield from _warnings(request, table)
 
 
-def describe_time_zone(request: ExportRequest, table: ExportedTable) -> str:
+def describe_time_zone(request: ExportRequest, table: ExportedTable, zones: ZoneSamples) -> str:
     """Return which time zone a load assumes, or "" if nothing in the table depends on it."""
     if request.files.file_format == "parquet" or not WriteRules(table.model).needs_zone:
         return ""
     zone, remedy = "the server's time zone", "specify it with load.sh --time-zone"
-    if request.files.file_format == "csv":
+    if zones.get(table.stem):
+        zone = "the time zone that fits a sample of the stored values"
+    elif request.files.file_format == "csv":
         zone, remedy = f"the time zone {sql_time_zone(request.files.time_zone)}", "use --format sql"
     return (
         f"table {table.shown_name}: load.sh computes its generated values, partitions and CHECK "

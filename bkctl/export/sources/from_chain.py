@@ -17,6 +17,7 @@ from bkctl.export.model.tables import ExportedTables
 from bkctl.export.output.check_destination import check_apart_from_backups
 from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_schemas
 from bkctl.export.sources.source import Contents, tables_to_export
+from bkctl.export.sources.zone_samples import sample_zones
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
@@ -47,7 +48,7 @@ class ChainContents(Contents):
 
         Raise UsageError if the chain does not have the requested data.
         """
-        self._spec, self._request = spec, request
+        self._spec, self._request, self._reader = spec, request, reader
         meta, is_raw = reader.newest[1], reader.newest[1].is_raw_kv
         schema_reader, lost_schemas = (reader, []) if salvage is None else salvage.schema_reader()
         with advising_skip_damaged(is_set=salvage is not None):
@@ -104,6 +105,9 @@ class ChainContents(Contents):
             # A resumed export must not keep files that were written with other keys missing.
             bounds = [(each.keys.start_key, each.keys.end_key) for each in source.lost]
             self.settings["lost_keys"] = hashlib.sha256(repr(bounds).encode()).hexdigest()
+
+    def sample_zones(self) -> dict[str, list[str]]:
+        return sample_zones(self._reader, self.tables.tables, self.notes.append)
 
     def _gaps(self, reader: ChainReader) -> Iterator[str]:
         """Yield a message for each table or key range to export that the backup chain is missing.

@@ -41,6 +41,13 @@ class Contents:
     backups: tuple[str, ...] = ()
     minority: tuple[int, ...] = ()
 
+    def sample_zones(self) -> dict[str, list[str]]:
+        """Map the stems of tables to SQL conditions that hold in the time zone of their writers.
+
+        Only a backup can be sampled; stores are read by workers in whole key ranges.
+        """
+        return {}
+
     def run(self, output: ScanOutput, finished: Sequence[Span], context: RunContext) -> RunResult:
         """Export the key ranges that are not `finished`; return the files and the failed ranges."""
         return self.source.scan(output, finished, context)

@@ -1,12 +1,4 @@
-"""Looks up a row's past index entries, the only place where virtual columns are stored.
-
-    key     index prefix | one datum per column | [partition ID] [handle, unless it is unique]
-    value   up to 9 bytes: [integer handle]
-            longer: tail size (1) | [7D version] | [7F size (2) handle] | [7E partition ID (8)]
-                    | [strings] | tail: [integer handle]
-
-Source: TiDB's tablecodec package.
-"""
+"""Looks up a row's past index entries, the only place where virtual columns are stored."""
 
 from __future__ import annotations
 
@@ -16,17 +8,16 @@ from collections.abc import Iterator, Mapping
 from bkctl.codec.memcomparable import encode
 from bkctl.history.model import History, KeyHistory
 from bkctl.history.undo.literals import NULL
-from bkctl.tidb.row.datums import read_datum
+from bkctl.tidb.row.index_entry import row_of_entry, split_key
 from bkctl.tidb.schema.table_info import UNSIGNED, Index, Table
-from bkctl.tidb.tablecodec import INDEX_SIZE, RECORD_SIZE, TablePart, table_of
+from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart, table_of
 from bkctl.tidb.values.decode_column import INTEGER_TYPES
 
 NOW = (1 << 63) - 2
 """A timestamp after all versions of a history."""
 
-_VERSION, _HANDLE, _PARTITION = 0x7D, 0x7F, 0x7E
 _BYTES, _SIGNED, _UNSIGNED = b"\x01", b"\x03", b"\x04"
-_PLAIN_VALUE, _ID_SIZE = 9, 8
+_ID_SIZE = 8
 
 
 class ChangedIndexEntries:
@@ -59,15 +50,13 @@ class ChangedIndexEntries:
             " AND until > ? AND partition_id IN (0, ?) LIMIT 2",
             (part.prefix, row_key[RECORD_SIZE:], ts, ts, physical_id),
         ).fetchall()
-        return _split_key(index, found[0][0])[0] if len(found) == 1 else None
+        return split_key(index, found[0][0])[0] if len(found) == 1 else None
 
     def _read(self, table: Table, index: Index, part: TablePart) -> Iterator[tuple[object, ...]]:
         for entry in self._history.changed(part.prefix, part.end):
-            _, rest = _split_key(index, entry.key)
+            _, rest = split_key(index, entry.key)
             for since, until, value in _lifetimes(entry):
-                handle, partition_id = _split_value(value)
-                if rest:
-                    handle = rest if table.is_common_handle else rest[-_ID_SIZE:]
+                handle, partition_id = row_of_entry(table, rest, value)
                 yield part.prefix, handle, since, until, partition_id, entry.key
 
 
@@ -102,30 +91,3 @@ def _lifetimes(entry: KeyHistory) -> Iterator[tuple[int, int, bytes]]:
         since, value = version.commit_ts, version.value
     if value is not None:
         yield since, NOW + 1, value
-
-
-def _split_key(index: Index, key: bytes) -> tuple[list[bytes | None], bytes]:
-    values, at = [], INDEX_SIZE
-    for _ in index.columns:
-        value, at = read_datum(key, at)
-        values.append(value)
-    return values, key[at:]
-
-
-def _split_value(value: bytes) -> tuple[bytes, int]:
-    """Parse an index value into the row handle (b"" if absent) and partition ID (0 if absent)."""
-    if len(value) <= _PLAIN_VALUE:
-        return _flip_sign(value[:_ID_SIZE]) if len(value) >= _ID_SIZE else b"", 0
-    end = len(value) - value[0]
-    handle = _flip_sign(value[end : end + _ID_SIZE]) if value[0] >= _ID_SIZE else b""
-    fields = value[3 if value[0] <= 1 and value[1] == _VERSION else 1 : end]
-    if fields and fields[0] == _HANDLE:
-        end = 3 + int.from_bytes(fields[1:3], "big")
-        handle, fields = fields[3:end], fields[end:]
-    if fields and fields[0] == _PARTITION:
-        return handle, int.from_bytes(_flip_sign(fields[1 : 1 + _ID_SIZE]), "big")
-    return handle, 0
-
-
-def _flip_sign(number: bytes) -> bytes:
-    return bytes([number[0] ^ 0x80]) + number[1:]

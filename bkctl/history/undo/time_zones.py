@@ -8,28 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence, Set
 
-import numpy as np
 from msgspec import Struct
 
 from bkctl.clients.sql import SqlTransaction, StatementRejectedError
-from bkctl.codec.strings import ByteStrings
+from bkctl.export.formats.zone_conditions import OFFSETS, entry_conditions, zoned_places
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
-from bkctl.history.undo.literals import NULL, for_any_zone, for_utc, literals
+from bkctl.history.undo.literals import for_utc
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.statements import TableStatements
 from bkctl.tidb.rewrite.expressions import UNKNOWN_VALUE, Literals
 from bkctl.tidb.rewrite.write_rules import UTC, survives_in
-from bkctl.tidb.row.cells import SLACK
 from bkctl.tidb.schema.ddl import quoted, string_literal
-from bkctl.tidb.schema.table_info import Column, Index
+from bkctl.tidb.schema.table_info import Index
 from bkctl.tidb.tablecodec import table_of
-from bkctl.tidb.values import decode_column as kinds
-from bkctl.tidb.values.table_decoder import ColumnCells
 
 _UNKNOWN = "FALSE"
-_MINUTES = sorted(range(-12 * 60, 14 * 60 + 1, 15), key=lambda n: (n % 30, n % 60, abs(n)))
-_OFFSETS = [f"{'-' if n < 0 else '+'}{abs(n) // 60:02}:{abs(n) % 60:02}" for n in _MINUTES]
 _QUERY_CONDITIONS, _QUERY_BYTES = 200, 1 << 20
 
 
@@ -116,19 +110,11 @@ class ZoneEvidence:
     def _of_entry(self, index: Index, image: Image, current: Image | None) -> Iterator[str]:
         """Yield SQL conditions that hold if the time zone reproduces a row's index entry."""
         expressions = self._expressions
-        zoned = {
-            place: each
-            for place, each in enumerate(index.columns)
-            if expressions.columns[each.name.folded].is_virtual
-            and expressions.depends_on_zone(each.name.folded, image.values)
-        }
-        if not zoned or self._has_entry(index, image.values) is False:
+        is_zoned = zoned_places(expressions, index, image.values)
+        if not is_zoned or self._has_entry(index, image.values) is False:
             return
         if found := self._entries.find(self._model, index, image.key, image.ts):
-            for place, each in zoned.items():
-                name = each.name.folded
-                indexed = _index_literal(expressions.columns[name], found[place])
-                yield expressions.yields_index_value(name, each.length, image.values, indexed)
+            yield from entry_conditions(expressions, index, image.values, found)
         elif current is None or not self._can_be_queried(index):
             yield _UNKNOWN
         else:
@@ -168,15 +154,6 @@ class ZoneEvidence:
                     yield survives_in(literal, "@@time_zone")
 
 
-def _index_literal(column: Column, value: bytes | None) -> str:
-    if value is None:
-        return NULL
-    if column.type.kind in kinds.TEXTS:
-        return f"x'{value.hex()}'"
-    stored = ByteStrings.of([value, bytes(SLACK)]).slice(0, 1)
-    return for_any_zone(column, literals(column, ColumnCells(stored, np.zeros(1, np.bool_)))[0])
-
-
 class ZoneFinder:
     """Asks TiDB in which time zones conditions hold. The session is in UTC before and after."""
 
@@ -191,7 +168,7 @@ class ZoneFinder:
         found: dict[str, str | None] = {_UNKNOWN: None}
         pending = [each for each in dict.fromkeys(conditions) if each not in found]
         # Most rows were written in the server's own zone.
-        for zone in dict.fromkeys([self._live.time_zone, *_OFFSETS]) if pending else ():
+        for zone in dict.fromkeys([self._live.time_zone, *OFFSETS]) if pending else ():
             # In a transaction, the client does not replace the session and its time zone.
             with self._live.sql.transaction() as session:
                 session.run(f"SET time_zone = {string_literal(zone)}")

@@ -11,14 +11,14 @@ import contextlib
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.batch_join import aligned
-from bkctl.codec.memcomparable import encode
+from bkctl.codec.memcomparable import encode, first_key_from
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
@@ -41,7 +41,10 @@ if TYPE_CHECKING:
 # The uncompressed size of one backup's batch, and of the batches of all backups of a chain.
 _BATCH_BYTES, _CHAIN_BYTES = 1 << 20, 8 << 20
 
+_SAMPLED_FILES = 8
+
 _Pairs = Iterator[tuple[bytes, bytes]]
+_Item = TypeVar("_Item")
 
 
 class VersionReader(Protocol):
@@ -191,6 +194,18 @@ class BackupSnapshot:
             yield file
             if (default := self._defaults.get(file.start_key)) is not None:
                 yield default
+
+    def spread_keys(self, start: bytes, end: bytes, count: int) -> list[bytes]:
+        """Return up to `count` keys that divide [start, end) evenly, from a few files' indexes."""
+        files = evenly(list(self._writes.between(start, end)), _SAMPLED_FILES)
+        lower, upper = DATA_PREFIX + encode(start), DATA_PREFIX + encode(end)
+        found: list[bytes] = []
+        for file in files:
+            with contextlib.ExitStack() as opened:
+                separators = self._writes.open(file, opened).block_index()[0]
+            inner = evenly([each for each in separators[:-1] if lower < each < upper], count)
+            found += max(start, file.start_key), *(first_key_from(each[1:]) for each in inner)
+        return evenly(found, count)
 
     def _read_file_batches(
         self, file: BackupFile, start: bytes, end: bytes, plain_bytes: int
@@ -367,6 +382,12 @@ def version_in_chain(
             for version in each.versions(keys.start_key, keys.end_key, ahead=False):
                 return number, version
     return None
+
+
+def evenly(items: Sequence[_Item], count: int) -> list[_Item]:
+    """Return up to `count` evenly spaced items, with the first and the last one."""
+    count = min(count, len(items))
+    return [items[each * (len(items) - 1) // max(1, count - 1)] for each in range(count)]
 
 
 def _file_start_key(file: BackupFile) -> bytes:

@@ -44,6 +44,7 @@ from bkctl.repository.catalog.listing import (
 )
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_backup, load_chain
 from bkctl.repository.read.backup_reader import (
+    BackupSnapshot,
     Encoding,
     VersionReader,
     batches_of_chain,
@@ -209,6 +210,16 @@ class ChainReader:
         """
         with self._reporting_corruption():
             yield from batches_of_chain(self._usable_layers(), start, end)
+
+    def spread_keys(self, start: bytes, end: bytes, count: int) -> list[bytes]:
+        """Return up to `count` keys that divide [start, end) in the backup with most of its data.
+
+        The keys need not exist. There are none if no file has keys of the range.
+        """
+        largest = max(self._contents, key=lambda e: sum(f.size for f in e.files_in(start, end)))
+        assert isinstance(largest, BackupSnapshot)
+        with self._reporting_corruption():
+            return largest.spread_keys(start, end, count)
 
     def tables(self, wanted: TableFilter | None = None) -> list[TableInfo]:
         """Return TiDB's tables as of the end of the chain, or only the `wanted` ones."""

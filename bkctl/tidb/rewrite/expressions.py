@@ -65,7 +65,7 @@ class Expressions(WriteRules):
         """Return whether the time zone can decide the partition of this row."""
         return any(
             not self.columns[name].is_virtual or self.depends_on_zone(name, row)
-            for name in self._zoned_placing
+            for name in self.zoned_placing
         )
 
     def passes(self, check: Constraint, row: Literals) -> str:

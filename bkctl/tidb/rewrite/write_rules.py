@@ -49,7 +49,8 @@ class WriteRules:
     - `zoned_columns`: stored generated columns.
     - `zoned_indexes`: indexes on virtual columns or expressions.
     - `zoned_filters`: partial indexes whose condition compares a TIMESTAMP with a local time.
-    - `has_zoned_values`: any of these, or the choice of the partition.
+    - `zoned_placing`: the columns that choose the partition.
+    - `has_zoned_values`: any of these.
     - `zoned_checks`: CHECK constraints, which store nothing.
     - `needs_zone`: any of them all.
     """
@@ -77,13 +78,13 @@ class WriteRules:
         ]
         self._placing = self.partition_columns(table.partition) if table.partitions else []
         is_hashed = table.partition is not None and table.partition.type == KEY
-        self._zoned_placing = [
+        self.zoned_placing = [
             name
             for name in self._placing
             if name in virtual or (is_hashed and self.columns[name].type.kind == kinds.TIMESTAMP)
         ]
         self.has_zoned_values = bool(
-            self.zoned_columns or self.zoned_indexes or self.zoned_filters or self._zoned_placing
+            self.zoned_columns or self.zoned_indexes or self.zoned_filters or self.zoned_placing
         )
         checks = [each for each in table.constraints if each.enforced]
         self.zoned_checks = [each for each in checks if self._is_zoned(each.expr_string)]
@@ -120,7 +121,7 @@ class WriteRules:
         saving time thus needs a fixed offset, which is that of its first timestamp.
         """
         indexed = (each.name.folded for index in self.zoned_indexes for each in index.columns)
-        names = *self.zoned_columns, *filter(self.may_depend_on_zone, indexed), *self._zoned_placing
+        names = *self.zoned_columns, *filter(self.may_depend_on_zone, indexed), *self.zoned_placing
         used = {one for name in names for one in self.inputs(name)}
         found = (each for each in self.written if each.type.kind == kinds.TIMESTAMP)
         return sorted(found, key=lambda each: each.name.folded not in used)

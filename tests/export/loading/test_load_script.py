@@ -28,7 +28,7 @@ esac
 
 def create_schema(directory: Path, setting: str, **more: Any) -> subprocess.CompletedProcess[str]:
     schemas = SchemaFiles([SHOP], [table("t", **({"cache_table_status": 0} | more))])
-    script = load_script(ExportRequest(parse_storage(str(directory))), schemas, {})
+    script = load_script(ExportRequest(parse_storage(str(directory))), schemas, {}, {})
     for name, text in (schemas.texts | {"load.sh": script, "client.sh": CLIENT}).items():
         (directory / name).write_text(text, "utf-8")
     command = ["bash", "load.sh", "--schema-only", "bash", "client.sh", setting]

@@ -1,0 +1,92 @@
+"""Writes column values as SQL literals that TiDB stores and compares without changing them."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.errors import CorruptionError
+from bkctl.export.formats.sql_literals import holds_unchecked_bytes, json_wrapper
+from bkctl.tidb.rewrite.write_rules import FROM_UTC
+from bkctl.tidb.row.decode import DamagedRowError
+from bkctl.tidb.schema.ddl import string_literal
+from bkctl.tidb.schema.table_info import Column
+from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.json_text import json_for_loading
+from bkctl.tidb.values.table_decoder import ColumnCells
+
+NULL = "NULL"
+INVALID_ENUM = "0"
+"""The error value of an ENUM, which a session can write only without a strict SQL mode."""
+OLD_TYPE = " /* in the old type */"
+"""The end of a literal whose value in the column's present type is unknown."""
+
+
+def literals(column: Column, cells: ColumnCells) -> list[str]:
+    """Return the literal of each value of a column. A literal has no control characters."""
+    found = _literals(column, cells.values)
+    for row in np.flatnonzero(cells.is_null).tolist():
+        found[row] = NULL
+    return found
+
+
+def for_any_zone(column: Column, literal: str) -> str:
+    """Return an expression that has a literal's value in every time zone, not only in UTC."""
+    if column.type.kind != kinds.TIMESTAMP or literal == NULL or literal.startswith("'0000"):
+        return literal
+    return literal if literal.endswith(OLD_TYPE) else literal.join(FROM_UTC)
+
+
+def for_utc(value: str) -> str:
+    """Strip the time zone conversion that `for_any_zone` added, and return the UTC literal."""
+    return value.removeprefix(FROM_UTC[0]).removesuffix(FROM_UTC[1])
+
+
+def bytes_literal(value: bytes, *, is_ascii_only: bool = False) -> str:
+    """Return a string literal for text, and a hexadecimal literal for anything else."""
+    try:
+        return _text_literal(value.decode("ascii" if is_ascii_only else "utf-8"))
+    except UnicodeDecodeError:
+        return _hex_literal(value)
+
+
+def _literals(column: Column, values: ByteStrings) -> list[str]:
+    kind = column.type.kind
+    if kind in kinds.REALS:
+        numbers = kinds.reals(values)
+        exact = numbers.astype(np.float32) if kind == kinds.FLOAT else numbers
+        # Without an exponent, the literal would be a DECIMAL.
+        return [text if "e" in text else f"{text}e0" for text in map(repr, exact.tolist())]
+    if kind == kinds.BIT or (
+        kind in (kinds.ENUM, kinds.SET) and "" in (column.type.elements or ())
+    ):
+        return list(map(str, kinds.unsigned(values).tolist()))
+    if kind == kinds.JSON:
+        return [_json_literal(row, stored) for row, stored in enumerate(values.tolist())]
+    texts = kinds.texts(column, values).tolist()
+    if kind == kinds.ENUM:
+        return [bytes_literal(text) if text else INVALID_ENUM for text in texts]
+    if kind in kinds.NUMBERS:
+        return [text.decode() for text in texts]
+    if kind in kinds.TEXTS and column.type.charset == "binary":
+        return list(map(_hex_literal, texts))
+    is_ascii_only = holds_unchecked_bytes(column)
+    return [bytes_literal(text, is_ascii_only=is_ascii_only) for text in texts]
+
+
+def _hex_literal(value: bytes) -> str:
+    return f"x'{value.hex()}'"
+
+
+def _text_literal(text: str) -> str:
+    literal = string_literal(text)
+    return literal if literal.isprintable() else f"_utf8mb4 {_hex_literal(text.encode())}"
+
+
+def _json_literal(row: int, stored: bytes) -> str:
+    try:
+        text, typed = json_for_loading(stored) if stored else ("", [])
+    except CorruptionError as e:
+        raise DamagedRowError(row, str(e)) from None
+    before, after = json_wrapper(typed)
+    return f"{before.decode()}CAST({_text_literal(text)} AS JSON){after.decode()}"
