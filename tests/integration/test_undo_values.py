@@ -7,6 +7,7 @@ from unittest import mock
 import pymysql
 import pytest
 
+from bkctl.history.undo.apply import UndoApplier
 from bkctl.history.undo.live_table import LiveTables
 from tests.integration.cluster import Cluster, Settings
 from tests.support.console import bkctl
@@ -203,6 +204,54 @@ def test_invalid_enum_value_is_put_back(cluster, sql, way):
     for accident in ("DELETE FROM t", "UPDATE t SET e = 2, f = 2", "INSERT t VALUES (4, 0, 0)"):
         undo(cluster, commit(sql, accident), way)
         assert checksum(sql) == before
+
+
+@pytest.mark.parametrize(
+    ("generated", "odd"),
+    [
+        ("g VARCHAR(3) AS (s), KEY (g)", "'it''s \\\\ too long?'"),
+        ("g TINYINT AS (s) STORED, KEY (g)", "'300'"),
+        ("KEY ((s + 0))", "'1x\\n'"),
+        ("g INT UNSIGNED AS (INET_ATON(CONCAT('1.1.1.', s))) STORED", "'é'"),
+        ("g BIGINT AS (u - LENGTH(s)), KEY (g)", "'a long text'"),
+    ],
+)
+def test_rows_that_strict_mode_rejects_return_among_others(cluster, sql, way, generated, odd):
+    sql.run(f"CREATE TABLE t (id INT PRIMARY KEY, s VARCHAR(20), u INT UNSIGNED, {generated})")
+    sql.run("SET sql_mode = 'NO_UNSIGNED_SUBTRACTION'")
+    insert = "INSERT INTO t (id, s, u) VALUES ({0}1, '1', 5), ({0}2, {1}, 5), ({0}3, '3', 5)"
+    sql.run(insert.format(1, odd))
+    before = checksum(sql)
+    for accident in ("DELETE FROM t", "UPDATE t SET s = '7'", insert.format(2, odd)):
+        undo(cluster, commit(sql, accident), way)
+        assert checksum(sql) == before, accident
+
+
+@pytest.mark.parametrize("accident", ["DELETE FROM t", "UPDATE t SET s = ''"])
+def test_value_that_the_lenient_mode_cuts_is_not_committed(cluster, sql, way, accident):
+    sql.run("CREATE TABLE t (id INT PRIMARY KEY, s VARCHAR(20), g INT AS (id + 1))")
+    sql.run("INSERT INTO t (id, s) VALUES (1, 'a'), (2, 'too long'), (3, 'c')")
+    txn = commit(sql, accident)
+    narrow = "ALTER TABLE t MODIFY s VARCHAR(3)"
+    if way == "apply":
+
+        def run_late(applier, run=UndoApplier.run):
+            sql.run(narrow)
+            run(applier)
+
+        with mock.patch.object(UndoApplier, "run", run_late):
+            undo(cluster, txn, way, exit_code=8)
+    else:
+        printed = bkctl("undo", "--pd", cluster.pd, "--txn", txn, "--filter", TABLE).stdout
+        sql.run(narrow)
+        *lines, last = (each for each in printed.splitlines() if not each.startswith("--"))
+        with cluster.sql() as session:
+            for line in lines:
+                session.run(line)
+            with pytest.raises(pymysql.MySQLError, match=r"(?i)some rows were not reverted"):
+                session.run(last)
+    reverted = [(b"a",), (b"c",)] if way == "apply" else []
+    assert sql.run("SELECT s FROM t WHERE s != '' ORDER BY id") == reverted
 
 
 @pytest.mark.parametrize("way", ["apply", "script", "review"])

@@ -390,7 +390,8 @@ def _pause(seconds: float) -> float:
 
 def _run_merged(transaction: SqlTransaction, page: Iterable[tuple[StatementGroup, Step]]) -> bool:
     """Run a page as multi-row statements. Return False if any fails, without finding out why."""
-    for steps in similar_steps(step for _, step in page if step.action is not Action.GUARD):
+    attempts = (step.first_attempt for _, step in page if step.action is not Action.GUARD)
+    for steps in similar_steps(attempts):
         try:
             with running(transaction, steps[0]):
                 if transaction.run(merged(steps)) != len(steps):
@@ -416,11 +417,19 @@ def _run_page(
 
 
 def _run(transaction: SqlTransaction, step: Step) -> _Failure | None:
+    """Run a step, and repeat it in its lenient mode if strict mode rejects the row."""
+    failure = _attempt(transaction, step.first_attempt)
+    if failure and failure.error and failure.error.code != _DUPLICATE and step.may_be_strict:
+        return _attempt(transaction, step)
+    return failure and replace(failure, step=step)
+
+
+def _attempt(transaction: SqlTransaction, step: Step) -> _Failure | None:
     try:
         with running(transaction, step):
             if step.statement and not transaction.run(step.statement):
                 return _Failure(step)
-            if step.check and not transaction.rows(step.check):
+            if not all(map(transaction.rows, filter(None, (step.check, step.lenient_check)))):
                 return _Failure(step, is_inexact=True)
             return None
     except StatementRejectedError as e:

@@ -3,6 +3,10 @@
 TiDB has no conditional statements. The script therefore counts in user variables the statements
 that changed no row, and prepares COMMIT or ROLLBACK from that count. Its last statement fails if
 anything was skipped, so that the client's exit code is 0 only for an exact result.
+
+A client may stop at the first error, so the script cannot try strict mode first. It writes in the
+lenient mode, in which a row that strict mode would reject causes a warning. It compares only those
+rows with the wanted values, and rolls the transaction back if one differs.
 """
 
 from __future__ import annotations
@@ -11,12 +15,31 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from bkctl.codec.controls import CONTROL, escape_controls
+from bkctl.history.undo.literals import bytes_literal
 from bkctl.history.undo.marks import MARK
-from bkctl.history.undo.steps import RESET_SETTINGS, SESSION_SETTINGS, Step, UndoPlan
+from bkctl.history.undo.steps import (
+    RESET_SETTINGS,
+    SESSION_SETTINGS,
+    StatementGroup,
+    Step,
+    UndoPlan,
+)
+
+_Page = list[tuple[StatementGroup, Step]]
 
 # After some errors, ROW_COUNT() is 1.
 _COUNT = "SET @skipped = @skipped + (ROW_COUNT() != 1 OR @@error_count > 0)"
 _COUNT_ERROR = "SET @skipped = @skipped + (@@error_count > 0)"
+_HAS_WARNED = "@@warning_count > 0 AND @@error_count = 0 AND ROW_COUNT() = 1"
+# The rows count as adjusted until the comparison has passed, so that an error in it is safe.
+_COMPARE = (
+    "SET @adjusted = @adjusted + 1, "
+    "@statement = CONCAT('SET @adjusted = @adjusted - (TRUE', @doubts, ')')",
+    "PREPARE bkctl_step FROM @statement",
+    "EXECUTE bkctl_step",
+    "DEALLOCATE PREPARE bkctl_step",
+    "SET @doubts = ''",
+)
 _REPORT = (
     "SET SESSION sql_mode = IF(@skipped = 0, @@sql_mode, "
     "'some rows were not reverted; run bkctl undo again to list them')"
@@ -33,15 +56,15 @@ def script(plan: UndoPlan, *, is_atomic: bool) -> Iterator[str]:
     # After a deadlock has ended a transaction, its other statements must not commit themselves.
     yield "SET autocommit = 0, @skipped = 0"
     if is_atomic:
-        yield from _transaction(plan.steps(), is_atomic=True)
+        yield from _transaction(plan.pages(plan.groups()), is_atomic=True)
     else:
         for batch in plan.batches():
-            # Only a single statement without a check never has to be rolled back.
+            # Only a single statement without a check can share its transaction.
             for is_plain, groups in groupby(
                 batch, lambda one: one.size == 1 and not one.has_checks
             ):
                 for part in [list(groups)] if is_plain else ([each] for each in groups):
-                    yield from _transaction(plan.steps(part), is_atomic=not is_plain)
+                    yield from _transaction(plan.pages(part), is_atomic=not is_plain)
     yield "SET autocommit = 1"
     for statement in reloads:
         yield statement
@@ -49,27 +72,47 @@ def script(plan: UndoPlan, *, is_atomic: bool) -> Iterator[str]:
     yield _REPORT
 
 
-def _transaction(steps: Iterable[Step], *, is_atomic: bool) -> Iterator[str]:
+def _transaction(pages: Iterable[_Page], *, is_atomic: bool) -> Iterator[str]:
     yield "BEGIN PESSIMISTIC"
+    conditions, compares = [], False
     if is_atomic:
         yield "SET @skipped_before = @skipped"
-    for step in steps:
-        if step.settings:
-            yield step.prelude
-        if step.statement:
-            yield from _lines(step.statement, _COUNT)
-        if step.check:
-            yield from _lines(
-                f"SET @skipped = @skipped + (NOT EXISTS ({step.check}))", _COUNT_ERROR
-            )
-        if step.settings:
-            yield RESET_SETTINGS
+        conditions.append("@skipped = @skipped_before")
+    for page in pages:
+        for prelude, alike in groupby((step for _, step in page), lambda each: each.prelude):
+            steps = list(alike)
+            has_doubts = any(each.lenient_check for each in steps)
+            if has_doubts and not compares:
+                yield "SET @adjusted = 0, @doubts = ''"
+                compares = True
+            if prelude:
+                yield prelude
+            for step in steps:
+                yield from _step_lines(step)
+            if has_doubts:
+                yield from _COMPARE
+            if prelude:
+                yield RESET_SETTINGS
+    if compares:
+        yield "SET @skipped = @skipped + @adjusted"
+        conditions.append("@adjusted = 0")
     yield MARK
-    if is_atomic:
-        yield "SET @end = IF(@skipped = @skipped_before, 'COMMIT', 'ROLLBACK')"
+    if conditions:
+        yield f"SET @end = IF({' AND '.join(conditions)}, 'COMMIT', 'ROLLBACK')"
         yield "PREPARE bkctl_end FROM @end"
-    yield "EXECUTE bkctl_end" if is_atomic else "COMMIT"
+    yield "EXECUTE bkctl_end" if conditions else "COMMIT"
     yield _COUNT_ERROR
+
+
+def _step_lines(step: Step) -> Iterator[str]:
+    if step.statement:
+        count = _COUNT
+        if step.lenient_check:
+            doubt = bytes_literal(f" AND EXISTS ({step.lenient_check})".encode())
+            count += f", @doubts = IF({_HAS_WARNED}, CONCAT(@doubts, {doubt}), @doubts)"
+        yield from _lines(step.statement, count)
+    if step.check:
+        yield from _lines(f"SET @skipped = @skipped + (NOT EXISTS ({step.check}))", _COUNT_ERROR)
 
 
 def _lines(statement: str, count: str) -> tuple[str, ...]:

@@ -268,30 +268,34 @@ class TableStatements:
         if time_zone != UTC:
             step = replace(step, settings=[f"time_zone = {string_literal(time_zone)}"])
         written = None if action is Action.DELETE else wanted
+        needs_lenient = any(
+            one and _is_odd_date(one[n]) for n in self._dates for one in (row, written)
+        ) or any(written and written[n] == INVALID_ENUM and n in columns for n in self._enums)
         # No check would notice that a lenient mode has cut a generated value that is unknown.
         is_known = not written or UNKNOWN_VALUE not in written
-        if (
-            (self.expressions.has_row_expressions and is_known)
-            or any(one and _is_odd_date(one[n]) for n in self._dates for one in (row, written))
-            or any(written and written[n] == INVALID_ENUM and n in columns for n in self._enums)
-        ):
-            step = replace(step, settings=[*step.settings, self._lenient])
+        if needs_lenient or (self.expressions.has_row_expressions and is_known):
+            settings = [*step.settings, self._lenient]
+            step = replace(step, settings=settings, may_be_strict=not needs_lenient)
         return step if written is None else self._verified(step, written, columns)
 
     def _verified(self, step: Step, wanted: Row, columns: Sequence[int]) -> Step:
-        """Return `step` with a query that checks values that TiDB computes or may adjust."""
-        doubtful = [
+        """Return `step` with the queries that check values that TiDB computes or may adjust."""
+
+        def query(doubtful: Sequence[int]) -> str:
+            condition = self._having(step.row, wanted, doubtful)
+            return f"SELECT 1 FROM {step.source} WHERE {condition}" if doubtful else ""
+
+        computed = [
             n
             for n, inputs in self._inputs.items()
             if wanted[n] != UNKNOWN_VALUE
             and (step.action is Action.INSERT or not {*columns, *self.automatic}.isdisjoint(inputs))
         ]
-        if self._lenient in step.settings:
-            doubtful += columns if step.action is Action.INSERT else self._checked(columns)
-        if not doubtful:
-            return step
-        condition = self._having(step.row, wanted, doubtful)
-        return replace(step, check=f"SELECT 1 FROM {step.source} WHERE {condition}")
+        assigned = columns if step.action is Action.INSERT else self._checked(columns)
+        if step.may_be_strict:
+            return replace(step, check=query(computed), lenient_check=query(assigned))
+        is_lenient = self._lenient in step.settings
+        return replace(step, check=query([*computed, *assigned] if is_lenient else computed))
 
     def _source(self, row: Row) -> str:
         """Return the FROM clause of a statement that finds `row` by its key."""

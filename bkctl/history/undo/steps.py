@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.history.undo.marks import MARK_SETTINGS
 from bkctl.tidb.rewrite.write_rules import STRICT_MODE, TIDB_SETTINGS, UTC
@@ -104,6 +105,8 @@ class Step(Struct, frozen=True, array_like=True):
     - `settings`: the session variable assignments that the statement needs.
     - `check`: a query that must find a row after the statement, or "".
     - `guard`: the foreign key check, for a step that has no statement.
+    - `may_be_strict`: the last setting is a lenient SQL mode that only some rows need.
+    - `lenient_check`: a query that must also find a row if the statement did need that mode, or "".
     """
 
     action: Action
@@ -118,6 +121,15 @@ class Step(Struct, frozen=True, array_like=True):
     settings: Sequence[str] = ()
     check: str = ""
     guard: Guard | None = None
+    may_be_strict: bool = False
+    lenient_check: str = ""
+
+    @property
+    def first_attempt(self) -> Step:
+        """The step in strict mode, unless it is known to need the lenient one."""
+        if not self.may_be_strict:
+            return self
+        return replace(self, settings=self.settings[:-1], may_be_strict=False, lenient_check="")
 
     @property
     def statement(self) -> str:

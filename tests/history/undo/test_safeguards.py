@@ -81,10 +81,9 @@ def test_stored_generated_column_is_checked_unless_its_inputs_are_mixed():
     info = table(column(1, "a"), column(2, "b"), column(3, "g", expression="`a` + `b`"))
     changed = {1: row(1, 1, 2), TXN: row(5, 1, 6)}
     plan = planned(info, {1: changed, 2: changed | {20: row(5, 3, 8)}})
-    assert [each.check.partition(" AND ")[2] for each in plan.steps()] == [
-        "`g` <=> 2 AND `a` <=> 1",
-        "",
-    ]
+    assert [each.check.partition(" AND ")[2] for each in plan.steps()] == ["`g` <=> 2", ""]
+    assert [each.lenient_check.partition(" AND ")[2] for each in plan.steps()] == ["`a` <=> 1", ""]
+    assert not any(each.first_attempt.settings for each in plan.steps())
     assert [[*each.settings] for each in plan.steps()] == [[f"sql_mode = '{LENIENT_MODE}'"], []]
     assert plan.is_exact
     assert sum("ROLLBACK" in each for each in script(plan, is_atomic=False)) == 1
@@ -94,7 +93,16 @@ def test_a_lenient_insert_checks_on_update_columns_too():
     automatic = column(2, "b", flags=ON_UPDATE_NOW)
     info = table(column(1, "a"), automatic, column(3, "g", expression="`a`"))
     (step,) = planned(info, {1: {1: row(1, 7, 1), TXN: None}}).steps()
-    assert "`b` <=> 7" in step.check
+    assert "`b` <=> 7" in step.lenient_check
+
+
+def test_rows_with_a_virtual_column_share_a_transaction_and_need_no_query():
+    info = table(column(1, "a"), column(2, "g", expression="`a`", generated_stored=False))
+    plan = planned(info, {n: {1: row(n), TXN: None} for n in range(1, 101)})
+    assert not any(each.first_attempt.check or each.first_attempt.settings for each in plan.steps())
+    lines = list(script(plan, is_atomic=False))
+    assert lines.count("BEGIN PESSIMISTIC") == 1
+    assert 2 * 100 < len(lines) < 3 * 100
 
 
 def test_an_invalid_enum_value_is_written_without_strict_mode():
