@@ -69,6 +69,10 @@ class LoadedChain:
         self._storage, self.backups = storage, tuple(backups)
         self._summaries = {summary.name: summary for summary in summaries}
 
+    def without_newest(self) -> LoadedChain:
+        """Return the chain that ends with the base of this chain's last backup."""
+        return LoadedChain(self._storage, self.backups[:-1], self._summaries.values())
+
     @cached_property
     def links(self) -> list[ChainLink]:
         """For each backup of the chain, oldest first, the key ranges that it contains."""

@@ -27,6 +27,7 @@ from bkctl.restore.plan import RestorePlan, RestoreRequest
 from bkctl.restore.tidb.load import LOGGED_COPIES
 from bkctl.restore.tidb.omissions import describe_settings, describe_users
 from bkctl.restore.tidb.progress import digest_of
+from bkctl.restore.tidb.saved_statistics import SavedStatistics
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.sst.read.reader import SstReader
 from bkctl.store.datadir.store_ident import API_V2
@@ -109,6 +110,11 @@ class BackedUpTables:
                 "supports only TiDB tables in API V1; remove --tidb"
             )
         self._schemas = SchemaReader(ChainReader(plan.schemas, what.backup.cipher).pairs)
+        chains = [self.reader]
+        if what.backup.storage.overlay and len(plan.chain) > 1:
+            # A log is applied only to the selected tables, so its base backup has the statistics.
+            chains.append(ChainReader(plan.loaded.without_newest(), what.backup.cipher))
+        self.statistics = SavedStatistics(chains, plan.losses)
         wanted = what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
         # Without a filter of its own, a restore has the tables that the backup's filter selected.
         excluded = NO_KEYS if what.tables else self.reader.coverage.excluded
@@ -169,6 +175,10 @@ class BackedUpTables:
                     notes.append(f"TiDB builds these indexes from the rows: {', '.join(names)}")
                 if each.table.sequence is not None and damage.has_doubted_counters:
                     self.problems.append(f"table {each.display_name}: its counter is damaged")
+
+    def is_whole(self, each: ChosenTable) -> bool:
+        """Return whether a table is restored with all the rows that it had in the source."""
+        return not (each.partition_ids or each.unfinished or each.new_name in self._damage)
 
     def unreliable(self, each: ChosenTable) -> list[Index]:
         """Return the indexes whose entries in the backup may disagree with the table's rows."""

@@ -7,7 +7,7 @@ which is higher than those that the table was created with.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
@@ -32,13 +32,6 @@ _WEAK_PRIMARY = "former_primary_key"
 _INVALID_QUERY = (1054, 1064, _UNKNOWN_INDEX)  # also an unknown column, or a syntax error
 
 MOST_ANALYZED_BYTES = 16 << 30
-
-# With all rows counted as modified, the table is due for TiDB's automatic analysis.
-_SET_COUNT = (
-    "INSERT INTO mysql.stats_meta (version, table_id, count, modify_count) "
-    "VALUES (%s, %s, %s, %s) ON DUPLICATE KEY UPDATE version = VALUES(version), "
-    "count = VALUES(count), modify_count = VALUES(modify_count)"
-)
 
 
 def changing_indexes(table: Table, record: TableProgress) -> set[str]:
@@ -308,21 +301,10 @@ class TableCompleter:
             self._run(repair.raise_counter_statements(each.table, name))
 
 
-def set_statistics(
-    sql: RestoreSession,
-    name: str,
-    table: Table,
-    record: TableProgress,
-    tso: Callable[[], int],
-    deadline: float,
-) -> str:
-    """Analyze the table with the quoted `name` by the `deadline`, or else set its row count.
-
-    Without statistics, TiDB's optimizer takes the table for empty. Return "" if it was analyzed,
-    and otherwise a message on what TiDB lacks, and why.
-    """
+def analyze(sql: RestoreSession, name: str, size: int, deadline: float) -> str:
+    """Analyze the table with the quoted `name` by the `deadline`. Return why not, or ""."""
     why = f"it is larger than {MOST_ANALYZED_BYTES >> 30} GiB"
-    if record.size <= MOST_ANALYZED_BYTES:
+    if size <= MOST_ANALYZED_BYTES:
         # TiDB 8.3 and later analyze only the columns that queries have used, and a new table has
         # had no queries. Version 1 of the statistics rejects the clause.
         for columns in (" ALL COLUMNS", ""):
@@ -331,14 +313,13 @@ def set_statistics(
                 return ""
             except StatementRejectedError as e:
                 why = str(e)
-    try:
-        sql.rows(_SET_COUNT, tso(), table.id, record.rows, record.rows)
-        # A checked index is less to read than the rows, if it has exactly the partition's entries.
-        hint = NO_INDEX * any(each.condition or each.is_global for each in table.indexes)
-        for each in table.partitions:
-            query = f"SELECT COUNT(*) FROM {name} PARTITION ({quoted(each.name.text)}){hint}"
-            rows = int(sql.rows(query)[0][0])
-            sql.rows(_SET_COUNT, tso(), each.id, rows, rows)
-    except StatementRejectedError as e:
-        return f"the table was not analyzed ({why}), and its row count was not set ({e})"
-    return f"the table has its row count, but was not analyzed ({why})"
+    return why
+
+
+def count_partitions(sql: RestoreSession, name: str, table: Table) -> Iterator[tuple[int, int]]:
+    """Yield the ID and the row count of each partition of the table with the quoted `name`."""
+    # A checked index is less to read than the rows, if it has exactly the partition's entries.
+    hint = NO_INDEX * any(each.condition or each.is_global for each in table.indexes)
+    for each in table.partitions:
+        query = f"SELECT COUNT(*) FROM {name} PARTITION ({quoted(each.name.text)}){hint}"
+        yield each.id, int(sql.rows(query)[0][0])

@@ -6,7 +6,7 @@
 3. create    create the tables in TiDB under temporary names, and read their new IDs from TiKV
 4. load      rewrite rows and indexes with the new IDs, and ingest or insert them
 5. verify    with `read_back`: compare the new tables with the backup
-6. finish    have TiDB check the indexes, count the rows and analyze them, then rename the tables
+6. finish    have TiDB check the indexes, count the rows, set the statistics, and rename the tables
 
 Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them. It
 also rebuilds a global index whose entries turn out to name the wrong partitions.
@@ -53,7 +53,7 @@ from bkctl.restore.cluster.verify import VERIFYING
 from bkctl.restore.cluster.workers import LocalWork, local_pool
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
-from bkctl.restore.tidb.complete_tables import TableCompleter, set_statistics
+from bkctl.restore.tidb.complete_tables import TableCompleter
 from bkctl.restore.tidb.create_tables import NewTables, folded, has_other_tables, read_tables
 from bkctl.restore.tidb.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.load_methods import LoadMethods
@@ -79,6 +79,7 @@ from bkctl.restore.tidb.references import (
 from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_objects, load_remaining
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable
 from bkctl.restore.tidb.session import RestoreSession, sql_phase
+from bkctl.restore.tidb.set_statistics import set_statistics
 from bkctl.restore.tidb.verify import TableVerifier
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import describe_reordering, indexes_to_rebuild
@@ -514,10 +515,11 @@ class _TableRestore:
                 self._problems[name] = problem
             elif name in completer.counters:
                 self._note_next_id(each, completer.counters[name])
-        self._set_statistics(created)
+        completed = self._read_created()
+        self._set_statistics(completed)
         self._count_orphans([*children, *references_to_live_parents(self._tables)])
         self._check_seconds, self._changed = completer.check_seconds, completer.changed
-        for name, found in self._read_created().items():
+        for name, found in completed.items():
             if low := list(find_low_counters(completer.counters.get(name, found), found)):
                 self._problems.setdefault(name, "; ".join(low))
 
@@ -536,19 +538,15 @@ class _TableRestore:
             with self._checkpoint.changing():
                 self._records[each.new_name].notes = tuple(notes)
 
-    def _set_statistics(self, created: dict[TableName, Table]) -> None:
-        """Analyze as many tables as fit into the time limit, smallest first."""
+    def _set_statistics(self, completed: dict[TableName, Table]) -> None:
+        """Give the tables statistics. `completed` has the new IDs of rebuilt indexes."""
+        finished = {
+            each.new_name: (completed[each.new_name], self._records[each.new_name])
+            for each in self._tables.with_rows
+            if each.new_name not in self._problems and not each.table.temp_table_type
+        }
         deadline = time.monotonic() + OPTIONAL_STEP_SECONDS
-        for each in sorted(self._tables.with_rows, key=lambda e: self._records[e.new_name].size):
-            if each.new_name in self._problems or each.table.temp_table_type:
-                continue
-            name, record = quoted(*self._tables.temporary_name(each)), self._records[each.new_name]
-            table = created[each.new_name]
-            with sql_phase(f"TiDB is analyzing {each.display_name}"):
-                lack = set_statistics(self._sql, name, table, record, self._pd.tso, deadline)
-            if lack:
-                note = f"{lack}; run: ANALYZE TABLE {quoted(*each.new_name)}"
-                self._tables.notes[each.new_name].append(note)
+        set_statistics(self._sql, self._source, self._tables, finished, self._pd.tso, deadline)
 
     def _count_orphans(self, references: list[Reference]) -> None:
         deadline = time.monotonic() + OPTIONAL_STEP_SECONDS

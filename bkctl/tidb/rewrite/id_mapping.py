@@ -67,7 +67,7 @@ def moved_parts(old: Table, new: Table) -> list[MovedPart]:
     Each item has an old and a new key prefix, and the list is sorted by the new prefix. Raise
     UsageError if a default value that must be written into older rows cannot be encoded.
     """
-    ids = _column_ids(old, new)
+    ids = column_ids(old, new)
     partitions = {
         each.id: other.id for each, other in zip(old.partitions, new.partitions, strict=True)
     }
@@ -118,7 +118,8 @@ def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:
             yield index, other
 
 
-def _column_ids(old: Table, new: Table) -> dict[int, int]:
+def column_ids(old: Table, new: Table) -> dict[int, int]:
+    """Return the ID that each column of the backed-up table `old` has in table `new`."""
     by_name = {each.name.folded: each.id for each in new.columns if not each.hidden}
     ids = {each.id: by_name[each.name.folded] for each in old.columns if not each.hidden}
     for index in old.indexes:

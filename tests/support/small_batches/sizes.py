@@ -83,8 +83,10 @@ repository.read.value_cursor _BATCHES_BEFORE_SEEK
 restore.cluster.mvcc_sst_writer PIECE_BYTES:4096
 restore.directory.manifest _PIECE:64
 restore.sst_check_and_build _FILES_AT_ONCE _JOB_BYTES:1024
+restore.tidb.copy_statistics _STATEMENT_BYTES:64
 restore.tidb.file_audit _BATCH_BYTES:256
 restore.tidb.rewrite_worker _WORKING_BYTES:1024
+restore.tidb.saved_statistics _NEAR
 source.checkpoints _READ_CHUNK:64
 source.dispatch.coalesce_ranges MAX_JOINED_SIZE:4096 _MIN_PIECES
 source.dispatch.dispatcher _MOST_SMALL _SMALL_BYTES:1024 DEFAULT_BATCH_SIZE
