@@ -150,7 +150,7 @@ class BackedUpTables:
     def describe_omissions(self, *, with_users: bool) -> Iterator[str]:
         """Yield notes on what a restore of whole databases leaves out."""
         if with_users:
-            yield describe_users(self._schemas)
+            yield describe_users(self.reader, self._schemas)
         # Attributes are only in the DDL history, which is too large to read for a single table.
         if self._databases and (
             note := describe_settings(self.reader, self._schemas, self._usable)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from bkctl.errors import CorruptionError
 from bkctl.process.events import Routine
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.restore.cluster.system_tables import UNREADABLE, has_accounts
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.storage.base import DeniedError, UnreadableFileError
 from bkctl.tidb.row.decode import text_in_row
@@ -21,8 +22,13 @@ _MOST_NAMES = 10
 _READ_COPY = "restore --filter 'mysql.*' --rename mysql=mysql_old"
 
 
-def describe_users(schemas: SchemaReader) -> str:
+def describe_users(chain: ChainReader, schemas: SchemaReader) -> str:
     """Return how to get the users. Only br restores a whole cluster from a backup of tables."""
+    try:
+        if not has_accounts(chain):
+            return Routine("the backup has no users and grants; create them again where needed")
+    except UNREADABLE as e:
+        return f"--tidb does not restore users and grants, and cannot read those of the backup: {e}"
     whole = "a restore into an empty cluster, without --tidb,"
     return Routine(
         f"--tidb does not restore users and grants. To read them, {_READ_COPY}; "
