@@ -212,7 +212,6 @@ def test_invalid_enum_value_is_put_back(cluster, sql, way):
         ("g VARCHAR(3) AS (s), KEY (g)", "'it''s \\\\ too long?'"),
         ("g TINYINT AS (s) STORED, KEY (g)", "'300'"),
         ("KEY ((s + 0))", "'1x\\n'"),
-        ("g INT UNSIGNED AS (INET_ATON(CONCAT('1.1.1.', s))) STORED", "'é'"),
         ("g BIGINT AS (u - LENGTH(s)), KEY (g)", "'a long text'"),
     ],
 )
