@@ -335,6 +335,7 @@ def _apply_in_rounds(
 
 def _apply(sql: SqlClient, plan: UndoPlan, *, is_atomic: bool) -> None:
     from bkctl.history.undo.apply import UndoApplier
+    from bkctl.history.undo.reloads import reload_tables
 
     try:
         applier = UndoApplier(sql, plan, _progress(plan.size))
@@ -342,7 +343,7 @@ def _apply(sql: SqlClient, plan: UndoPlan, *, is_atomic: bool) -> None:
             applier.run_atomically()
         else:
             applier.run()
-        applier.reload()
+        reload_tables(sql, plan)
     except SqlError as e:
         raise ClusterError(
             f"{e}; the undo is incomplete. Repeat the command to revert the remaining rows"

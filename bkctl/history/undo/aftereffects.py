@@ -14,18 +14,6 @@ from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.table_info import TimeToLive
 from bkctl.tidb.values.decode_column import TIMESTAMP
 
-_PRIVILEGES = (
-    *("user", "db", "tables_priv", "columns_priv"),
-    *("global_priv", "global_grants", "role_edges", "default_roles"),
-)
-RELOADS = {
-    **{f"mysql.{name}": "FLUSH PRIVILEGES" for name in _PRIVILEGES},
-    "mysql.bind_info": "ADMIN RELOAD BINDINGS",
-    "mysql.expr_pushdown_blacklist": "ADMIN RELOAD EXPR_PUSHDOWN_BLACKLIST",
-    "mysql.opt_rule_blacklist": "ADMIN RELOAD OPT_RULE_BLACKLIST",
-}
-"""The system tables of which TiDB uses a copy in memory, and the statement that renews it."""
-
 _SECONDS = {"WEEK": 604800, "DAY": 86400, "HOUR": 3600, "MINUTE": 60, "SECOND": 1, "MICROSECOND": 0}
 _MONTHS = {"YEAR": 12, "QUARTER": 3, "MONTH": 1}
 _FIELDS = ("YEAR", "MONTH", "DAY", "HOUR", "MINUTE", "SECOND", "MICROSECOND")

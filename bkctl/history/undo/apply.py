@@ -137,16 +137,6 @@ class UndoApplier:
                 self._plan.withdraw()
                 return
 
-    def reload(self) -> None:
-        """Make TiDB reload the system tables that were reverted; record failures in the plan."""
-        for table, statement in self._plan.reloads.items():
-            try:
-                self._sql.rows(statement)
-            except StatementRejectedError as e:
-                damage = f"TiDB does not use the reverted rows until you run {statement} ({e})"
-                self._plan.remaining.append((table, damage))
-        self._plan.reloads.clear()
-
     def _batches(self, *, backward: bool) -> Iterator[list[StatementGroup]]:
         """Yield the plan's statement groups in batches, sorted by their foreign key checks.
 

@@ -23,7 +23,6 @@ from bkctl.history.model import History, OfStores, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.scratch import require_scratch_space
 from bkctl.history.undo import column_history, evidence, moves, table_writes
-from bkctl.history.undo.aftereffects import RELOADS
 from bkctl.history.undo.column_changes import CONVERTED, NARROWED, NOT_FILLED, ColumnChanges
 from bkctl.history.undo.constraints import Constraints, Reference, Token
 from bkctl.history.undo.counters import Counters
@@ -42,6 +41,7 @@ from bkctl.history.undo.index_entries import ChangedIndexEntries
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.marks import marked_transactions
 from bkctl.history.undo.parent_locks import ParentLocks
+from bkctl.history.undo.reloads import RELOADS, describe_reload
 from bkctl.history.undo.restored import NOT_RESTORED, describe_older_commits, restored_until
 from bkctl.history.undo.row_ids import has_substitutes
 from bkctl.history.undo.safeguards import CandidateRow, Safeguards
@@ -105,7 +105,7 @@ def plan_undo(
                 plan.remaining.append((name, found.successor))
             if reload := RELOADS.get(name.lower()):
                 plan.reloads[name] = reload
-                plan.notes.append(f"table {name}: the undo ends with {reload}, which TiDB requires")
+                plan.notes.append(f"table {name}: {describe_reload(reload)}")
     if restored_ts and not plan.left_out:  # A restore has no trace of a DELETE.
         plan.notes.append(describe_older_commits(restored_ts))
     if changed:

@@ -17,6 +17,7 @@ from itertools import groupby
 from bkctl.codec.controls import CONTROL, escape_controls
 from bkctl.history.undo.literals import bytes_literal
 from bkctl.history.undo.marks import MARK
+from bkctl.history.undo.reloads import is_per_server
 from bkctl.history.undo.steps import (
     RESET_SETTINGS,
     SESSION_SETTINGS,
@@ -49,6 +50,8 @@ _REPORT = (
 def script(plan: UndoPlan, *, is_atomic: bool) -> Iterator[str]:
     """Yield the statements of a plan's script. With `is_atomic`, it is a single transaction."""
     reloads = dict.fromkeys(plan.reloads.values())
+    for statement in filter(is_per_server, reloads):
+        yield f"-- afterwards, run this on the other servers too: {statement}"
     if next(plan.groups(), None) is None:
         yield from reloads
         return
