@@ -1,6 +1,8 @@
-"""Writes column values as SQL literals that TiDB stores and compares without changing them."""
+"""Writes column values as SQL literals that TiDB stores and compares exactly, and reads them."""
 
 from __future__ import annotations
+
+import re
 
 import numpy as np
 
@@ -20,6 +22,8 @@ INVALID_ENUM = "0"
 """The error value of an ENUM, which a session can write only without a strict SQL mode."""
 OLD_TYPE = " /* in the old type */"
 """The end of a literal whose value in the column's present type is unknown."""
+_ESCAPE = re.compile(r"''|\\.")
+_UNESCAPED = {string_literal(each)[1:-1]: each for each in "\\'\0\n\r"}
 
 
 def literals(column: Column, cells: ColumnCells) -> list[str]:
@@ -28,6 +32,15 @@ def literals(column: Column, cells: ColumnCells) -> list[str]:
     for row in np.flatnonzero(cells.is_null).tolist():
         found[row] = NULL
     return found
+
+
+def value_of(literal: str) -> bytes | None:
+    """Return the text of a number's literal, the bytes of a string's, or None for NULL."""
+    if literal.startswith("'"):
+        return _ESCAPE.sub(lambda found: _UNESCAPED[found[0]], literal[1:-1]).encode()
+    if literal.startswith(("x'", "_utf8mb4 x'")):
+        return bytes.fromhex(literal.split("'")[1])
+    return None if literal == NULL else literal.encode()
 
 
 def for_any_zone(column: Column, literal: str) -> str:

@@ -6,8 +6,8 @@ import re
 from collections.abc import Set
 from datetime import datetime, timedelta, timezone
 
+from bkctl.export.formats.value_literals import NULL, for_utc
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.literals import NULL, for_utc
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.tidb.rewrite.expressions import Expressions, Literals
 from bkctl.tidb.schema.ddl import TIME_UNITS

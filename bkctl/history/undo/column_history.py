@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from bkctl.codec.string_assembly import replaced
 from bkctl.codec.strings import I64, ByteStrings, Mask
+from bkctl.export.formats.value_literals import NULL, OLD_TYPE, literals, value_of
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.literals import NULL, OLD_TYPE, literals, value_of
 from bkctl.tidb.rewrite.rewrite_rows import RowIds
 from bkctl.tidb.schema.ddl import string_literal
 from bkctl.tidb.schema.table_info import NOT_NULL, PUBLIC, UNSIGNED, ZEROFILL, Column, Table

@@ -9,8 +9,8 @@ from hashlib import blake2b
 
 from msgspec import Struct
 
+from bkctl.export.formats.value_literals import NULL
 from bkctl.history.undo.decide import Row
-from bkctl.history.undo.literals import NULL
 from bkctl.history.undo.statements import TableStatements, key_of
 from bkctl.history.undo.steps import Guard
 from bkctl.tidb.schema.ddl import quoted

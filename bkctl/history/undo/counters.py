@@ -7,8 +7,8 @@ SHARD_ROW_ID_BITS, so that the shard bits of an old row ID count as a part of it
 
 from __future__ import annotations
 
+from bkctl.export.formats.value_literals import NULL
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.literals import NULL
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.row_ids import substitute
 from bkctl.tidb.rewrite.expressions import Literals

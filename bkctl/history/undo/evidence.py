@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import blake2b
 
-from bkctl.history.undo.literals import NULL
+from bkctl.export.formats.value_literals import NULL
 from bkctl.history.undo.table_writes import TableWrites
 
 MANY = 8

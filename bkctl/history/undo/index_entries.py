@@ -6,8 +6,8 @@ import sqlite3
 from collections.abc import Iterator, Mapping
 
 from bkctl.codec.memcomparable import encode
+from bkctl.export.formats.value_literals import NULL
 from bkctl.history.model import History, KeyHistory
-from bkctl.history.undo.literals import NULL
 from bkctl.tidb.row.index_entry import row_of_entry, split_key
 from bkctl.tidb.schema.table_info import UNSIGNED, Index, Table
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart, table_of

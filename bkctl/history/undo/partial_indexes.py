@@ -9,7 +9,7 @@ from datetime import date
 from decimal import Decimal
 from typing import Any
 
-from bkctl.history.undo.literals import NULL
+from bkctl.export.formats.value_literals import NULL
 from bkctl.tidb.schema.partial_indexes import IS_NULL, Condition
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values import decode_column as kinds

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from bkctl.codec.controls import CONTROL, escape_controls
-from bkctl.history.undo.literals import bytes_literal
+from bkctl.export.formats.value_literals import bytes_literal
 from bkctl.history.undo.marks import MARK
 from bkctl.history.undo.reloads import is_per_server
 from bkctl.history.undo.steps import (

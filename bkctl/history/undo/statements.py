@@ -14,11 +14,11 @@ from contextlib import AbstractContextManager
 
 from msgspec.structs import replace
 
+from bkctl.export.formats.value_literals import INVALID_ENUM, NULL, for_any_zone, for_utc
 from bkctl.history.changes import decoding
 from bkctl.history.schemas import Definition
 from bkctl.history.undo.column_history import ColumnHistory
 from bkctl.history.undo.decide import Row
-from bkctl.history.undo.literals import INVALID_ENUM, NULL, for_any_zone, for_utc
 from bkctl.history.undo.partial_indexes import is_covered
 from bkctl.history.undo.row_ids import row_id_of, substitute
 from bkctl.history.undo.steps import Action, Step, Values

@@ -11,10 +11,10 @@ from collections.abc import Iterator, Sequence, Set
 from msgspec import Struct
 
 from bkctl.clients.sql import SqlTransaction, StatementRejectedError
+from bkctl.export.formats.value_literals import for_utc
 from bkctl.export.formats.zone_conditions import OFFSETS, entry_conditions, zoned_places
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
-from bkctl.history.undo.literals import for_utc
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.statements import TableStatements
 from bkctl.tidb.rewrite.expressions import UNKNOWN_VALUE, Literals

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from bkctl.export.formats.value_literals import bytes_literal, value_of
 from bkctl.history.model import Version
 from bkctl.history.undo.column_changes import CONVERTED, NARROWED, NOT_FILLED
 from bkctl.history.undo.column_history import same_value
-from bkctl.history.undo.literals import bytes_literal, value_of
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import UndoPlan
