@@ -3,6 +3,7 @@
 Only addresses, paths and times are replaced.
 """
 
+import json
 import re
 import shlex
 from contextlib import contextmanager
@@ -12,6 +13,7 @@ import pytest
 
 from tests.docs.blocks import blocks_of, command_lines
 from tests.integration.cluster import Cluster, Settings
+from tests.integration.hosts import hosts_of
 from tests.integration.tools import bkctl, br, log_checkpoint, run_bkctl
 from tests.support.oracles import ROOT
 
@@ -19,6 +21,17 @@ pytestmark = pytest.mark.cluster
 
 TABLES = "shop.orders", "shop.events", "crm.people"
 SHOP = TABLES[:2]
+PARTITIONS = (
+    " PARTITION BY RANGE (id) (PARTITION p20261122 VALUES LESS THAN (4), "
+    "PARTITION later VALUES LESS THAN MAXVALUE)"
+)
+_REPOSITORIES = r"local:///backups|/srv/backups|s3://backups/prod|\./rescued"
+KINDS = pytest.mark.parametrize(("kind", "filled"), [("whole", TABLES), ("manual", SHOP)])
+KILLED_AFTER_THE_LOAD = """
+import os
+from bkctl.restore.cluster.table_id_guard import TableIds
+TableIds.check_again = lambda *_: os._exit(9)
+"""
 
 
 def recipe(page, text):
@@ -33,13 +46,15 @@ def advice(done):
     return [shlex.split(each)[1:] for each in line.split(" && ")]
 
 
-def follow(commands, cluster, repository, exit_code=0):
+def follow(commands, cluster, repository, topology=(), **how):
     """Run commands, and return the result of the last."""
     for words in commands:
         line = re.sub(r"10\.0\.0\.\d:2379", cluster.pd, shlex.join(words))
         line = re.sub(r"(10\.0\.0\.\d|HOST):4000", cluster.tidb, line)
-        line = re.sub(r"local:///backups|/srv/backups", str(repository), line)
-        done = run_bkctl(*shlex.split(line), exit_code=exit_code)
+        line = re.sub(r"--topology \w+", shlex.join(map(str, topology)), line)
+        line = re.sub(_REPOSITORIES, str(repository), line)
+        line = line.replace("s3://scratch/restores", str(cluster.home / "checkpoints"))
+        done = run_bkctl(*shlex.split(line), **how)
     return done
 
 
@@ -52,7 +67,7 @@ def backups(release, tmp_path_factory):
         with source.sql() as sql:
             for name in TABLES:
                 sql.run(f"CREATE DATABASE IF NOT EXISTS {name.partition('.')[0]}")
-                parts = " PARTITION BY HASH (id) PARTITIONS 2" * (name == "shop.events")
+                parts = PARTITIONS * (name == "shop.events")
                 sql.run(f"CREATE TABLE {name} (id INT AUTO_INCREMENT KEY, n INT, KEY (n)){parts}")
                 sql.run(f"INSERT INTO {name} (n) VALUES (1), (2), (3)")
             sql.run("CREATE USER app IDENTIFIED BY 'secret'")
@@ -60,16 +75,18 @@ def backups(release, tmp_path_factory):
             sql.run("GRANT ALL ON crm.people TO app")
         br(source, "log", "start", "--task-name", "test", "-s", home / "log")
         stores = *source.db_options, "--pd", source.pd
-        bkctl("backup", *stores, "--storage", home / "whole")
+        bkctl("backup", *stores, "--storage", home / "whole", "--name", "nightly-42")
         bkctl("backup", *stores, "--storage", home / "shop", "--filter", "shop.*")
         [words] = recipe("backups.md", "--filter")
         assert words[1:5] == ["--topology", "prod", "--storage", "local:///backups"]
-        for _ in ("full", "incremental"):
-            bkctl("backup", *stores, "--storage", home / "manual", *words[5:])
+        for name in ("nightly-41", "nightly-42"):
+            bkctl("backup", *stores, "--storage", home / "manual", "--name", name, *words[5:])
         br(source, "backup", "db", "--db", "shop", "-s", home / "br")
         with source.sql() as sql:
             end_ts = sql.tso()
         source.wait_for("the log's checkpoint", lambda: log_checkpoint(home / "log") > end_ts)
+        source.kill()
+        bkctl("backup", *source.db_options, "--storage", home / "rescued")
     return home
 
 
@@ -96,7 +113,7 @@ def assert_usable(cluster, filled, *, has_users=True):
             sql.run(f"ADMIN CHECK TABLE {name}")
 
 
-@pytest.mark.parametrize(("kind", "filled"), [("whole", TABLES), ("manual", SHOP)])
+@KINDS
 def test_an_entire_backup(backups, release, tmp_path, kind, filled):
     with new_cluster(release, tmp_path) as cluster:
         done = follow(recipe("restore.md", "--dry-run"), cluster, backups / kind)
@@ -171,3 +188,48 @@ def test_tables_and_accounts_come_back_beside_a_running_tidb(backups, release, t
         assert_usable(cluster, [*SHOP, "shop.orders_old"], has_users=False)
         with cluster.sql() as sql:
             assert sql.number("SELECT COUNT(*) FROM mysql_old.user WHERE user = 'app'") == 1
+
+
+def test_the_rescue(backups, release, tmp_path):
+    with new_cluster(release, tmp_path) as cluster:
+        follow(recipe("rescue.md", "a new cluster")[-1:], cluster, backups / "rescued")
+        assert_usable(cluster, TABLES)
+
+
+@KINDS
+def test_restores_through_the_hosts(backups, release, tmp_path, kind, filled):
+    entire, tables = recipe("restore.md", "--topology new")
+    with new_cluster(release, tmp_path) as cluster, hosts_of(cluster, names_pd=True) as (_, hosts):
+        follow([entire], cluster, backups / kind, hosts)
+        assert_usable(cluster, filled)
+        with cluster.sql() as sql:
+            sql.run("DROP DATABASE shop")
+        follow([tables], cluster, backups / kind, hosts)
+        assert_usable(cluster, SHOP, has_users=False)
+
+        with cluster.sql() as sql:
+            moment = str(sql.tso())
+            sql.run("DELETE FROM shop.orders")
+        steps = recipe("restore-tables.md", "--as-new")
+        steps[0][steps[0].index("--end-ts") + 1] = moment
+        follow(steps, cluster, tmp_path / "before", hosts)
+        with cluster.sql() as sql:
+            sql.run("DELETE FROM shop.orders WHERE n = 4")
+        assert_usable(cluster, ["shop.orders"], has_users=False)
+
+
+@KINDS
+def test_a_resumed_restore_and_a_lost_partition(backups, release, tmp_path, kind, filled):
+    first, resumed = recipe("restore.md", "--checkpoint-storage")
+    [partition] = recipe("restore-tables.md", "--partition")
+    with new_cluster(release, tmp_path) as cluster:
+        follow([first], cluster, backups / kind, patch=KILLED_AFTER_THE_LOAD, exit_code=9)
+        follow([resumed], cluster, backups / kind)
+        assert_usable(cluster, filled)
+        with cluster.sql() as sql:
+            partition[partition.index("--at") + 1] = str(sql.tso())
+            sql.run("DELETE FROM shop.events")
+            done = follow([[*partition, "--json"]], cluster, backups / kind)
+            for statement in json.loads(done.stdout)["statements"]:
+                sql.run(statement)
+        assert_usable(cluster, ["shop.events"], has_users=False)
