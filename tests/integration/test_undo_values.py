@@ -226,6 +226,15 @@ def test_rows_that_strict_mode_rejects_return_among_others(cluster, sql, way, ge
         assert checksum(sql) == before, accident
 
 
+@pytest.mark.parametrize("rows", ["(1, NULL)", "(1, NULL), (2, 2), (3, NULL)"])
+def test_rows_whose_not_null_column_computes_null_return(cluster, sql, rows):
+    sql.run("CREATE TABLE t (id INT PRIMARY KEY, n INT, g INT AS (n) NOT NULL, KEY (g))")
+    sql.run(f"INSERT IGNORE INTO t (id, n) VALUES {rows}")
+    before = checksum(sql)
+    undo(cluster, commit(sql, "DELETE FROM t"), "apply")
+    assert checksum(sql) == before
+
+
 @pytest.mark.parametrize("accident", ["DELETE FROM t", "UPDATE t SET s = ''"])
 def test_value_that_the_lenient_mode_cuts_is_not_committed(cluster, sql, way, accident):
     sql.run("CREATE TABLE t (id INT PRIMARY KEY, s VARCHAR(20), g INT AS (id + 1))")

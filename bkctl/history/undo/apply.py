@@ -49,7 +49,7 @@ _MOST_PAUSE_SECONDS = 1.0
 # The undo fails once locks have cost this much time without any progress.
 _PATIENCE_SECONDS, _LEAST_LOSS_SECONDS = 250.0, 0.25
 
-_DUPLICATE = 1062
+_NULL, _DUPLICATE = 1048, 1062
 # Lock wait timeout, deadlock, NOWAIT, schema change, retryable error, write conflict.
 _TRANSIENT = frozenset({1205, 1213, 3572, 8022, 8028, 9007})
 # Access is denied, the cluster is read-only, TiDB is out of memory, the transaction's locks have
@@ -409,9 +409,15 @@ def _run_page(
 def _run(transaction: SqlTransaction, step: Step) -> _Failure | None:
     """Run a step, and repeat it in its lenient mode if strict mode rejects the row."""
     failure = _attempt(transaction, step.first_attempt)
-    if failure and failure.error and failure.error.code != _DUPLICATE and step.may_be_strict:
-        return _attempt(transaction, step)
-    return failure and replace(failure, step=step)
+    if not (failure and failure.error and failure.error.code != _DUPLICATE and step.may_be_strict):
+        return failure and replace(failure, step=step)
+    failure = _attempt(transaction, step)
+    if failure and failure.error and failure.error.code == _NULL and step.action is Action.INSERT:
+        # In every mode, an INSERT of a single row needs IGNORE if a NOT NULL column computes NULL.
+        head, *rest = step.parts
+        ignoring = replace(step, parts=[head.replace("INSERT", "INSERT IGNORE", 1), *rest])
+        return _attempt(transaction, ignoring) and failure
+    return failure
 
 
 def _attempt(transaction: SqlTransaction, step: Step) -> _Failure | None:
