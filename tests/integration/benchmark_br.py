@@ -33,14 +33,9 @@ CHANGES = (
     ("orders", "id", "customer = customer + 1", ORDERS),
     ("order_lines", "order_id", "price = price + 1", ORDERS),
 )
-FAST, CHECKED = "bkctl, at the pace of 16 cores", "br --checksum"
-AS_IF_16_CORES = f"""#!{sys.executable}
-if __name__ == "__main__":
-    from bkctl.__main__ import program
-    from bkctl.clients import checksum
-    checksum.cores_of = lambda services: 16
-    program()
-"""
+UNCONFIRMED, FLUSHING, CHECKED = "bkctl --confirm none", "bkctl --flush", "br --checksum"
+# The tools that bkctl's time is divided by, where that is not br with its defaults.
+PEERS = {("Full backup", "bkctl"): CHECKED, ("Restore of the chain", "bkctl"): CHECKED}
 samples, shares = defaultdict(list), defaultdict(list)
 
 
@@ -68,9 +63,7 @@ def run_tool(tool, cluster, words):
     if tool.startswith("br"):
         words += [f"--checksum={str(tool == CHECKED).lower()}", "--log-file", home / "br"]
         return run_measured("br", [cluster.release.program("br"), *words], home)
-    (fast := home / "fast-bkctl").write_text(AS_IF_16_CORES)
-    fast.chmod(0o755)
-    return run_bkctl(words, home, fast if tool == FAST else None, {"XDG_STATE_HOME": str(home)})
+    return run_bkctl([*words, *tool.split()[1:]], home, None, {"XDG_STATE_HOME": str(home)})
 
 
 def measure(operation, tool, cluster, *commands):
@@ -95,21 +88,26 @@ def in_turn(number, *tools):
     return tools[::-1] if number % 2 else tools
 
 
-def back_up(cluster, folder, number, operation, name, since=0):
+def back_up(cluster, folder, number, operation, name, since=0, last=()):
     """Take each tool's full backup, or that of the changes `since` a TSO; return the new TSO."""
     with cluster.sql() as sql:
         now = int(sql.run("SHOW MASTER STATUS")[0][1])
-    for tool in in_turn(number, "bkctl", "br", *(() if since else (FAST, CHECKED))):
+    for tool in (
+        *in_turn(number, "bkctl", "br", *(() if since else (UNCONFIRMED, CHECKED))),
+        *last,
+    ):
+        own = folder / ("bkctl" if tool == "bkctl" else "other")
         if tool.startswith("br"):
             times = "--backupts", now, "--lastbackupts", since
             words = "full", "-s", folder / name / tool[-2:], *times, "--compression-level=1"
         else:
             how = "--name", name, "--incremental", "--jobs", 2
-            words = *cluster.db_options, "--storage", folder / tool[-5:], *how
+            words = *cluster.db_options, "--storage", own, *how
         measure(operation, tool, cluster, ("backup", *words))
         if tool.startswith("bkctl"):
-            report = json.loads((folder / tool[-5:] / name / "report.json").read_text())
-            shares[operation, tool].append(report["confirmation"]["share"])
+            report = json.loads((own / name / "report.json").read_text())
+            if tool != UNCONFIRMED:
+                shares[operation, tool].append(report["confirmation"]["share"])
     return now
 
 
@@ -141,10 +139,11 @@ def compare(directory):
             each = cluster, directory / str(number), number
             since = back_up(*each, "Full backup", "full")
             update(cluster, UPDATED_PERCENT + 2 * number, 1)
-            since = back_up(*each, "A night from the memtable", "first", since)
+            # The flush comes last, because it would change what the others read.
+            since = back_up(*each, "Incremental, from the memtable", "first", since, [FLUSHING])
             update(cluster, UPDATED_PERCENT + 2 * number + 1, 1)
             compact(cluster)  # GC stays off, because br needs all versions since its last backup.
-            back_up(*each, "A night after compaction", "second", since)
+            back_up(*each, "Incremental, after compaction", "second", since)
             expected = expected or totals(cluster)
             print("pairs and bytes of the first round:", expected, flush=True)
     for number in range(ROUNDS):
@@ -154,12 +153,14 @@ def compare(directory):
 if __name__ == "__main__":
     with redirect_stdout(sys.stderr):
         compare(Path(sys.argv[1]).resolve())
-    print("| Operation | Tool | Wall s | CPU s | Of that, the servers' | Confirmed |")
-    print("|---|---|---:|---:|---:|---:|")
+    print("| Operation | Tool | Wall s | CPU s | Of that, the servers' | Confirmed | Ratio |")
+    print("|---|---|---:|---:|---:|---:|---:|")
     for names, rounds in samples.items():
         cells = [
-            f"{median(e):.0f}" + f" ({min(e):.0f}-{max(e):.0f})" * (ROUNDS > 1)
+            f"{median(e):.1f}" + f" ({min(e):.1f}-{max(e):.1f})" * (ROUNDS > 1)
             for e in zip(*rounds, strict=True)
         ]
         share = f"{median(shares[names]):.0%}" if shares[names] else ""
-        print("|", " | ".join((*names, *cells, share)), "|")
+        peer = samples[names[0], PEERS.get(names, "br")] if names[1].startswith("bkctl") else ()
+        ratio = f"{median(e[0] for e in rounds) / median(e[0] for e in peer):.1f}" if peer else ""
+        print("|", " | ".join((*names, *cells, share, ratio)), "|")
