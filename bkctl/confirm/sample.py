@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
-from itertools import accumulate
 from operator import lt
 
 from msgspec import Struct
@@ -62,7 +61,6 @@ class _Run(Struct):
     keys: KeySet
     is_short: bool
     most_purged: float
-    purged: int = 0
     pairs: int = 0
     size: int = 0
     requests: int = 0
@@ -70,7 +68,6 @@ class _Run(Struct):
     @property
     def is_over(self) -> bool:
         is_long = self.size >= _RUN_BYTES or self.requests >= _RUN_REQUESTS
-        is_long |= self.purged >= self.most_purged
         return not self.keys or (self.is_short and is_long)
 
 
@@ -238,22 +235,31 @@ class Sample:
         return run.keys
 
     def _expected(self, run: _Run, layers: Layers) -> Iterator[tuple[bytes, Pairs]]:
-        """Yield the chain's next pairs, each time with the key before which it has no others."""
+        """Yield the chain's next pairs, each time with the key before which it has no others.
+
+        Each request to TiKV is followed by a pause, so small batches are joined, unless TiKV would
+        have to skip many deleted keys for them.
+        """
+        purged = 0
         for keys in run.keys.ranges:
+            held: Pairs = []
+            size = 0
             for pairs, end, deleted in self._chain.pairs(keys, layers):
-                count = len(pairs)
-                if run.is_short:
-                    sizes = list(accumulate(len(key) + len(value) for key, value in pairs))
-                    del pairs[bisect_left(sizes, _RUN_BYTES - run.size) + 1 :]
-                if pairs or run.most_purged < math.inf:
-                    yield (
-                        min(end if len(pairs) == count else pairs[-1][0] + b"\0", keys.end_key),
-                        pairs,
-                    )
-                run.purged += deleted > count
-                if run.is_over:
+                is_purged = deleted > len(pairs)
+                purged += is_purged
+                for pair in pairs:
+                    held.append(pair)
+                    size += len(pair[0]) + len(pair[1])
+                    if run.is_short and run.size + size >= _RUN_BYTES:
+                        yield pair[0] + b"\0", held
+                        return
+                if purged >= run.most_purged:
+                    yield end, held
                     return
-            yield keys.end_key, []
+                if size >= _RUN_BYTES or (is_purged and pairs):
+                    yield end, held
+                    held, size = [], 0
+            yield keys.end_key, held
 
     def _differs(self, run: _Run, end: bytes, pairs: Pairs) -> bool | None:
         """Compare the run's keys before `end`. Return None, or whether the chain lacks a key.

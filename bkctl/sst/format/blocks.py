@@ -75,6 +75,11 @@ def entries_end(block: bytes) -> int:
     return end
 
 
+def restart_count(block: bytes) -> int:
+    """Return the number of restart points in an SST block that `entries_end` has accepted."""
+    return int.from_bytes(block[-4:], "little") & ~_HASH_INDEX_BIT
+
+
 def _check_restarts(block: bytes, end: int, count: int) -> None:
     """Raise CorruptionError unless the restart points of an SST block are valid.
 

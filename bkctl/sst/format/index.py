@@ -15,6 +15,7 @@ to the data. Source: RocksDB's table/block_based/index_builder.cc and table/form
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -22,7 +23,7 @@ from msgspec import Struct
 
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError
-from bkctl.sst.format.blocks import TRAILER_SIZE, entries_end
+from bkctl.sst.format.blocks import TRAILER_SIZE, entries_end, restart_count
 from bkctl.sst.format.footer import BlockHandle, decode_handle
 
 BINARY_SEARCH = 0
@@ -64,17 +65,36 @@ class IndexEntry:
     trailer: int | None = field(default=None, compare=False)
 
 
-def index_entries(block: bytes, shape: IndexShape, *, top: bool = False) -> Iterator[IndexEntry]:
+def index_entries(
+    block: bytes, shape: IndexShape, *, top: bool = False, start: bytes | None = None
+) -> Iterator[IndexEntry]:
     """Yield the entries of an index block; `top` marks the upper level of a two-level index.
 
+    With the user key `start`, a binary search skips most entries whose separators are below it.
     Raise CorruptionError if an entry exceeds the block or points before the previous entry's block,
     which rules out cycles.
     """
-    end = entries_end(block)
+    end, pos = entries_end(block), 0
+    if start and end:
+
+        def restart(number: int) -> int:
+            return int.from_bytes(block[end + 4 * number : end + 4 * number + 4], "little")
+
+        def separator(number: int) -> bytes:
+            return next(_entries(block, restart(number), end, shape, top=top)).separator
+
+        pos = restart(max(0, bisect_left(range(restart_count(block)), start, key=separator) - 1))
+    yield from _entries(block, pos, end, shape, top=top)
+
+
+def _entries(
+    block: bytes, pos: int, end: int, shape: IndexShape, *, top: bool
+) -> Iterator[IndexEntry]:
+    """Yield the entries from the restart point at the offset `pos` up to the offset `end`."""
     with_first_key = shape.type == WITH_FIRST_KEY and not top
     handle = BlockHandle(0, 0)
     key = b""
-    pos = unfolded = lowest = 0
+    unfolded = lowest = 0
     while pos < end:
         shared, pos = decode_uvarint(block, pos)
         unshared, pos = decode_uvarint(block, pos)

@@ -116,10 +116,15 @@ class SstReader:
         """
         return self._partitions(shape, self.index_handle)
 
-    def partition_entries(self, handle: BlockHandle, shape: IndexShape) -> Iterator[IndexEntry]:
-        """Yield the entries of the SST index block at `handle`, whose encoding is `shape`."""
+    def partition_entries(
+        self, handle: BlockHandle, shape: IndexShape, start: bytes | None = None
+    ) -> Iterator[IndexEntry]:
+        """Yield the entries of the SST index block at `handle`, whose encoding is `shape`.
+
+        The entries of blocks that end before the key `start` may be left out.
+        """
         with located(self.name, handle.offset):
-            for entry in index_entries(self._plain_meta(handle), shape):
+            for entry in index_entries(self._plain_meta(handle), shape, start=start):
                 self.footer.check_handle(entry.handle)
                 yield entry
 
@@ -330,7 +335,7 @@ class SstReader:
         for partition in self._partitions(shape, self.index_handle):
             if start is not None and partition.separator < start and shape.type == TWO_LEVEL:
                 continue
-            for entry in self.partition_entries(partition.handle, shape):
+            for entry in self.partition_entries(partition.handle, shape, start):
                 if entry.handle.offset < lowest:
                     with located(self.name, partition.handle.offset):
                         raise CorruptionError(

@@ -116,3 +116,28 @@ def test_mutated_blocks_give_ascending_entries_or_corruption(data: st.DataObject
             end = entry.handle.end
     except CorruptionError:
         return
+
+
+@pytest.mark.parametrize("interval", [1, 3, 16])
+@pytest.mark.parametrize("count", [0, 1, 2, 40])
+def test_a_search_skips_only_entries_below_its_key(count: int, interval: int) -> None:
+    handles = keyed(tiled([100 + number for number in range(count)]))
+    values = [(key, varints(handle.offset, handle.size)) for key, handle in handles]
+    with_trailers = [(internal(key), value) for key, value in values]
+    blocks = {
+        PLAIN: encode_block(values, interval),
+        DELTA: delta_index(handles, interval),
+        IndexShape(BINARY_SEARCH, False, False): encode_block(with_trailers, interval),
+    }
+    for shape, block in blocks.items():
+        every = list(index_entries(block, shape))
+        for start in (
+            b"",
+            b"a",
+            b"z",
+            *(key + tail for key, _ in handles for tail in (b"", b"\0")),
+        ):
+            found = list(index_entries(block, shape, start=start))
+            wanted = sum(each.separator >= start for each in every)
+            assert found == every[count - len(found) :]
+            assert wanted <= len(found) <= wanted + interval
