@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, field
 
 from bkctl.clients.locks import LockResolver
-from bkctl.clients.pacing import Pacing, StorePace, Work, cores_of
+from bkctl.clients.pacing import Applications, Pacing, StorePace, Work, cores_of
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import Services, StoreClient
 from bkctl.codec.proto.coprocessor_pb2 import ChecksumResponse, Request, Response
@@ -94,6 +94,18 @@ class Checksums:
         self._resolves_locks, self._check = resolves_locks, check
         self._stores: dict[int, _Store] = {}
         self._wasted_seconds, self._problem = 0.0, ""
+        self._applications, self._asks_pd_at = Applications(), 0.0
+
+    def store_of(self, keys: KeySet) -> int:
+        """Return the store that leads the first of `keys`, or 0 if that is unknown."""
+        if time.monotonic() < self._asks_pd_at:
+            return 0
+        try:
+            leader = self._client.region_of(keys.ranges[0].start_key).leader
+        except ClusterError:  # The request for these keys will report it.
+            self._asks_pd_at = time.monotonic() + _SHUNNED_SECONDS
+            return 0
+        return leader.store_id if leader else 0
 
     def of(self, keys: KeySet) -> Sums:
         """Return the sums of `keys`, which must be among `ASKABLE_KEYS`."""
@@ -207,13 +219,16 @@ class Checksums:
             if time.monotonic() < store.shunned_until:
                 raise ClusterError(store.problem)
             self._check()
+            if self._pacing.idle_share:
+                pace.is_idle = self._applications.are_absent(store_id, services)
             self._client.pd.wait(min(seconds, _POLL_SECONDS))
 
         with store.lock:
             if store.pace is None:
                 cores = cores_of(services) if self._pacing.core_share else 0.0
                 store.pace = StorePace(self._pacing, cores)
-        with store.pace.turn(wait) as work:
+            pace = store.pace
+        with pace.turn(wait) as work:
             yield work
 
     def _send(self, services: Services, request: Any, timeout: float) -> Any:

@@ -5,11 +5,16 @@ has a few slots, each of which runs one request and then rests.
 
     an eighth of 2 cores     |work|....rest....|work|....rest....|
     an eighth of 16 cores    |work|work|work|work|work|work|work|   on each of two slots
+
+A store gets more while no application uses the cluster. The delay of our own requests cannot show
+that, because an application's slowest requests suffer long before TiKV's read pool is full.
+
+Source: TiKV's src/server/metrics.rs, and client-go's util/request_source.go.
 """
 
 from __future__ import annotations
 
-import heapq
+import math
 import re
 import threading
 import time
@@ -24,7 +29,14 @@ from bkctl.codec.proto.debug_service_pb2 import GetMetricsRequest
 MOST_SLOTS = 4
 _FEWEST_CORES = 2.0
 _CORES = re.compile(r"^tikv_server_cpu_cores_quota (\d[\d.]*)$", re.MULTILINE)
+_REQUESTS = re.compile(
+    r'tikv_grpc_request_source_counter_vec\{source="(.*)"\} (\d[\d.e+]*)$', re.MULTILINE
+)
+# TiDB's own work, which may follow the kind of read, such as "retry_leader_"; and bkctl's.
+_BACKGROUND = re.compile(r"(?:(?!external_)[a-z]+_)*internal(?:_|$)|external_bkctl")
 _METRICS_SECONDS = 10.0
+# About once a second, each of TiKV's threads publishes the count of one source.
+_WATCH_SECONDS, _FIRST_QUIET_SECONDS, _QUIET_SECONDS = 1.0, 3.0, 30.0
 # A request that took longer than this has waited for other reads.
 _BUSY_RATIO, _NETWORK_SECONDS = 1.25, 0.05
 
@@ -32,11 +44,13 @@ _BUSY_RATIO, _NETWORK_SECONDS = 1.25, 0.05
 class Pacing(Struct, frozen=True):
     """The part of each store's cores to use, and the bytes per second that it may read.
 
+    `idle_share` applies while no application runs, and is at least one core of two or more.
     Without a `core_share`, a store gets one request at a time and does not rest.
     """
 
     core_share: float = 0.0
     limit: int | None = None
+    idle_share: float = 0.0
 
 
 class Work(Struct):
@@ -46,14 +60,57 @@ class Work(Struct):
     seconds: float | None = None
 
 
+class Applications:
+    """Watches the stores' counts of requests for a sign of an application; it is thread-safe.
+
+    A request to one store counts for all, because its writes wait for the followers too.
+    """
+
+    def __init__(self) -> None:
+        self._locks: dict[int, threading.Lock] = {}
+        self._counts: dict[int, tuple[float, float | None]] = {}
+        self._unknown_until: dict[int, float] = {}
+        self._seen_at = -math.inf
+
+    def are_absent(self, store_id: int, services: Services) -> bool:
+        """Return whether a store is known to be idle. Its metrics are read if they are due."""
+        with self._locks.setdefault(store_id, threading.Lock()):
+            now = time.monotonic()
+            read_at, before = self._counts.get(store_id, (-math.inf, None))
+            is_settled = before is None or now < self._seen_at + _QUIET_SECONDS
+            due_at = read_at + (_QUIET_SECONDS if is_settled else _WATCH_SECONDS)
+            if now >= due_at and (before is None or now >= self._unknown_until[store_id]):
+                count = _application_requests(_metrics_of(services))
+                self._counts[store_id] = time.monotonic(), count
+                if count is None:
+                    self._unknown_until[store_id] = math.inf
+                elif before is None:
+                    self._unknown_until[store_id] = now + _FIRST_QUIET_SECONDS
+                elif count != before:
+                    self._seen_at = time.monotonic()
+            read_at = self._counts[store_id][0]
+            return read_at >= max(self._unknown_until[store_id], self._seen_at + _QUIET_SECONDS)
+
+
 class StorePace:
     """Hands out the slots of one store that has `cores`; it is thread-safe."""
 
     def __init__(self, pacing: Pacing, cores: float) -> None:
         self._pacing, self._budget = pacing, pacing.core_share * cores
-        self.slots = max(1, min(MOST_SLOTS, int(self._budget)))
-        self._free = threading.Semaphore(self.slots)
-        self._lock, self._rests_until = threading.Lock(), [0.0] * self.slots
+        most = max(pacing.idle_share * cores, min(1.0, cores / 2)) if pacing.idle_share else 0.0
+        self._idle_budget = max(self._budget, most)
+        self.is_idle = self._has_waited = False
+        self._news, self._rests_until = threading.Condition(), [0.0] * MOST_SLOTS
+        self._taken: set[int] = set()
+
+    @property
+    def slots(self) -> int:
+        """The number of requests that may run at once."""
+        return max(1, min(MOST_SLOTS, int(self._cores)))
+
+    @property
+    def _cores(self) -> float:
+        return self._idle_budget if self.is_idle and not self._has_waited else self._budget
 
     @contextmanager
     def turn(self, wait: Callable[[float], None]) -> Iterator[Work]:
@@ -62,41 +119,62 @@ class StorePace:
         `wait` is called with the seconds that the slot must still rest, at least once and until
         they are over. It may return early, or raise to give up.
         """
-        with self._free:
-            with self._lock:
-                until = heapq.heappop(self._rests_until)
+        with self._news:
+            self._news.wait_for(lambda: len(self._taken) < self.slots)
+            free = set(range(self.slots)) - self._taken
+            self._taken.add(slot := min(free, key=self._rests_until.__getitem__))
+        try:
+            while (rest := self._rests_until[slot] - time.monotonic()) > 0:
+                wait(rest)
+            wait(0.0)
+            work, sent_at = Work(), time.monotonic()
             try:
-                while (rest := until - time.monotonic()) > 0:
-                    wait(rest)
-                wait(0.0)
-                work, sent_at = Work(), time.monotonic()
-                try:
-                    yield work
-                finally:
-                    until = sent_at + self.period(time.monotonic() - sent_at, work)
+                yield work
             finally:
-                with self._lock:
-                    heapq.heappush(self._rests_until, until)
+                took = time.monotonic() - sent_at
+                if work.seconds is not None:
+                    self._has_waited = _has_waited(took, work)
+                self._rests_until[slot] = sent_at + self.period(took, work)
+        finally:
+            with self._news:
+                self._taken.remove(slot)
+                self._news.notify(MOST_SLOTS)
 
     def period(self, took: float, work: Work) -> float:
         """Return the seconds from the start of a request that `took` so long to the slot's next.
 
-        A busy store gets only the budget of the smallest store.
+        A store that lets requests wait gets only the budget of the smallest store.
         """
-        budget, limit = self._budget, self._pacing.limit
-        if work.seconds is not None and took > _BUSY_RATIO * work.seconds + _NETWORK_SECONDS:
+        budget, limit = self._cores, self._pacing.limit
+        if _has_waited(took, work):
             budget = min(budget, self._pacing.core_share * _FEWEST_CORES)
         for_cores = took * self.slots / budget if budget else 0.0
         return max(took, for_cores, self.slots * work.size / limit if limit else 0.0)
 
 
+def _has_waited(took: float, work: Work) -> bool:
+    return work.seconds is not None and took > _BUSY_RATIO * work.seconds + _NETWORK_SECONDS
+
+
 def cores_of(services: Services) -> float:
     """Return the number of cores that a store may use; assume few if it does not tell."""
+    found = _CORES.search(_metrics_of(services))
+    return max(1.0, float(found[1])) if found else _FEWEST_CORES
+
+
+def _application_requests(metrics: str) -> float | None:
+    """Return the number of requests that are not known to be background work, or None."""
+    counts = _REQUESTS.findall(metrics)
+    return (
+        sum(float(n) for source, n in counts if not _BACKGROUND.match(source)) if counts else None
+    )
+
+
+def _metrics_of(services: Services) -> str:
     import grpc
 
     try:
         metrics = services.debug.GetMetrics(GetMetricsRequest(), timeout=_METRICS_SECONDS)
     except grpc.RpcError:
-        return _FEWEST_CORES
-    found = _CORES.search(metrics.prometheus)
-    return max(1.0, float(found[1])) if found else _FEWEST_CORES
+        return ""
+    return str(metrics.prometheus)

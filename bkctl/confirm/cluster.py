@@ -8,10 +8,11 @@ from contextlib import suppress
 from msgspec import Struct
 
 from bkctl.clients.checksum import ASKABLE_KEYS, SCANNABLE_IN_V2, Checksums
-from bkctl.clients.pacing import MOST_SLOTS, Pacing
+from bkctl.clients.pacing import Pacing
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.tikv import API_V2, StoreClient
+from bkctl.confirm.queues import MOST_RUNNING
 from bkctl.errors import ClusterError, CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.keyspace import Keyspace, tidb_prefixes
@@ -22,7 +23,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END
 
 GC_PASSED = "GC has passed the end timestamp"
-_CORE_SHARE = 1 / 8
+_CORE_SHARE, _IDLE_SHARE = 1 / 8, 1 / 4
 _MOST_THREADS = 128
 
 
@@ -65,11 +66,11 @@ class ClusterSnapshot:
         self._stores = StoreClient(pd, API_V2 if is_v2 else 0, is_background=True)
         # Even in an API V2 cluster, keys outside the keyspaces are scanned with API V1.
         self._v1 = StoreClient(pd, is_background=True, bypassed=self._stores.bypassed)
-        pacing = Pacing(_CORE_SHARE, access.read_limit)
+        pacing = Pacing(_CORE_SHARE, access.read_limit, _IDLE_SHARE)
         self.checksums = Checksums(
             self._stores, self._ts, pacing, resolves_locks=access.resolves_locks, check=check
         )
-        self.threads = min(_MOST_THREADS, 2 * MOST_SLOTS * len(pd.stores()) or 1)
+        self.threads = min(_MOST_THREADS, MOST_RUNNING * len(pd.stores()) or 1)
         if self.has_gc_passed():
             raise ClusterError(GC_PASSED)
 

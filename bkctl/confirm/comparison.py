@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from itertools import islice, takewhile
+from itertools import islice
 
 from bkctl.clients.checksum import Sums
 from bkctl.confirm.chain import DraftChain, Piece
 from bkctl.confirm.cluster import ClusterSnapshot
 from bkctl.confirm.early import EarlyAnswers
+from bkctl.confirm.queues import StoreQueues
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.keys import NO_KEYS, KeySet
 
 _MOST_NAMES = 12
 # So many pieces fail in a row only if no store answers.
 _MOST_FAILURES = 200
+# The other stores get no further ahead of a slow one than this number of its pieces.
+_MOST_WAITING = 10_000
 _IMPORTING = "an import is changing the data at the end timestamp"
 
 
@@ -29,7 +31,7 @@ class Comparison:
     - `reason`: why the first piece without a verdict has none.
     - `corruption`: the messages about corrupt files.
 
-    `check` raises ClusterError if the comparison must end, and `wait` waits for another thread.
+    `check` raises ClusterError if the comparison must end, and `wait` waits for other threads.
     """
 
     def __init__(
@@ -38,7 +40,7 @@ class Comparison:
         cluster: ClusterSnapshot,
         early: EarlyAnswers,
         check: Callable[[], None],
-        wait: Callable[[Future[Sums]], None],
+        wait: Callable[..., None],
     ) -> None:
         self._chain, self._cluster, self._check, self._wait = chain, cluster, check, wait
         self._first_chain, self._early = chain, early
@@ -68,24 +70,48 @@ class Comparison:
         self._early.pop(piece.keys.ranges[0].start_key, None)
 
     def compare(self, pieces: Iterable[Piece]) -> Piece | None:
-        """Compare the next pieces on all stores at once, and return the last that got a verdict.
+        """Compare pieces, on each store at its own pace. The chain is read only where it must be.
 
-        The chain is read only where it must be.
+        Return the last that got a verdict before the first for which no time was left, so that a
+        rotation that continues there skips nothing of a slow store.
         """
-        asked: deque[tuple[Piece, Future[Sums]]] = deque()
-        last, failures, count = None, 0, self._cluster.threads
-        unasked = takewhile(self._may_ask, (each for each in pieces if each not in self._answers))
+        due = [each for each in pieces if each not in self._answers]
+        tried = bytearray(len(due))
+        for number in self._try(due):
+            tried[number] = True
+        reached = due[: (tried + b"\0").index(0)]
+        return next(filter(self.has_verdict, reversed(reached)), None)
+
+    def _try(self, due: list[Piece]) -> Iterator[int]:
+        """Compare pieces until the comparison must end; yield the index of each that had a turn."""
+        queues: StoreQueues[int] = StoreQueues()
+        running: dict[Future[Sums], tuple[int, int]] = {}
+        queued, failures, count = 0, 0, self._cluster.threads
         with self._cluster.pd.threads(count, "confirm") as threads:
-            while True:
-                room = 2 * count - len(asked) if failures < _MOST_FAILURES else 0
-                asked += ((e, threads.submit(self._ask, e)) for e in islice(unasked, room))
-                if not asked:
-                    return last
-                piece, answer = asked.popleft()
-                self._wait(answer)
-                with self._noting_failure():
-                    self._judge(piece, answer.result(), [piece])
-                last, failures = (piece, 0) if self.has_verdict(piece) else (last, failures + 1)
+            while running or queues or queued < len(due):
+                has_room = len(running) < count and failures < _MOST_FAILURES
+                if has_room and self._may_ask():
+                    if task := queues.take():
+                        running[threads.submit(self._ask, due[task[1]])] = task
+                    elif queued < len(due) and len(queues) < _MOST_WAITING:
+                        store = self._cluster.checksums.store_of(due[queued].keys)
+                        queues.add(store, queued, queued)
+                        queued += 1
+                    else:
+                        self._wait(*running)
+                elif running:
+                    self._wait(*running)
+                else:
+                    return
+                for answer in [each for each in running if each.done()]:
+                    store, number = running.pop(answer)
+                    with self._noting_failure():
+                        self._judge(due[number], answer.result(), [due[number]])
+                    is_judged = self.has_verdict(due[number])
+                    queues.finish(store, is_answered=is_judged)
+                    failures = 0 if is_judged else failures + (not queues.has_healthy_work)
+                    if is_judged or self._may_ask():
+                        yield number
 
     def compare_again(self, chain: DraftChain, keys: KeySet) -> None:
         """Compare the pieces anew whose `keys` have other files in `chain`."""
@@ -144,7 +170,7 @@ class Comparison:
         except BkctlError:
             return True
 
-    def _may_ask(self, piece: Piece) -> bool:
+    def _may_ask(self) -> bool:
         with self._noting_failure():
             self._check()
             return True

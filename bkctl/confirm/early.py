@@ -7,12 +7,12 @@ would hide a scan that is stuck.
 
 from __future__ import annotations
 
-import heapq
 import threading
 from contextlib import suppress
 
 from bkctl.clients.checksum import Sums
 from bkctl.confirm.cluster import ClusterAccess, ClusterSnapshot
+from bkctl.confirm.queues import StoreQueues
 from bkctl.confirm.rotation import distance, first_cursor
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.keys import KeyRange, KeySet
@@ -28,14 +28,14 @@ class EarlyChecksums:
     def __init__(self, access: ClusterAccess) -> None:
         self._access, self._cursor = access, first_cursor(access.end_ts)
         self._news, self._is_over = threading.Condition(), False
-        self._finished: list[tuple[int, bytes, bytes]] = []
+        self._finished: list[KeyRange] = []
+        self._queues: StoreQueues[KeySet] = StoreQueues()
         self.answers: EarlyAnswers = {}
 
     def add(self, keys: KeyRange) -> None:
         """Note the keys of a finished file."""
-        turn = distance(self._cursor, KeySet((keys,)))
         with self._news:
-            heapq.heappush(self._finished, (turn, keys.start_key, keys.end_key))
+            self._finished.append(keys)
             self._news.notify()
 
     def stop(self) -> None:
@@ -62,15 +62,30 @@ class EarlyChecksums:
 
     def _ask(self, cluster: ClusterSnapshot, comparable: KeySet) -> None:
         progress.ignore_this_thread()
-        while True:
+        while (task := self._next()) is not None:
+            if isinstance(task, KeyRange):
+                if keys := comparable.within(task):
+                    store = cluster.checksums.store_of(keys)
+                    with self._news:
+                        self._queues.add(store, distance(self._cursor, keys), keys)
+                continue
+            (store, keys), answer = task, None
+            with suppress(ClusterError):
+                answer = cluster.checksums.of(keys)
+                self.answers[keys.ranges[0].start_key] = keys, answer
             with self._news:
-                self._news.wait_for(lambda: self._finished or self._is_over)
-                if self._is_over:
-                    return
-                _, start, end = heapq.heappop(self._finished)
-            if keys := comparable.within(KeyRange(start, end)):
-                with suppress(ClusterError):
-                    self.answers[keys.ranges[0].start_key] = keys, cluster.checksums.of(keys)
+                self._queues.finish(store, is_answered=answer is not None)
+
+    def _next(self) -> KeyRange | tuple[int, KeySet] | None:
+        """Wait for a file that is in no queue yet, or for a store's next keys, or for the end."""
+        with self._news:
+            while not self._is_over:
+                task = self._finished.pop() if self._finished else self._queues.take()
+                if task is not None:
+                    self._news.notify()  # There may be work for another thread too.
+                    return task
+                self._news.wait()
+        return None
 
     def _check(self) -> None:
         if not self._is_over:

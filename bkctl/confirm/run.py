@@ -207,13 +207,13 @@ class _Run:
         Those that fail are tried again, for as long as that helps.
         """
         sums, usual, self._deadline = self._sums, self._deadline, math.inf
-        last = sums.compare(pieces)
-        while (left := [e for e in pieces if not sums.has_verdict(e)]) and last is not None:
+        sums.compare(tried := pieces)
+        while 0 < len(left := [e for e in tried if not sums.has_verdict(e)]) < len(tried):
             with suppress(ClusterError):
                 while rest := self._cluster.checksums.seconds_shunned():
                     self._check()
                     self._cluster.pd.wait(min(rest, _POLL_SECONDS))
-            last = sums.compare(left)
+            sums.compare(tried := left)
         self._deadline = usual
         if left and not self._request.cluster.is_cancelled():
             self._request.notify(f"the share of --confirm was not compared fully: {sums.reason}")
@@ -350,9 +350,9 @@ class _Run:
         seconds = _LEAST_SECONDS + 2 * sum(each.weight for each in pieces) / rate
         self._deadline = time.monotonic() + seconds
 
-    def _wait(self, future: futures.Future[Any]) -> None:
+    def _wait(self, *awaited: futures.Future[Any]) -> None:
         self._show_progress()
-        while not futures.wait([future], _POLL_SECONDS).done:
+        while not futures.wait(awaited, _POLL_SECONDS, futures.FIRST_COMPLETED).done:
             self._show_progress()
 
     def _show_progress(self) -> None:

@@ -4,7 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from bkctl.clients.pacing import Pacing, StorePace, Work, cores_of
+from bkctl.clients import pacing
+from bkctl.clients.pacing import Applications, Pacing, StorePace, Work, cores_of
 
 
 @pytest.mark.parametrize("cores", [1, 2, 4, 8, 12, 16, 32, 128])
@@ -51,3 +52,52 @@ def test_the_cores_come_from_the_metrics(line, cores):
     text = f"# TYPE tikv_server_cpu_cores_quota gauge\ntikv_server_cpu_cores_quota{line}\n"
     debug = SimpleNamespace(GetMetrics=lambda *_, timeout: SimpleNamespace(prometheus=text))
     assert cores_of(SimpleNamespace(debug=debug)) == cores
+
+
+@pytest.mark.parametrize(("cores", "idle"), [(1, 0.5), (2, 1), (8, 2), (16, 4), (128, 4)])
+def test_an_idle_store_gives_more_until_an_application_starts(cores, idle):
+    pace, usual = StorePace(Pacing(1 / 8, idle_share=1 / 4), cores), StorePace(Pacing(1 / 8), cores)
+    pace.is_idle, work = True, Work(seconds=0.95)
+    assert pace.slots / pace.period(1.0, work) == idle
+    assert pace.slots / pace.period(1.0, Work(seconds=0.6)) <= 0.25
+    pace.is_idle = False
+    assert (pace.slots, pace.period(1.0, work)) == (usual.slots, usual.period(1.0, work))
+
+
+@pytest.fixture
+def is_idle(monkeypatch):
+    """Ask about a store at a time, at which it has these counts of requests by source."""
+    applications = Applications()
+
+    def ask(now, counts, store=1):
+        name = "tikv_grpc_request_source_counter_vec"
+        text = "".join(f'{name}{{source="{k}"}} {v}\n' for k, v in counts.items())
+        debug = SimpleNamespace(GetMetrics=lambda *_, timeout: SimpleNamespace(prometheus=text))
+        monkeypatch.setattr(pacing, "time", SimpleNamespace(monotonic=lambda: now))
+        return applications.are_absent(store, SimpleNamespace(debug=debug))
+
+    return ask
+
+
+@pytest.mark.parametrize(
+    "source", ["internal_ddl", "retry_leader_leader_internal_others", "external_bkctl_br"]
+)
+def test_background_requests_leave_a_store_idle(is_idle, source):
+    assert [is_idle(now, {source: now}) for now in range(5)] == [False] * 3 + [True] * 2
+
+
+@pytest.mark.parametrize(
+    "source", ["", "unknown", "external_Insert", "leader_external_Select_internal"]
+)
+def test_other_requests_make_all_stores_busy_until_they_have_long_ended(is_idle, source):
+    for store in (1, 2):
+        assert [is_idle(now, {source: 7}, store) for now in (0, 3)] == [False, True]
+    assert not is_idle(4, {source: 8})
+    assert not is_idle(4, {source: 7}, store=2)
+    assert [is_idle(now, {source: 9}) for now in (33, 34, 63, 64)] == [False] * 3 + [True]
+
+
+def test_a_store_without_the_counts_is_never_idle(is_idle):
+    assert not any(is_idle(now, {}) for now in range(100))
+    assert [is_idle(now, {"": 1}) for now in (200, 203)] == [False, True]
+    assert not is_idle(204, {})

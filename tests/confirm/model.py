@@ -129,6 +129,9 @@ class Tikv:
     def tables_with(self, keys):
         return ()
 
+    def store_of(self, keys):
+        return int(keys.span.start_key[:6]) % self.world.stores
+
     def seconds_shunned(self):
         return 0
 

@@ -1,14 +1,13 @@
-"""Measure what the confirmation costs a real cluster of three stores, and print it as JSON.
+"""Measure an application's latency during backups of one real store, and print a table.
 
-    python -m tests.integration.benchmark_confirmation DIRECTORY
+    python -m tests.integration.benchmark_confirmation DIRECTORY [ROWS [ROUNDS [OTHER_BKCTL]]]
 
-`BKCTL_CLUSTER_BIN` names the programs. Nothing else should run on the machine.
+`BKCTL_CLUSTER_BIN` names the programs. Nothing else should run on the machine. OTHER_BKCTL is
+another bkctl program to compare with. The defaults take about five minutes.
 """
 
-import json
-import os
 import random
-import statistics
+import shutil
 import sys
 import threading
 import time
@@ -16,72 +15,53 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
+from statistics import median, quantiles
 
+from bkctl.bench.measure import run_bkctl, run_measured
+from tests.integration.benchmark_stores import TIKV
 from tests.integration.cluster import Cluster, Settings
-from tests.integration.maintenance import compact
 from tests.integration.programs import Release
-from tests.integration.test_confirmation import LARGE_REGIONS
-from tests.integration.tools import bkctl
 
-TABLES, ROWS, ROUNDS, PAUSE = 6, 60_000, 3, 0.02
-MODES = {"without": ("--confirm", "none"), "with": ()}
+ROWS, ROUNDS = (*map(int, sys.argv[2:4]), *(1_500_000, 3)[len(sys.argv[2:4]) :])
+TABLES, CLIENTS, PAUSE, QUIET_SECONDS = 3, 4, 0.01, 5
+NOTHING, CHECKED, UNPACED = "no backup", "br --checksum", "bkctl, at an idle store's pace"
+TOOLS = ["br", CHECKED, "bkctl", *sys.argv[4:5]]
+AS_IF_IDLE = f"""#!{sys.executable}
+if __name__ == "__main__":
+    from bkctl.__main__ import program
+    from bkctl.clients import pacing
+    pacing.Applications.are_absent = lambda *_: True
+    program()
+"""
 rng = random.Random(1)
 
 
 def load(cluster):
     rows = cluster.home / "rows.csv"
-    rows.write_text("".join(f"{n},{rng.randbytes(100).hex()}\n" for n in range(ROWS)))
+    rows.write_text("".join(f"{n},{rng.randbytes(50).hex()}\n" for n in range(ROWS)))
     with cluster.sql() as sql:
         sql.run("SET GLOBAL tidb_enable_auto_analyze = OFF")
         for table in range(TABLES):
             sql.run(f"CREATE TABLE test.t{table} (id INT PRIMARY KEY, note TEXT)")
             sql.run(f"IMPORT INTO test.t{table} FROM '{rows}' WITH thread = 1")
-    compact(cluster)
 
 
-def update(sql, table, ids):
-    sql.run(f"UPDATE test.t{table} SET note = HEX(RANDOM_BYTES(100)) WHERE id IN %s", ids)
-
-
-def tikv_seconds(cluster):
-    stats = (
-        Path(f"/proc/{cluster._processes[e].pid}/stat").read_text() for e in cluster.store_names
-    )
-    return sum(int(ticks) for each in stats for ticks in each.split()[13:15]) / 100
-
-
-def idle_seconds():
-    return float(Path("/proc/uptime").read_text().split()[1]) / os.cpu_count()
-
-
-def back_up(cluster, name, *options):
-    how = "--storage", cluster.home / name, "--incremental"
-    return bkctl("backup", *cluster.db_options, *cluster.pd_options, *how, *options)
-
-
-def measure_cost(cluster):
-    """Return TiKV's CPU seconds beyond its idle load, and a night's traffic per full backup."""
-    found, before = {}, tikv_seconds(cluster)
-    time.sleep(15)
-    idle_rate = (tikv_seconds(cluster) - before) / 15
-
-    def timed(name, run, *words):
-        started_at, before = time.monotonic(), tikv_seconds(cluster)
-        result = run(cluster, *words)
-        found[f"wall s, {name}"] = seconds = time.monotonic() - started_at
-        found[f"TiKV CPU s, {name}"] = tikv_seconds(cluster) - before - idle_rate * seconds
-        return result
-
-    for mode, options in MODES.items():
-        size = timed(f"full {mode}", back_up, mode, *options)["size"]
-    with cluster.sql() as sql:
-        for table in range(TABLES):
-            update(sql, table, rng.sample(range(ROWS), ROWS // 100))
-    for mode, options in MODES.items():
-        night = timed(f"night {mode}", back_up, mode, *options)
-        found[f"traffic {mode}"] = (night["size"] + night["repository_bytes_read"]) / size
-    print(found, flush=True)
-    return {"full bytes": size} | found
+def back_up(cluster, tool):
+    """Take a full backup, and return when it began and ended."""
+    home, started_at = cluster.home, time.monotonic()
+    target = "--pd", cluster.pd, "--storage", home / "backup"
+    if tool == NOTHING:
+        time.sleep(QUIET_SECONDS)
+    elif tool in ("br", CHECKED):
+        how = f"--checksum={str(tool == CHECKED).lower()}", "--log-file", home / "br.log"
+        run_measured("br", [cluster.release.program("br"), "backup", "full", *target, *how], home)
+    else:
+        program = {"bkctl": None, UNPACED: home / "unpaced"}.get(tool, Path(tool))
+        words = "backup", *cluster.db_options, *target
+        run_bkctl(words, home, program, {"XDG_STATE_HOME": str(home)})
+    ended_at = time.monotonic()
+    shutil.rmtree(home / "backup", ignore_errors=True)
+    return started_at, ended_at
 
 
 @contextmanager
@@ -92,15 +72,15 @@ def application(cluster):
     def run():
         with cluster.sql() as sql:
             while not stop.wait(PAUSE):
-                started_at, table, row = time.time(), rng.randrange(TABLES), rng.randrange(ROWS)
+                table, row, at = rng.randrange(TABLES), rng.randrange(ROWS), time.monotonic()
                 if row % 5:
                     sql.run(f"SELECT * FROM test.t{table} WHERE id = {row}")
                 else:
-                    update(sql, table, [row])
-                latencies.append((started_at, time.time() - started_at))
+                    sql.run(f"UPDATE test.t{table} SET note = REVERSE(note) WHERE id = {row}")
+                latencies.append((at, time.monotonic() - at))
 
-    with ThreadPoolExecutor() as pool:
-        running = [pool.submit(run) for _ in range(2)]
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        running = [pool.submit(run) for _ in range(CLIENTS)]
         try:
             yield latencies
         finally:
@@ -109,35 +89,43 @@ def application(cluster):
             each.result()
 
 
-def measure_latency(cluster):
-    """Return an application's p99 in milliseconds and its number of samples, in each situation."""
-    spans, idle = defaultdict(list), []
+def p99(times):
+    return 1000 * quantiles(times, n=100)[-1]
+
+
+def measure(cluster):
+    """Return each tool's seconds on the idle store, and its seconds and latencies in each round."""
+    (cluster.home / "unpaced").write_text(AS_IF_IDLE)
+    (cluster.home / "unpaced").chmod(0o755)
+    idle, rounds = {}, defaultdict(list)
+    for tool in TOOLS:
+        start, end = back_up(cluster, tool)
+        idle[tool] = f"{end - start:.1f}"
+        print("idle", tool, idle[tool], flush=True)
     with application(cluster) as latencies:
+        time.sleep(QUIET_SECONDS)
         for number in range(ROUNDS):
-            started_at, before = time.time(), idle_seconds()
-            time.sleep(15)
-            idle.append((idle_seconds() - before) / 15)
-            spans["no backup"].append((started_at, time.time()))
-            for mode, options in MODES.items():
-                started_at = time.time()
-                report = back_up(cluster, f"busy-{mode}{number}", *options)
-                now, after = time.time(), report.get("confirmation", {}).get("seconds", 0)
-                spans[f"scan {mode}"].append((started_at, now - after))
-            spans["after the scan"].append((now - after, now))
-    found = {"idle share": statistics.median(idle)}
-    for name, own in spans.items():
-        times = [took for at, took in latencies if any(start <= at < end for start, end in own)]
-        found[f"p99, {name}"] = 1000 * statistics.quantiles(times, n=100)[-1], len(times)
-    return found
+            for tool in (NOTHING, *TOOLS, UNPACED)[:: -1 if number % 2 else 1]:
+                start, end = back_up(cluster, tool)
+                times = [took for at, took in list(latencies) if start <= at < end]
+                rounds[tool].append((end - start, times))
+                print(f"{tool}: {end - start:.1f} s, {len(times)}, {p99(times):.1f} ms", flush=True)
+    return idle, rounds
 
 
 if __name__ == "__main__":
-    settings = Settings(stores=3, tikv=LARGE_REGIONS)
     with (
         redirect_stdout(sys.stderr),
-        Cluster(Path(sys.argv[1]).resolve(), Release(), settings) as own,
+        Cluster(Path(sys.argv[1]).resolve(), Release(), Settings(defaults=True, tikv=TIKV)) as own,
     ):
         own.start()
         load(own)
-        figures = measure_cost(own) | measure_latency(own)
-    print(json.dumps(figures, indent=2))
+        idle_seconds, figures = measure(own)
+    print("| Tool | Wall s, idle | Wall s, busy | p99 in ms (range of the rounds) | Statements |")
+    print("|---|---:|---:|---:|---:|")
+    for name, own_rounds in figures.items():
+        walls, samples = zip(*own_rounds, strict=True)
+        pooled, tails = [took for each in samples for took in each], [*map(p99, samples)]
+        tail = f"{p99(pooled):.1f} ({min(tails):.1f}-{max(tails):.1f})"
+        cells = name, idle_seconds.get(name, ""), f"{median(walls):.1f}", tail, str(len(pooled))
+        print("|", " | ".join(cells), "|")
