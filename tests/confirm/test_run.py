@@ -151,6 +151,7 @@ def test_moving_regions_and_locks_do_not_prevent_the_comparison(tmp_path):
 @pytest.mark.parametrize(("fault", "how"), [(Fault.BUSY, ()), (Fault.CUT, ("--full-every", "1s"))])
 def test_two_backups_without_a_sample_cause_a_warning(shop, fault, how):
     def warnings():
+        shop.cluster.advance(1)
         said, status = night(shop, *how, patch=LATER * bool(how))[1], shop.run("status")
         assert (status.code, shop.is_saved()) == (0, True)
         return "warning: the last two backups" in said, "their samples" in status.stdout

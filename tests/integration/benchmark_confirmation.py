@@ -3,7 +3,7 @@
     python -m tests.integration.benchmark_confirmation DIRECTORY [ROWS [ROUNDS [OTHER_BKCTL]]]
 
 `BKCTL_CLUSTER_BIN` names the programs. Nothing else should run on the machine. OTHER_BKCTL is
-another bkctl program to compare with. The defaults take about five minutes.
+another bkctl program to compare with. The defaults take about four minutes.
 """
 
 import random
