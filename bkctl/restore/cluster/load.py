@@ -8,21 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import chain, groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.maintain.fetch.download import FileFetcher, PlannedFile
 from bkctl.process import bugs, heartbeat
+from bkctl.restore.cluster.changed_sums import ChangedSums
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.restore.cluster.space import Space, stored_size
 from bkctl.restore.cluster.verify import Expected, ExpectedSource, ReadBack, read_with_copies
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.sst_check_and_build import validated
+from bkctl.restore.sst_check_and_build import OnRecords, validated
 from bkctl.verify.files.file import DEFAULT, Finding
 
 if TYPE_CHECKING:
@@ -104,18 +108,41 @@ def _load(host: HostContext, job: _LoadJob) -> Finding | list[Expected]:
     for group, sources in zip(job.groups, job.sources, strict=True):
         names = " and ".join(each.shown_name for each in group)
         with bugs.working_on(names):
-            files = []
+            files, changed = [], _changed_sums(host, group, sources) if job.verify else None
             for planned in group:
                 heartbeat.beat()
                 properties = host.loader.properties_for(planned.family)
-                ready = validated(fetcher.fetch(planned), properties.add, validates=job.verify)
+                look = partial(_pass_on, properties.add, changed, planned.family)
+                ready = validated(fetcher.fetch(planned), look, validates=job.verify)
                 if ready.finding is not None:
                     return ready.finding
                 if ready.path is not None:
                     files.append(RecordFile(ready.path, planned.family, properties.finish()))
-            expected += read_with_copies(sources, host.storage, (each.path for each in files))
+            own = [replace(sources[0], sums=changed.sums())] if changed else sources
+            expected += read_with_copies(own, host.storage, (each.path for each in files))
             host.loader.load_all(files, names)
     return expected
+
+
+def _changed_sums(
+    host: HostContext, group: Group, sources: Sequence[ExpectedSource]
+) -> ChangedSums | None:
+    """Return the means to derive a range's totals, if `group` is its files of the full backup."""
+    if len(sources) != 1 or (full := sources[0].full) is None:
+        return None
+    excerpt = sources[0].excerpt
+    whole = {(e.file.name, e.file.sha256) for e in group if e.window is None}
+    if whole != {(e.name, e.sha256) for e in excerpt.layers[0].files}:
+        return None
+    return ChangedSums.read(excerpt, full, host.storage)
+
+
+def _pass_on(
+    add: OnRecords, changed: ChangedSums | None, family: str, keys: ByteStrings, values: ByteStrings
+) -> None:
+    add(keys, values)
+    if changed is not None:
+        changed.see(family, keys, values)
 
 
 def _stages(groups: Iterable[Group]) -> Iterator[list[Group]]:

@@ -2,9 +2,11 @@
 
 The keys and the expected totals come from the request and the backups' metadata, never from the
 plan. The totals are the number of pairs, their size, and the XOR of their CRC-64s. backupmeta has
-them where only the full backup has files for a range. Elsewhere the chain is read, if possible
-while the loader has a copy of the largest file, whose SHA-256 is checked again here. The same error
-in an even number of pairs cancels in the XOR, so each range's first pairs are compared too.
+them where only the full backup has files for a range. Where later backups change a whole file
+of it, `ChangedSums` derives them; if the cluster then differs, the chain is read and decides.
+Elsewhere the chain is read too, if possible while the loader has a copy of the largest file, whose
+SHA-256 is checked again here. The same error in an even number of pairs cancels in the XOR, so each
+range's first pairs are compared too.
 
 TiKV computes its totals itself, from the pairs that a scan would return. The pairs are read back
 instead if it refuses, for RawKV, and from files that were not verified, because a malformed key
@@ -127,18 +129,27 @@ def split_at_file_boundaries(files: Sequence[_FilePart]) -> Iterator[RestoredRan
 
 
 class Expected(Struct, frozen=True):
-    """The totals of a key range in the backup, and a digest of its first pairs."""
+    """The totals of a key range in the backup, and a digest of its first pairs.
+
+    Derived totals assume that the full backup has only one put for each key, and counts it as TiKV
+    does. They can confirm a range, but do not prove a difference.
+    """
 
     keys: KeyRange
     sums: Sums
     first: bytes
+    is_derived: bool = False
 
 
 class ExpectedSource(Struct, frozen=True):
-    """The files of a key range, and its totals if backupmeta has them."""
+    """The files of a key range, and its totals if they are known.
+
+    `full` has the totals of the full backup alone, if those of the chain can be derived from them.
+    """
 
     excerpt: ChainExcerpt
     sums: Sums | None
+    full: Sums | None = None
 
     def read(self, storage: Storage, now: int = 0) -> Expected:
         """Read the range, without the RawKV pairs that have expired by the Unix time `now`."""
@@ -147,7 +158,9 @@ class ExpectedSource(Struct, frozen=True):
         while sum(map(len, head)) < _FIRST_PAIRS and (batch := next(batches, None)) is not None:
             head.append(batch)
         first = _digest_of_first((e.keys[n], e.values[n]) for e in head for n in range(len(e)))
-        return Expected(self.excerpt.keys, self.sums or sums_of(chain(head, batches)), first)
+        is_derived = self.sums is not None and self.full is not None
+        sums = self.sums or sums_of(chain(head, batches))
+        return Expected(self.excerpt.keys, sums, first, is_derived)
 
 
 def read_with_copies(
@@ -180,7 +193,8 @@ def read_with_copies(
 class _Comparison(Struct, frozen=True):
     """A job that reads a key range from the cluster as of `ts`, and compares it with the backup.
 
-    `now` is the Unix time, in seconds, at which RawKV expiry is evaluated.
+    `now` is the Unix time, in seconds, at which RawKV expiry is evaluated. `derived` spares the
+    reading of `expected` if the cluster matches it.
     """
 
     keys: KeyRange
@@ -189,6 +203,7 @@ class _Comparison(Struct, frozen=True):
     ts: int
     now: int
     asks_tikv: bool = False
+    derived: Expected | None = None
 
     def run(self, pd: PdClient, storage: Storage) -> Compared:
         keys, expected = self.keys, self.expected
@@ -196,6 +211,8 @@ class _Comparison(Struct, frozen=True):
             Reader(self.layout, pd, self.ts).pairs(keys.start_key, keys.end_key)
         )
         found = self._in_cluster(pd)
+        if self.derived == Expected(keys, found, first, is_derived=True):
+            return found.kvs, None
         if isinstance(expected, ExpectedSource):
             expected = expected.read(storage, self.now)
         is_equal = expected == Expected(keys, found, first)
@@ -286,12 +303,17 @@ class ReadBack:
     def _comparison(self, keys: KeyRange, now: int) -> _Comparison:
         source, ts = self._source(keys), self._backups[-1].meta.end_version or now
         asks = self._asks_tikv and not any(each.replacements for each in source.excerpt.layers)
-        expected = self._known.get(keys, source)
-        return _Comparison(keys, expected, self._layout, ts, physical_ms(now) // 1000, asks)
+        known, seconds = self._known.get(keys), physical_ms(now) // 1000
+        if known is not None and known.is_derived:
+            return _Comparison(keys, source, self._layout, ts, seconds, asks, known)
+        return _Comparison(keys, known or source, self._layout, ts, seconds, asks)
 
     def _source(self, keys: KeyRange) -> ExpectedSource:
         excerpt = self._excerpts.of(keys)
-        return ExpectedSource(excerpt, self._totals_from_backupmeta(excerpt))
+        sums = self._totals_from_backupmeta(replace(excerpt, layers=excerpt.layers[:1]))
+        if len(excerpt.layers) == 1:
+            return ExpectedSource(excerpt, sums)
+        return ExpectedSource(excerpt, None, None if self._layout.is_raw else sums)
 
     def _totals_from_backupmeta(self, excerpt: ChainExcerpt) -> Sums | None:
         """Return a range's totals if it consists of whole, intact files of the full backup."""
@@ -299,6 +321,8 @@ class ReadBack:
             return None
         (layer,) = excerpt.layers
         if layer.number or layer.replacements or any(e.keys != excerpt.keys for e in layer.files):
+            return None
+        if not layer.usable.has(excerpt.keys):
             return None
         sums = sum((Sums(e.crc64xor, e.total_kvs, e.total_bytes) for e in layer.files), Sums())
         return sums if sums.crc64xor or not sums.kvs else None

@@ -80,6 +80,7 @@ repository.read.chain_records _SMALL_FILE _WHOLE_FILES_BYTES _MOST_AT_ONCE
 repository.read.file_repair _BATCH_BYTES:256
 repository.read.surviving_records _CHUNK:256
 repository.read.value_cursor _BATCHES_BEFORE_SEEK
+restore.cluster.changed_sums _MOST_CHANGED_BYTES:1024
 restore.cluster.mvcc_sst_writer PIECE_BYTES:4096
 restore.directory.manifest _PIECE:64
 restore.sst_check_and_build _FILES_AT_ONCE _JOB_BYTES:1024
