@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
 
 from msgspec import Struct
 
@@ -73,10 +73,17 @@ def select_tables(
                 f"table {info.full_name}: its changes cannot be read ({info.problem}); exclude the "
                 "table with --filter"
             )
-    if isinstance(history, SearchesAhead):
-        parts = (TablePart(table.id) for table in selected)
-        history.expect([KeyRange(rows.prefix, rows.end) for rows in parts])
     return selected
+
+
+def expect_rows(
+    history: History, tables: Iterable[PhysicalTable], key: bytes | None = None
+) -> None:
+    """Announce that the changes of `tables` will be read, or only those of their row `key`."""
+    if isinstance(history, SearchesAhead):
+        parts = (TablePart(table.id) for table in tables)
+        ranges = [KeyRange(rows.prefix, rows.end) for rows in parts]
+        history.expect(ranges if key is None else [KeyRange(key, key + b"\0")])
 
 
 def changed_rows(history: History, table: PhysicalTable) -> Iterator[KeyHistory]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
@@ -101,6 +101,14 @@ class Audits(Protocol):
 
     def limit_audits(self) -> None:
         """Allow it to skip older parts of a busy table's log, and to note what it assumes."""
+
+
+@runtime_checkable
+class FindsTransactions(Protocol):
+    """A history that can find a transaction's tables without reading the changes of all tables."""
+
+    def tables_of(self, txns: Set[int]) -> Set[int] | None:
+        """Return the IDs of the tables and partitions that `txns` wrote to, or None if unknown."""
 
 
 @runtime_checkable

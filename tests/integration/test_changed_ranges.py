@@ -9,7 +9,7 @@ from itertools import takewhile
 
 import pytest
 
-from bkctl.history.changes import select_tables
+from bkctl.history.changes import expect_rows, select_tables
 from bkctl.history.schemas import physical_tables
 from bkctl.history.sources.cluster import cluster_history
 from bkctl.tidb.tablecodec import TablePart
@@ -62,7 +62,9 @@ def compare(cluster, start_ts, end_ts=None):
     """Assert that both ways of reading agree, and return the number of changed rows by table."""
     counts = {}
     with cluster_history(cluster.pd, None, start_ts, end_ts, print) as history:
-        for table in select_tables(history, physical_tables(history, None), None):
+        tables = select_tables(history, physical_tables(history, None), None)
+        expect_rows(history, tables)
+        for table in tables:
             rows = TablePart(table.id)
             found = written(history.changed(rows.prefix, rows.end))
             # A range without an end is scanned entirely.

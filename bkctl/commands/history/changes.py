@@ -100,7 +100,7 @@ def changes(
     output: Output,
 ) -> None:
     """Run `bkctl changes`: list the selected transactions, or write their row changes."""
-    from bkctl.history.changes import select_tables
+    from bkctl.history.changes import expect_rows, select_tables
     from bkctl.history.ddl import list_ddl
     from bkctl.history.schemas import physical_tables
 
@@ -118,6 +118,7 @@ def changes(
         raw_key = None
         if row is not None:
             raw_key, selected = _find_row(row, selected)
+        expect_rows(history, selected, raw_key)
         ddl = [] if selection.txns or row else list_ddl(history, selected, wanted)
         # With --txn, the gaps that matter depend on the commit times, which only the read finds.
         is_incomplete = not selection.txns and _warn_of_gaps(history, selected, is_read=False)

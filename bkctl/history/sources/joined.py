@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from itertools import chain
 
 from bkctl.history.model import (
     Audits,
+    FindsTransactions,
     HasGaps,
     History,
     KeyHistory,
@@ -47,6 +48,11 @@ class JoinedHistory:
         for each in (self._earlier, self._later):
             if isinstance(each, SearchesAhead):
                 each.expect(ranges)
+
+    def tables_of(self, txns: Set[int]) -> Set[int] | None:
+        # A transaction has one commit time, so it is wholly in one of the two histories.
+        earlier = self._earlier
+        return earlier.tables_of(txns) if isinstance(earlier, FindsTransactions) else None
 
     def limit_audits(self) -> None:
         if isinstance(self._earlier, Audits):

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Iterator, Sequence, Set
 from functools import cached_property
 from operator import attrgetter
 from pathlib import Path
@@ -21,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
-from bkctl.errors import UsageError
+from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.history.model import (
     MOST_BYTES,
     MOST_VERSIONS,
@@ -126,6 +127,13 @@ class _LogHistory:
     def limit_audits(self) -> None:
         self._audits_all = False
 
+    def tables_of(self, txns: Set[int]) -> Set[int] | None:
+        try:
+            keys = self._log.written_keys(self.start_ts, self.end_ts, txns)
+            return None if keys is None else set(filter(None, map(table_of, keys)))
+        except DamagedBackupError:
+            return None  # The read of each table reports the damage if it concerns that table.
+
     def expect(self, ranges: Sequence[KeyRange]) -> None:
         keys = self._expected = KeySet.of(ranges)
         # The parts of indexes lie between those of the rows, and the audit of an insert needs them.
@@ -133,6 +141,9 @@ class _LogHistory:
         # A damaged table is reported when it is read, after the changes of the tables before it.
         with contextlib.suppress(DamagedLogError):
             keys = self._check_bounds(keys)
+            for each in keys.ranges:
+                if row := row_of(each.start_key):
+                    self._check_other_parts(each, TablePart(row[0]))
             view = self._only_changed(keys)
             self._searched |= keys
             view.prefetch(self._replay_start, self.end_ts, keys)
@@ -154,6 +165,25 @@ class _LogHistory:
             log.check_bounds(self._replay_start, self.start_ts, older - busy)
             self._checked_older |= older
         return keys
+
+    def _check_other_parts(self, keys: KeyRange, table: TablePart) -> None:
+        """Verify that no older part of `table` hides some of its rows, `keys`, by wrong bounds.
+
+        A missing long value is noticed, so the other parts with values are read only then.
+        """
+        log, rows = self._log, KeyRange(table.prefix, table.end)
+        if self._checked_older.has(rows) or self._replay_start >= self.start_ts:
+            return
+        if self._is_cut(rows):
+            self._assumes_bounds = True
+            return
+        older = self._replay_start, self.start_ts, KeySet.of([rows])
+        log.check_bounds(*older, values=False)
+        try:
+            times = self._replay_start, self.end_ts
+            deque(log.versions(*times, keys.start_key, keys.end_key, self._work_dir), maxlen=0)
+        except DamagedLogError:
+            log.check_bounds(*older)
 
     def _only_changed(self, keys: KeySet) -> LogBackup:
         """Return a view of the log that skips the older parts without a changed key of `keys`."""
@@ -273,6 +303,8 @@ class _LogHistory:
         """Return the limit for a table's audit. Without one, download for all such audits."""
         parts = map(TablePart, self._gaps.audited_with(physical_id))
         keys = KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
+        if not all(map(self._searched.has, keys.ranges)):
+            self._log.prefetch(self.start_ts, self.end_ts, keys)
         if any(map(self._is_cut, keys.ranges)):
             self._has_cut_audit = True
             return self.start_ts, self._only_changed(keys)

@@ -18,8 +18,8 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from bkctl.history.changes import read_changes, select_tables
-from bkctl.history.model import History, OfStores, Version
+from bkctl.history.changes import expect_rows, read_changes, select_tables
+from bkctl.history.model import FindsTransactions, History, OfStores, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.scratch import require_scratch_space
 from bkctl.history.undo import column_history, evidence, moves, table_writes
@@ -94,8 +94,14 @@ def plan_undo(
         )
     names = {each.definitions[-1].info.full_name.lower() for each in tables if each.until is None}
     space, restored_ts = 0, restored_until(history)
+    written = set(surveyed)
+    # The search reads parts of all tables, which a filter is meant to avoid.
+    if request.txns and wanted is None and isinstance(history, FindsTransactions):
+        ids = history.tables_of(request.txns)
+        written = {n for n in written if ids is None or any(e.id in ids for e in surveyed[n])}
+    expect_rows(history, (e for name, parts in surveyed.items() if name in written for e in parts))
     for name, parts in surveyed.items():
-        found = survey(history, parts, request, live, names, restored_ts)
+        found = survey(history, parts, request, live, names, restored_ts, is_read=name in written)
         plan.found_txns |= found.txns
         if found.obstacle:
             plan.left_out[name] = found.obstacle

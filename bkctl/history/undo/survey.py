@@ -106,13 +106,16 @@ def survey(
     live: LiveTables | None,
     names: Set[str],
     restored_ts: int,
+    *,
+    is_read: bool,
 ) -> Survey:
     """Determine whether the requested commits changed a table, and whether it can be reverted.
 
     Rows move between the partitions `parts`, so an obstacle in one partition applies to all.
 
     `names` are the names of the tables that exist at the end, in lowercase. The commits before
-    `restored_ts` come from a restore.
+    `restored_ts` come from a restore. `is_read` is False if the history is known to have none of
+    the requested commits for this table.
     """
     found = Survey()
     for part in parts:
@@ -121,7 +124,7 @@ def survey(
         definitions: set[Definition] = set()
         is_copy = is_restored = False
         lacks_history = not request.txns and history.start_ts < part.backup_ts
-        for row in changed_rows(history, part):
+        for row in changed_rows(history, part) if is_read else ():
             value, size = row.before, 0
             for version in row.versions:
                 if version.is_lock:

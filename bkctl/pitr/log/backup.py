@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from contextlib import contextmanager
 from copy import copy
 from functools import cached_property, partial
@@ -12,11 +12,11 @@ from pathlib import Path
 
 from msgspec.structs import astuple, replace
 
-from bkctl.codec.memcomparable import encode
+from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.tso import compose, describe_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
-from bkctl.keys import KeyRange, KeySet
-from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, encode_ts
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts, encode_ts
 from bkctl.pitr.log.compactions import Compactions, LostLogRecords
 from bkctl.pitr.log.damage import Bounds, DamageCheck, LogSalvage
 from bkctl.pitr.log.file_times import TimestampRange
@@ -29,7 +29,7 @@ from bkctl.pitr.log.restores import Restore, read_restores
 from bkctl.pitr.log.sorting import sort_batches
 from bkctl.pitr.log.spool import Progress, Spool
 from bkctl.pitr.log.unlisted import UnlistedFiles
-from bkctl.pitr.log.versions import LogVersion, join_values, oldest_start, sortable
+from bkctl.pitr.log.versions import LogVersion, commits_of, join_values, oldest_start, sortable
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.sqlite_files import sqlite_files_in
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -117,15 +117,20 @@ class LogBackup:
             view.spool = Spool(self._backup_dir, folder / "parts")
             yield view
 
-    def check_bounds(self, after_ts: int, through_ts: int, keys: KeySet) -> None:
-        """Read the parts of `keys` in a time range, and have `index` ignore wrong key bounds."""
+    def check_bounds(
+        self, after_ts: int, through_ts: int, keys: KeySet, *, values: bool = True
+    ) -> None:
+        """Read the parts of `keys` in a time range, and have `index` ignore wrong key bounds.
+
+        Without `values`, the parts of the default CF are not read.
+        """
         if not keys or after_ts >= through_ts:
             return
-        self.prefetch(after_ts, through_ts, keys)
+        self.prefetch(after_ts, through_ts, keys, values=values)
         with self._reporting_corruption():
             for each in keys.ranges:
                 bounds = Bounds(after_ts + 1, through_ts, *encoded_range(*astuple(each)))
-                found = self._records(self.damage_check(), bounds)
+                found = self._records(self.damage_check(), bounds, values=values)
                 wrong = {part.extent: part for part, records, _ in found if not part.spans(records)}
                 for part in wrong.values():
                     self.index.drop_bounds(part)
@@ -149,8 +154,47 @@ class LogBackup:
         view._changed_after = after_ts
         return view
 
+    def written_keys(
+        self, after_ts: int, through_ts: int, txns: Set[int]
+    ) -> Iterator[bytes] | None:
+        """Return the raw keys that the transactions `txns` wrote or locked, with repetitions.
+
+        Return None unless all of them committed in (`after_ts`, `through_ts`]. The parts' start
+        timestamps have no checksum, so they serve only to find each transaction's commit time.
+        Every part of that time is then read.
+        """
+        reader, check = PartReader(self._backup_dir, self.keys, self.spool), self.damage_check()
+        bounds, newest = Bounds(after_ts + 1, through_ts, *encoded_range(b"", b"")), max(txns)
+        commits: dict[int, int] = {}
+        with self._reporting_corruption():
+            parts = self._writes(check, bounds)
+            early = (each for each in parts if each.is_sst or each.info.min_start_ts <= newest)
+            for _, records in reader.read(early):
+                for key, txn in commits_of(records, txns):
+                    commits[txn] = decode_ts(key[-TS_SIZE:])
+                if len(commits) == len(txns):
+                    break
+            else:
+                return None
+        first, last = min(commits.values()), max(commits.values())
+        if first <= after_ts or last > through_ts:
+            return None
+        return self._keys_of(txns, replace(bounds, min_ts=first, max_ts=last))
+
+    def _keys_of(self, txns: Set[int], bounds: Bounds) -> Iterator[bytes]:
+        self.prefetch(bounds.min_ts - 1, bounds.max_ts, ALL_KEYS, values=False)
+        with self._reporting_corruption():
+            for _, records, _ in self._records(self.damage_check(), bounds, values=False):
+                yield from (decode(key[:-TS_SIZE]) for key, _ in commits_of(records, txns))
+
     def prefetch(
-        self, after_ts: int, through_ts: int, keys: KeySet, progress: Progress | None = None
+        self,
+        after_ts: int,
+        through_ts: int,
+        keys: KeySet,
+        progress: Progress | None = None,
+        *,
+        values: bool = True,
     ) -> None:
         """Download together what `versions` needs for `keys`, and choose those parts in `index`."""
         if self.spool is None or after_ts >= through_ts:
@@ -160,7 +204,7 @@ class LogBackup:
         with self._reporting_corruption():
             self.unlisted.between(after_ts + 1, through_ts)  # This can load further metadata.
             oldest = choose(after_ts + 1, through_ts, ranges, is_write=True)
-            if oldest != MAX_TS:
+            if values and oldest != MAX_TS:
                 choose(
                     self._values_since(oldest, after_ts + 1, through_ts),
                     through_ts,
@@ -323,7 +367,7 @@ class LogBackup:
             yield sortable(self._needed(part, records), *astuple(own), is_write=part.is_write)
 
     def _records(
-        self, check: DamageCheck, bounds: Bounds
+        self, check: DamageCheck, bounds: Bounds, *, values: bool = True
     ) -> Iterator[tuple[LogPart, Records, Bounds]]:
         """Yield the records of both CFs' parts, each time with the bounds of the wanted ones."""
         reader = PartReader(self._backup_dir, self.keys, self.spool)
@@ -333,7 +377,7 @@ class LogBackup:
             oldest = oldest_start(records) if part.is_sst else part.info.min_start_ts
             min_start_ts = oldest if min_start_ts is None else min(min_start_ts, oldest)
             yield part, records, bounds
-        if min_start_ts is not None:
+        if values and min_start_ts is not None:
             older = replace(
                 bounds, min_ts=self._values_since(min_start_ts, bounds.min_ts, bounds.max_ts)
             )

@@ -11,7 +11,7 @@ A transaction starts before it commits, so a long value comes before its write r
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
 from functools import lru_cache
 
 from msgspec import Struct
@@ -75,6 +75,13 @@ def oldest_start(records: Records) -> int:
     """Return the smallest start timestamp of write records, or MAX_TS if there are none."""
     heads = {value[1 : 1 + _LONGEST_VARINT] for _, value in records if value}
     return min((decode_uvarint(head, 0)[0] for head in heads), default=MAX_TS)
+
+
+def commits_of(records: Records, txns: Set[int]) -> Iterator[tuple[bytes, int]]:
+    """Yield the key and the start timestamp of each write record that commits one of `txns`."""
+    for key, value in records:
+        if value and value[0] != ROLLBACK and (txn := decode_uvarint(value, 1)[0]) in txns:
+            yield key, txn
 
 
 def join_values(
