@@ -18,7 +18,7 @@ from bkctl.commands.restore.other_backups import naming_other_backup, typed_opti
 from bkctl.commands.restore.overwrite import put_back
 from bkctl.commands.restore.to_cluster import into_cluster
 from bkctl.commands.restore.to_directory import into_directory
-from bkctl.commands.restore.to_tidb import into_tidb
+from bkctl.commands.restore.to_tidb import check_table_options, into_tidb
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
 from bkctl.process.capacity import cores
@@ -26,6 +26,7 @@ from bkctl.process.watchdog import WATCHDOG
 from bkctl.ui.terminal.shell import shell_command
 
 if TYPE_CHECKING:
+    from bkctl.clients.sql import SqlServer
     from bkctl.commands.options.key_range import KeysOfKeyspace
     from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.restore.cluster.request import ClusterRequest
@@ -120,26 +121,55 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
     options.keys.check_in_backup()  # report invalid options before reading the repository
     options = replace(options, keys=options.keys.resolved_in(request.backup))
     empty_indexes = frozenset[tuple[int, int]]()
+    tls, server = options.tls.make() if pd else None, None
+    if pd is not None and options.tidb.tidb is not None:
+        server = options.tidb.server(options.tidb.tidb, cluster_has_tls=tls is not None)
     if options.log_backup.log_url is not None:
-        tls = options.tls.make() if pd else None
+        _check_destination(options, request, pd, tls, server)
         request, empty_indexes = ctx.with_resource(with_log(request, options, tls))
     if (fill_from := options.damage.fill_from) is not None:
         request = ctx.with_resource(with_older_keys(request, fill_from, options.keys))
     request = replace(request, keys=KeyRange(*restore_window(options.keys, request)))
     if pd is not None:
-        into = options.cluster.request(request, pd, options.tls.make())
+        into = options.cluster.request(request, pd, tls)
         command = shell_command(["restore", *typed_options(ctx, options, _OF_ONE_STEP)])
         into, storage = replace(into, command=command), request.backup.storage
         with nullcontext() if remote is None else host_workers(remote, storage) as pool:
-            code = _into_running_cluster(options, replace(into, hosts=pool), empty_indexes)
+            code = _into_running_cluster(options, replace(into, hosts=pool), server, empty_indexes)
         raise typer.Exit(code)
     as_json = options.output.json
     if code := into_directory(request, options.progress, as_json, dry_run=options.dry_run):
         raise typer.Exit(code)
 
 
+def _check_destination(
+    options: RestoreOptions,
+    request: RestoreRequest,
+    pd: str | None,
+    tls: Tls | None,
+    server: SqlServer | None,
+) -> None:
+    """Raise the errors of the destination that do not depend on the data, before a long replay."""
+    if pd is None:
+        from bkctl.restore.directory.run import checked_target
+
+        checked_target(request)
+        return
+    into = options.cluster.request(request, pd, tls)
+    if server is not None:
+        from bkctl.clients.sql import SqlClient
+        from bkctl.tidb.rewrite.rename_rules import Renames
+
+        check_table_options(into)
+        Renames.parse(options.tidb.rename or ())
+        SqlClient(server).close()  # It logs in.
+
+
 def _into_running_cluster(
-    options: RestoreOptions, into: ClusterRequest, empty_indexes: frozenset[tuple[int, int]]
+    options: RestoreOptions,
+    into: ClusterRequest,
+    server: SqlServer | None,
+    empty_indexes: frozenset[tuple[int, int]],
 ) -> int:
     """Restore into a running cluster in the mode that the options select; return the exit code.
 
@@ -147,10 +177,10 @@ def _into_running_cluster(
     are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`.
     """
     tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
-    if tidb.tidb is not None:
+    if server is not None:
         return into_tidb(
             into,
-            tidb.tidb,
+            server,
             tidb,
             options.progress,
             as_json,

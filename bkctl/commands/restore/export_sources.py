@@ -65,6 +65,7 @@ def open_chain_contents(
             from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
 
             check_apart_from_log(request.to, log_backup.spec())
+            destination.is_started(resumes=request.resume)  # A refusal must not wait for a replay.
             if request.resume:
                 name, at = _resumed_point(destination, name, at)
             select = select_keys(request.tables)

@@ -26,6 +26,7 @@ from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
+    from bkctl.clients.sql import SqlServer
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.tidb.model import RestoredTable, TablesResult
 
@@ -67,9 +68,23 @@ class IntoTidb(TidbLogin, frozen=True):
     ] = None
 
 
+def check_table_options(request: ClusterRequest) -> None:
+    """Raise UsageError if `request` has an option that --tidb does not support."""
+    what = request.what
+    for name, is_given in (
+        ("--start-key and --end-key", what.keys.start_key or what.keys.end_key),
+        ("--into-nonempty", request.into_nonempty),
+        ("--allow-gaps", what.allow_gaps),
+    ):
+        if is_given:
+            raise UsageError(
+                f"--tidb restores entire tables and does not support {name}; remove {name}"
+            )
+
+
 def into_tidb(
     request: ClusterRequest,
-    address: str,
+    server: SqlServer,
     tidb: IntoTidb,
     progress: ProgressMode,
     as_json: bool,
@@ -86,16 +101,7 @@ def into_tidb(
     from bkctl.ui.progress.transfer import TransferLine
 
     what = request.what
-    for name, is_given in (
-        ("--start-key and --end-key", what.keys.start_key or what.keys.end_key),
-        ("--into-nonempty", request.into_nonempty),
-        ("--allow-gaps", what.allow_gaps),
-    ):
-        if is_given:
-            raise UsageError(
-                f"--tidb restores entire tables and does not support {name}; remove {name}"
-            )
-    server = tidb.server(address, cluster_has_tls=request.tls is not None)
+    check_table_options(request)
     tables = TablesRequest(request, server, Renames.parse(tidb.rename or ()), empty_indexes)
     if dry_run:
         result = plan_tables(tables)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING
 
@@ -16,6 +16,7 @@ from bkctl.ui.terminal import log
 if TYPE_CHECKING:
     from bkctl.commands.options.log_backup import LogOptions
     from bkctl.pitr.replay.backup import ReplayedBackup, ReplayRequest
+    from bkctl.pitr.replay.gaps import LogGap
     from bkctl.security import Tls
 
 
@@ -49,7 +50,13 @@ def replayed(
     def show(step: str, files: int, total_files: int, size: int, total_size: int) -> None:
         line.show(FetchProgress(files, total_files, size, total_size, step))
 
-    started_at, request = time.monotonic(), replace(request, show=show)
+    def refuse(gaps: Sequence[LogGap]) -> None:
+        if gaps:
+            more = f" (and {len(gaps) - 1:,} more)" if gaps[1:] else ""
+            raise UsageError(f"cannot apply the log: {gaps[0].reason}{more}. {advice}")
+
+    started_at = time.monotonic()
+    request = replace(request, show=show, refuse=None if allow_gaps else refuse)
     with ExitStack() as stack:
         # The log's connections are closed before the command forks its workers.
         with (
@@ -68,9 +75,8 @@ def replayed(
         for message in salvage.warnings:
             log.warning("note", message)
         warn_of_skipped(replay.passed_over, replay.warnings)
-        if replay.gaps and not allow_gaps:
-            more = f" (and {len(replay.gaps) - 1:,} more)" if replay.gaps[1:] else ""
-            raise UsageError(f"cannot apply the log: {replay.gaps[0].reason}{more}. {advice}")
+        if not allow_gaps:
+            refuse(replay.gaps)
         for gap in replay.gaps:
             log.warning("gaps", gap.reason)
         yield replace(replay, seconds=time.monotonic() - started_at)

@@ -9,13 +9,13 @@ from operator import attrgetter
 from pathlib import Path
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.pitr.log.compactions import LostLogRecords
 from bkctl.pitr.log.file_times import times_of
@@ -33,6 +33,7 @@ Entries = Iterable[list[bytes]]
 """Batches of records, in the form of `bkctl.pitr.log.versions.sortable`."""
 
 _LENGTH_SIZE = 4
+_MARK_SIZE = 8
 _PARTS_AT_A_TIME = 4096
 _UNLISTED = "is not listed in any .meta file, and"
 
@@ -44,6 +45,12 @@ class Bounds(Struct, frozen=True):
     max_ts: int
     start: bytes
     end: bytes
+
+    @classmethod
+    def around(cls, others: Iterable[Bounds]) -> Bounds:
+        """Return the narrowest bounds that include all `others`."""
+        firsts, lasts, starts, ends = zip(*map(astuple, others), strict=True)
+        return cls(min(firsts), max(lasts), min(starts), max(ends))
 
     def of_part(self, part: LogPart) -> Bounds | None:
         """Return these bounds narrowed to the keys and times of a log part, or None if disjoint."""
@@ -66,6 +73,9 @@ class Bounds(Struct, frozen=True):
         min_ts, max_ts = max(min_ts, self.min_ts), min(max_ts, self.max_ts)
         start, end = max(start, self.start), min(end, self.end)
         return Bounds(min_ts, max_ts, start, end) if min_ts <= max_ts and start < end else None
+
+
+_EVERYTHING = Bounds(0, MAX_TS, b"", b"\xff")
 
 
 class Missing(Struct, frozen=True):
@@ -110,19 +120,42 @@ class DamageCheck:
         """
         for unlisted in files:
             file = unlisted.file
-            for part in unlisted.parts:
-                if part.is_write != is_write or (own := bounds.of_part(part)) is None:
-                    continue
-                entries = own.entries(self._reader, [part]), self._listed(own, is_write)
-                if (ts := _first_unmatched(*entries, self._work_dir)) is not None:
-                    what = f"has records from {format_ts(ts)} that no listed file has"
-                    yield Missing(file.path, ts, f"{_UNLISTED} {what}", _keys_of(part), part)
+            for part, ts in self._unmatched(unlisted, bounds, is_write):
+                what = f"has records from {format_ts(ts)} that no listed file has"
+                yield Missing(file.path, ts, f"{_UNLISTED} {what}", _keys_of(part), part)
             if is_write and not unlisted.is_readable and (own := bounds.of_file(file)):
                 what = (
                     f"may have records from {format_ts(own.min_ts)}, but is encrypted or corrupt, "
                     "so it cannot be compared with the listed files"
                 )
                 yield Missing(file.path, own.min_ts, f"{_UNLISTED} {what}", _keys_of_file(file))
+
+    def _unmatched(
+        self, file: UnlistedFile, bounds: Bounds, is_write: bool
+    ) -> Iterator[tuple[LogPart, int]]:
+        """Yield the parts of `file` with records that no listed file has, and the earliest time.
+
+        A search of the listed parts costs as much as the table has of them, so all parts of a
+        table are compared at once.
+        """
+        tables: dict[int, list[tuple[LogPart, Bounds]]] = {}
+        for part in file.parts:
+            is_open = part.is_write == is_write and part.info.range_offset not in file.matched
+            if is_open and (own := bounds.of_part(part)):
+                tables.setdefault(table_of(_keys_of(part).start_key) or 0, []).append((part, own))
+        for found in tables.values():
+            span = Bounds.around([own for _, own in found])
+            entries = self._reader.read(part for part, _ in found)
+            numbered = (
+                (part.info.range_offset, sortable(records, *astuple(span), is_write=is_write))
+                for part, records in entries
+            )
+            least = _first_unmatched(numbered, self._listed(span, is_write), self._work_dir)
+            for part, own in found:
+                if (offset := part.info.range_offset) in least:
+                    yield part, least[offset]
+                elif self._salvage is None and own == _EVERYTHING.of_part(part):
+                    file.matched.add(offset)
 
     def recovered(self, files: Iterable[UnlistedFile], bounds: Bounds) -> Iterator[LogPart]:
         """Yield the sections of the unlisted `files` that have commits missing from listed files.
@@ -262,29 +295,32 @@ def _keys_of_file(file: DataFile) -> KeyRange:
     return KeyRange(META, META_END) if "/schema-meta/" in file.path else KeyRange(TABLE, b"u")
 
 
-def _first_unmatched(unlisted: Entries, listed: Entries, work_dir: Path | None) -> int | None:
-    """Return the lowest timestamp of a log record in `unlisted` but not in `listed`, or None.
+def _first_unmatched(
+    unlisted: Iterable[tuple[int, list[bytes]]], listed: Entries, work_dir: Path | None
+) -> dict[int, int]:
+    """Map the offsets of `unlisted` parts to the lowest timestamp of a record not in `listed`.
 
     Only Puts, Deletes and default CF values are compared. Locks and rollbacks change no row, and
     TiKV does not log them again after a restart.
     """
 
-    def marked(entries: Entries, mark: bytes) -> Iterator[list[bytes]]:
-        for batch in entries:
-            ends = ((each, _key_size(each) + TS_SIZE) for each in batch)
-            yield [each[:end] + mark for each, end in ends if each[end] in (PUT, DELETE, 0)]
+    def marked(batch: list[bytes], number: int) -> list[bytes]:
+        mark = number.to_bytes(_MARK_SIZE, "big")
+        ends = ((each, _key_size(each) + TS_SIZE) for each in batch)
+        return [each[:end] + mark for each, end in ends if each[end] in (PUT, DELETE, 0)]
 
-    batches = (batch for batch in marked(unlisted, b"\1") if batch)
+    batches = filter(None, (marked(batch, offset + 1) for offset, batch in unlisted))
     if (first := next(batches, None)) is None:
-        return None
-    least, known = None, b""
-    for batch in sort_batches(chain([first], batches, marked(listed, b"\0")), work_dir):
+        return {}
+    least, known = dict[int, int](), b""
+    for batch in sort_batches(chain([first], batches, (marked(e, 0) for e in listed)), work_dir):
         for entry in batch:
-            if not entry[-1]:
-                known = entry[:-1]
-            elif entry[:-1] != known:
-                ts = int.from_bytes(entry[-TS_SIZE - 1 : -1], "big")
-                least = ts if least is None else min(least, ts)
+            record, number = entry[:-_MARK_SIZE], int.from_bytes(entry[-_MARK_SIZE:], "big")
+            if not number:
+                known = record
+            elif record != known:
+                ts = int.from_bytes(record[-TS_SIZE:], "big")
+                least[number - 1] = min(least.get(number - 1, ts), ts)
     return least
 
 

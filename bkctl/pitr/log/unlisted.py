@@ -24,7 +24,7 @@ from functools import lru_cache
 from itertools import groupby
 
 import zstandard
-from msgspec import Struct
+from msgspec import Struct, field
 
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo
 from bkctl.codec.tso import compose
@@ -74,11 +74,13 @@ class UnlistedFile(Struct, frozen=True):
     """A log data file that no `.meta` file lists.
 
     `parts` are its sections with puts. That list is complete only if `is_readable` is set.
+    `matched` collects the offsets of the parts whose records were all found in listed files.
     """
 
     file: DataFile
     parts: tuple[LogPart, ...]
     is_readable: bool
+    matched: set[int] = field(default_factory=set)
 
 
 def data_file(path: str, size: int) -> DataFile | None:

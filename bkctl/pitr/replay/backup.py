@@ -72,6 +72,7 @@ class ReplayRequest(Struct, frozen=True):
     - `select`: returns the keys that the command reads, given the tables at that time.
     - `check`: called regularly, and raises to stop the work.
     - `jobs`: the most worker processes.
+    - `refuse`: gets the gaps that are certain before any rows are downloaded, and may raise.
     """
 
     backup: BackupChoice
@@ -81,6 +82,7 @@ class ReplayRequest(Struct, frozen=True):
     check: Callable[[], None] = lambda: None
     jobs: int = 1
     show: ShowProgress = lambda *progress: None
+    refuse: Callable[[Sequence[LogGap]], None] | None = None
 
 
 class ReplayedBackup(Struct, frozen=True):
@@ -272,10 +274,12 @@ class _Replayer:
         settings = keys_of_ids(each.id for each in self._tables if each.full_name == "mysql.tidb")
         needed = selected | ((META_KEYS | settings) & scope)
         logged = LOGGED_KEYS - self._finder.unallocated_keys()
+        if request.refuse is not None:
+            request.refuse(self._certain_gaps(selected))
         replayed = self._replay(folder, needed & (self._in_base | self._new) & logged)
         gaps = [gap for gap in self._gaps(selected) if gap.keys & selected]
-        rebuilt = [gap for gap in gaps if gap.index and request.indexes is Indexes.REBUILD]
-        gaps = [gap for gap in gaps if not (gap.index and request.indexes is Indexes.REBUILD)]
+        rebuilt = [gap for gap in gaps if self._is_rebuilt(gap)]
+        gaps = [gap for gap in gaps if not self._is_rebuilt(gap)]
         wanted = needed - _keys_of(gaps)
         empty = _keys_of(rebuilt) & wanted
         in_full = (wanted & self._new) | empty
@@ -313,6 +317,18 @@ class _Replayer:
             base.passed_over,
             (*self._warnings, *self._finder.warnings),
         )
+
+    def _is_rebuilt(self, gap: LogGap) -> bool:
+        return gap.index is not None and self._request.indexes is Indexes.REBUILD
+
+    def _certain_gaps(self, selected: KeySet) -> list[LogGap]:
+        """Return the gaps in `selected` that the result will have, whatever the rows show."""
+        may_skip = self._log.log.salvage is not None
+        return [
+            gap
+            for gap in self._gaps(selected, audits=False)
+            if gap.keys & selected and not (self._is_rebuilt(gap) or (may_skip and gap.is_inferred))
+        ]
 
     def _replay(self, folder: Path, keys: KeySet) -> Replayed:
         """Replay `keys` in workers, as if the audits of the same pass will find no gap."""

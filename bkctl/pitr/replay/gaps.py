@@ -23,7 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import compose, format_ts
-from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs
@@ -67,11 +67,13 @@ class LogGap(Struct, frozen=True):
     """Keys that a base backup and a log cannot restore to the selected time, with the reason.
 
     If they are the entries of an index, `index` has the IDs of its table and of the index.
+    `is_inferred` means that a corrupt log file could cause the same signs.
     """
 
     keys: KeySet
     reason: str
     index: tuple[int, int] | None = None
+    is_inferred: bool = False
 
 
 class Load(Struct, frozen=True):
@@ -188,10 +190,10 @@ class GapFinder:
                 continue
             indexes = _shape(table).complete_indexes[:MOST_INDEXES]
             own = [TablePart(id, index) for id in ids for index in indexes]
-            is_new = not keys_of_ids(ids) - new
-            if is_new and self._ahead != self._log:  # Its audit looks ahead.
+            is_empty = not keys_of_ids(ids) - new or self._began_empty(ids, keys)
+            if is_empty and self._ahead != self._log:  # Its audit looks ahead.
                 of_new += *map(TablePart, ids), *own
-            elif is_new or indexes:
+            elif is_empty or indexes:
                 rows += map(TablePart, ids)
                 entries += own
         done = passes.run(self._log, keys, _keys_of([*rows, *entries]) & keys, folder)
@@ -202,6 +204,21 @@ class GapFinder:
         passes.run(self._log, others, others)
         self._looking_ahead(lambda: passes.run(self._ahead, _keys_of(of_new), _keys_of(of_new)))
         return done
+
+    def _began_empty(self, ids: Sequence[int], keys: KeySet) -> bool:
+        """Return whether `keys` has all rows of `ids`, and only the log has any such rows."""
+        rows, log = _keys_of(map(TablePart, ids)), self._log
+        if rows - keys or not self._looking_ahead(
+            lambda: any(
+                log.log.has_parts(log.start_ts, self._ahead.end_ts, each, 1) for each in rows.ranges
+            )
+        ):
+            return False
+        pairs = (self._base.chain.pairs(each.start_key, each.end_key) for each in rows.ranges)
+        try:
+            return not any(next(each, None) for each in pairs)
+        except (CorruptionError, DamagedBackupError):
+            return False  # The audit reports this, if it needs the table.
 
     def new_keys(self, in_base: KeySet) -> KeySet:
         """Return the keys of the tables and partitions that were empty at the base backup."""
@@ -339,7 +356,10 @@ class GapFinder:
 
     def unobserved(self, physical_id: int) -> str:
         """Return why the task's filter may have kept a table's writes out of the log, or ""."""
-        return self._looking_ahead(lambda: self._unobserved(physical_id))
+        if physical_id not in self._why_unobserved:
+            reason = self._looking_ahead(lambda: self._unobserved(physical_id))
+            self._why_unobserved[physical_id] = reason
+        return self._why_unobserved[physical_id]
 
     def _unobserved(self, physical_id: int) -> str:
         if self._scope.is_complete:
@@ -461,7 +481,7 @@ class GapFinder:
         """
         salvage = self._log.log.salvage
         if salvage is None or not salvage.losses:
-            yield gap
+            yield replace(gap, is_inferred=True)
             return
         for keys in gap.keys.ranges:
             salvage.add(keys, f"the log is damaged, or else {gap.reason}")
@@ -491,6 +511,7 @@ class GapFinder:
         self._events = TableEvents(self._ahead, base.records, base.tables)
         observed = None if cluster is None else cluster.observed
         self._scope = TaskScope(self._ahead, base.chain, self._events, observed, self._has_ddl)
+        self._why_unobserved: dict[int, str] = {}
         self._known_loads: Mapping[int, list[Load]] | None = None
         # When `restore --tidb` had filled a table by transactions. It is read with the loads.
         self._logged: dict[int, int] = {}

@@ -53,6 +53,11 @@ class RestoreResult(Struct, frozen=True):
     seconds: float
 
 
+def checked_target(request: RestoreRequest) -> TargetDirectory:
+    """Return the directory to restore into; raise UsageError if no backup could go there."""
+    return check_target(request, _local_root(request.backup.storage))
+
+
 def plan_restore(request: RestoreRequest) -> RestorePlan:
     """Return the plan for a restore into a directory, without changing anything.
 
@@ -61,7 +66,7 @@ def plan_restore(request: RestoreRequest) -> RestorePlan:
     Raise UsageError for an invalid target, backup or key range, and StorageError if the repository
     cannot be read.
     """
-    target = check_target(request, _local_root(request.backup.storage))
+    target = checked_target(request)
     with planning(request) as (_, plan):
         return _compared_with_target(plan, request, target)
 
@@ -81,7 +86,7 @@ def restore(
     target for the next attempt, and `notify` then receives a message with their location.
     """
     started_at = request.started_at()
-    target = check_target(request, _local_root(request.backup.storage))
+    target = checked_target(request)
     with (
         ValidatingStoreBuilder(request.fetching) as builder,
         planning(request) as (storage, planned),
