@@ -141,7 +141,7 @@ class _LogHistory:
         # A damaged table is reported when it is read, after the changes of the tables before it.
         with contextlib.suppress(DamagedLogError):
             keys = self._check_bounds(keys)
-            for each in keys.ranges:
+            for each in ranges:
                 if row := row_of(each.start_key):
                     self._check_other_parts(each, TablePart(row[0]))
             view = self._only_changed(keys)
@@ -169,10 +169,13 @@ class _LogHistory:
     def _check_other_parts(self, keys: KeyRange, table: TablePart) -> None:
         """Verify that no older part of `table` hides some of its rows, `keys`, by wrong bounds.
 
-        A missing long value is noticed, so the other parts with values are read only then.
+        Such a part can also have newer commits, so `keys` may only seem unchanged. A missing long
+        value is noticed, so the other parts with values are read only then.
         """
         log, rows = self._log, KeyRange(table.prefix, table.end)
         if self._checked_older.has(rows) or self._replay_start >= self.start_ts:
+            return
+        if not log.has_keys(self.start_ts, self.end_ts, table.prefix, table.end):
             return
         if self._is_cut(rows):
             self._assumes_bounds = True

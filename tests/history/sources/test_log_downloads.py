@@ -16,10 +16,10 @@ from bkctl.storage.local import LocalReader, LocalStorage
 from bkctl.tidb.tablecodec import row_of
 from tests.history.sources.test_log_bounds import write_log
 from tests.pitr.replay import test_gaps
-from tests.pitr.replay.test_gaps import BARE, EMPTY, END_TS, FULL, PLAIN, Scene, entry
+from tests.pitr.replay.test_gaps import BARE, EMPTY, END_TS, FULL, NEW, PLAIN, Scene, entry
 from tests.support.br.log_migrations import all_metadata, compact, migrate, write
-from tests.support.br.table_backups import row_key
-from tests.tidb.made import column, row_v2
+from tests.support.br.table_backups import row_key, table_info
+from tests.tidb.made import column, name_of, row_v2
 
 TXN = 40
 
@@ -82,6 +82,18 @@ def test_wrong_bounds_do_not_hide_the_old_value_of_a_row(tmp_path, value):
     assert read_row(tmp_path, row_key(FULL, 2)) == (value + b"20", "", [])
 
 
+def test_wrong_bounds_do_not_hide_a_change_in_a_part_with_older_commits(tmp_path):
+    log = Scene(tmp_path).log
+    for handle, ts in (1, 20), (2, 60):
+        log.put(row_key(PLAIN, handle), b"new", ts - 1, ts)
+    log.put(row_key(PLAIN, 1), b"newer", 69, 70)
+    for name, metadata in all_metadata(log.finish(END_TS)).items():
+        for part in (part for group in metadata.file_groups for part in group.parts):
+            part.end_key = part.start_key
+        write(log.folder, name, metadata.SerializeToString())
+    assert read_row(tmp_path, row_key(PLAIN, 2)) == (b"old", "", [])
+
+
 def test_a_row_of_a_busy_table_states_the_assumption(tmp_path, monkeypatch):
     monkeypatch.setattr("bkctl.history.sources.log._MOST_AUDITED_PARTS", 1)
     write_log(tmp_path, row_key(FULL, 1), b"v")
@@ -125,7 +137,8 @@ def undo(folder):
     with opened(folder, TXN) as history:
         plan = UndoPlan(sqlite3.connect(":memory:"))
         plan_undo(history, None, UndoRequest(frozenset([TXN]), END_TS), plan)
-        found = [*plan.steps()], [*plan.conflicts()], plan.left_out, plan.notes, plan.found_txns
+        warnings = plan.left_out, plan.remaining, plan.notes, history.notes
+        found = [*plan.steps()], [*plan.conflicts()], *warnings, plan.found_txns
     plan.database.close()
     return found
 
@@ -160,3 +173,64 @@ def test_tables_are_known_only_if_the_log_has_every_transaction(tmp_path, long_t
         assert history.tables_of({TXN}) == {FULL, PLAIN}
         assert history.tables_of({TXN, 93}) == {FULL, PLAIN, BARE}
         assert history.tables_of({TXN, 43}) is None
+
+
+PARENT, CHILD, PARTED, P1, P2 = PLAIN, BARE, EMPTY, 21, 22
+
+
+def table(name, ids):
+    """Return a table with the columns `id` and `n`; in `child`, `n` refers to `parent`."""
+    cols = [column(1, "id", 3, 8), column(2, "n", 0, 8) | {"default": None}]
+    key = {"fk_name": name_of("f"), "ref_table": name_of("parent"), "version": 1}
+    keys = [key | {"cols": [name_of("n")], "ref_cols": [name_of("id")]}] * (name == "child")
+    info = table_info(name, ids) | {"cols": cols, "pk_is_handle": True, "fk_info": keys}
+    if "partition" in info:
+        info["partition"] |= {"type": 2, "expr": "`id`", "num": 2}
+    return info
+
+
+TABLES = {
+    FULL: table("other", FULL),
+    PARENT: table("parent", PARENT),
+    CHILD: table("child", CHILD),
+    PARTED: table("parted", (PARTED, P1, P2)),
+}
+EXCHANGE = {FULL: None, P1: table("other", P1), PARTED: table("parted", (PARTED, FULL, P2))}
+RENAME = {FULL: table("former", FULL), NEW: table("other", NEW)}
+# The rows that TXN writes, the rows and definitions that later commits write, and a plan's text.
+LATER = {
+    "new child": ({(PARENT, 12): 1}, {(CHILD, 12): 12}, {}, "child rows of a foreign key refer"),
+    "deleted parent": ({(CHILD, 11): None}, {(PARENT, 11): None}, {}, "referred to was deleted"),
+    "cascade": ({(PARENT, 11): None, (CHILD, 11): None}, {}, {}, "INSERT INTO `shop`.`child`"),
+    "moves": ({(P1, 11): None, (P2, 12): 11}, {}, {}, "is listed under its new key"),
+    "moved later": ({(P1, 11): 2}, {(P1, 11): None, (P2, 12): 2}, {}, "`id` = 12"),
+    "renamed": ({(FULL, 11): 2}, {}, RENAME, "another table has taken that name"),
+    "truncated": ({(FULL, 11): 2}, {}, {FULL: None, NEW: table("other", NEW)}, "truncated"),
+    "new partition": ({(P1, 11): 2}, {}, {PARTED: table("parted", (PARTED, NEW, P2))}, "truncated"),
+    "exchanged out": ({(P1, 11): 2}, {}, EXCHANGE, "exchanged with another table"),
+    "exchanged in": ({(FULL, 11): 2}, {}, EXCHANGE, "exchanged with another table"),
+}
+
+
+@pytest.mark.parametrize("case", LATER)
+def test_an_undo_plans_the_same_as_from_all_tables(tmp_path, monkeypatch, case):
+    own, later, definitions, expected = LATER[case]
+    monkeypatch.setattr(test_gaps, "definition", TABLES.get)
+    log = Scene(tmp_path).log
+    old = {(each, 11): 11 for each in (FULL, PARENT, CHILD, P1)}
+    for ts, rows in (20, old), (TXN, own), (60, later):
+        log.flush()
+        for place, n in rows.items():
+            if n is None:
+                log.delete(row_key(*place), ts, ts + 1)
+            else:
+                log.put(row_key(*place), row_v2({2: bytes([n])}), ts, ts + 1)
+    for id, definition in definitions.items():
+        log.meta(b"DB:2", b"Table:%d" % id, definition, 70)
+    log.finish(END_TS)
+    with opened(tmp_path, TXN) as history:
+        assert history.tables_of({TXN}) == {id for id, _ in own}
+    found = undo(tmp_path)
+    assert expected in repr(found)
+    monkeypatch.setattr(_LogHistory, "tables_of", lambda *_: None)
+    assert undo(tmp_path) == found
