@@ -88,10 +88,10 @@ class LogPart(Struct, frozen=True):
         return not (records and last) or (first <= min(records)[0] and max(records)[0] <= last)
 
 
-def list_metadata(storage: Storage, backup_dir: BackupDir) -> list[str]:
-    """Return the names of a log backup's `.meta` files."""
-    names = list_log_files(storage, backup_dir, METADATA_FOLDER)
-    return sorted(name for name in names if name.endswith(".meta"))
+def list_metadata(storage: Storage, backup_dir: BackupDir) -> dict[str, int]:
+    """Map the names of a log backup's `.meta` files, in order, to their sizes."""
+    sizes = list_log_files(storage, backup_dir, METADATA_FOLDER)
+    return {name: sizes[name] for name in sorted(sizes) if name.endswith(".meta")}
 
 
 def read_parts(backup_dir: BackupDir, name: str) -> list[LogPart]:

@@ -11,7 +11,7 @@ import contextlib
 import sqlite3
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo
 from bkctl.codec.tso import compose
@@ -21,6 +21,9 @@ from bkctl.pitr.log.compactions import Compactions, LostLogRecords
 from bkctl.pitr.log.file_times import TimestampRange, likely_times_of, times_of
 from bkctl.pitr.log.metadata import LogPart, read_parts
 from bkctl.process import phases
+from bkctl.process.folders import temp_file_errors
+from bkctl.process.sqlite_files import sqlite_folder
+from bkctl.process.temp_space import require_temp_space
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.base import map_concurrently
 
@@ -28,9 +31,12 @@ _FILES_AT_A_TIME = 8
 # The bytes of an encoded key that hold `t` and the table ID.
 _TABLE_PREFIX = 10
 _UNBOUNDED = b"\xff" * 32
-_SCHEMA = """
+_CACHE_SIZE = 8 << 20
+# The index of a real log is twice as large as its `.meta` files. Parts without puts take no space.
+_LEAST_GROWTH = 1.5
+_SCHEMA = f"""
     PRAGMA journal_mode = OFF;
-    PRAGMA cache_size = -8192;
+    PRAGMA cache_size = -{_CACHE_SIZE >> 10};
     CREATE TABLE parts (
         prefix, is_write, earliest, latest, max_ts, first, last, min_start_ts, memory, start, end,
         path, file_size, info
@@ -62,11 +68,13 @@ Outline = tuple[bytes, bytes, int, int, int, int]
 class PartIndex:
     """An index of the log's data file sections (`LogPart`) by key range and time.
 
-    It covers the sections with puts in the `.meta` files `names` and in `compactions`.
+    It covers the sections with puts in the `.meta` files of `sizes` and in `compactions`.
     `has_guesses` says whether `load` skips `.meta` files by times only estimated from their names.
     """
 
-    def __init__(self, backup_dir: BackupDir, names: list[str], compactions: Compactions) -> None:
+    def __init__(
+        self, backup_dir: BackupDir, sizes: Mapping[str, int], compactions: Compactions
+    ) -> None:
         self._backup_dir, self._compactions = backup_dir, compactions
         self._unread: dict[str, TimestampRange] = {}
         self._compacted_times: TimestampRange | None = None
@@ -75,17 +83,18 @@ class PartIndex:
         """The number of indexed records by the rounded time at which their parts end."""
         self._read_names: set[str] = set()
         self._corrupt: dict[str, CorruptionError] = {}
-        self.add(names)
+        self._sizes: dict[str, int] = {}
+        self.add(sizes)
         self._db = sqlite3.connect("", check_same_thread=False)
         weakref.finalize(self, self._db.close)
         with index_errors():
             self._db.executescript(_SCHEMA)
 
-    def add(self, names: Iterable[str]) -> None:
-        """Register the `.meta` files `names` for loading; names already registered are allowed."""
-        for name in names:
+    def add(self, sizes: Mapping[str, int]) -> None:
+        """Register `.meta` files with their sizes for loading; known names are allowed."""
+        for name, size in sizes.items():
             if name not in self._read_names and name not in self._unread:
-                likely = likely_times_of(name)
+                self._sizes[name], likely = size, likely_times_of(name)
                 self._unread[name] = likely or times_of(name)
                 self.has_guesses |= likely is not None
         self._read_times = (MAX_TS, 0)
@@ -246,12 +255,17 @@ class PartIndex:
                     yield (path, int(size), info), (start, end or _LARGEST)
 
     def load(self, min_ts: int, max_ts: int) -> None:
-        """Read the `.meta` files that may end at or after `min_ts`, and begin by `max_ts`."""
+        """Read the `.meta` files that may end at or after `min_ts`, and begin by `max_ts`.
+
+        Raise TempSpaceError as soon as it is clear that their index does not fit.
+        """
         if self._read_times[0] <= min_ts and max_ts <= self._read_times[1]:
             return
         wanted = TimestampRange(min_ts, max_ts)
         names = [name for name, times in self._unread.items() if times.overlaps(wanted)]
+        left = sum(self._sizes[name] for name in names)
         for first in range(0, len(names), _FILES_AT_A_TIME):
+            self._require_space(left)
             batch = names[first : first + _FILES_AT_A_TIME]
             listed = map_concurrently(self._parts_in, batch)
             rows = (self._row(part) for parts in listed for part in parts if part.adds_versions)
@@ -262,6 +276,7 @@ class PartIndex:
                 self._db.executemany("INSERT OR IGNORE INTO files VALUES (?, ?, ?)", files)
             for name in batch:
                 del self._unread[name]
+                left -= self._sizes.pop(name)
             self._read_names.update(batch)
             with phases.phase(f"reading the log's metadata ({first:,} of {len(names):,} files)"):
                 phases.waiting()
@@ -271,6 +286,13 @@ class PartIndex:
         if min_ts <= high and low <= max_ts:
             min_ts, max_ts = min(min_ts, low), max(max_ts, high)
         self._read_times = (min_ts, max_ts)
+
+    def _require_space(self, metadata_size: int) -> None:
+        """Raise TempSpaceError if the index of further `.meta` files of this size cannot fit."""
+        if (needed := int(metadata_size * _LEAST_GROWTH) - _CACHE_SIZE) > 0:
+            purpose = f"{self._backup_dir.where}: at the least, indexing the log backup's metadata"
+            with temp_file_errors(folder := sqlite_folder()):
+                require_temp_space(folder, needed, purpose)
 
     def _load_compacted(self, times: TimestampRange) -> None:
         if self._compacted_times is None or self._compacted_times & times != times:
