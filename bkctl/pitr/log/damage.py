@@ -144,18 +144,28 @@ class DamageCheck:
             if is_open and (own := bounds.of_part(part)):
                 tables.setdefault(table_of(_keys_of(part).start_key) or 0, []).append((part, own))
         for found in tables.values():
-            span = Bounds.around([own for _, own in found])
-            entries = self._reader.read(part for part, _ in found)
-            numbered = (
-                (part.info.range_offset, sortable(records, *astuple(span), is_write=is_write))
-                for part, records in entries
-            )
-            least = _first_unmatched(numbered, self._listed(span, is_write), self._work_dir)
+            least = self._compare(found, is_write)
             for part, own in found:
                 if (offset := part.info.range_offset) in least:
                     yield part, least[offset]
                 elif self._salvage is None and own == _EVERYTHING.of_part(part):
                     file.matched.add(offset)
+
+    def _compare(self, found: list[tuple[LogPart, Bounds]], is_write: bool) -> dict[int, int]:
+        """Return the result of `_first_unmatched` for unlisted parts with their bounds."""
+        span = Bounds.around([own for _, own in found])
+        numbered = (
+            (part.info.range_offset, sortable(records, *astuple(span), is_write=is_write))
+            for part, records in self._reader.read(part for part, _ in found)
+        )
+        try:
+            return _first_unmatched(numbered, self._listed(span, is_write), self._work_dir)
+        except DamagedLogError:
+            if len(found) == 1:
+                raise
+        # The corrupt part may lie between these parts, where none of them needs it.
+        found, half = sorted(found, key=lambda each: each[1].start), len(found) // 2
+        return self._compare(found[:half], is_write) | self._compare(found[half:], is_write)
 
     def recovered(self, files: Iterable[UnlistedFile], bounds: Bounds) -> Iterator[LogPart]:
         """Yield the sections of the unlisted `files` that have commits missing from listed files.
