@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,7 @@ from bkctl.commands.options.fill import filled, locate_older
 from bkctl.commands.options.topology import host_workers, with_tiup_certificates
 from bkctl.commands.restore.options import RestoreOptions
 from bkctl.commands.restore.other_backups import naming_other_backup, typed_options
-from bkctl.commands.restore.overwrite import put_back
+from bkctl.commands.restore.overwrite import check_as_new_options, put_back
 from bkctl.commands.restore.to_cluster import into_cluster
 from bkctl.commands.restore.to_directory import into_directory
 from bkctl.commands.restore.to_tidb import check_table_options, into_tidb
@@ -28,6 +29,7 @@ from bkctl.ui.terminal.shell import shell_command
 if TYPE_CHECKING:
     from bkctl.clients.sql import SqlServer
     from bkctl.commands.options.key_range import KeysOfKeyspace
+    from bkctl.pitr.replay.backup import ReplayedBackup
     from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.plan import RestoreRequest
@@ -124,16 +126,22 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
     tls, server = options.tls.make() if pd else None, None
     if pd is not None and options.tidb.tidb is not None:
         server = options.tidb.server(options.tidb.tidb, cluster_has_tls=tls is not None)
+
+    def into_pd(pd: str, what: RestoreRequest) -> ClusterRequest:
+        command = shell_command(["restore", *typed_options(ctx, options, _OF_ONE_STEP)])
+        return replace(options.cluster.request(what, pd, tls), command=command)
+
     if options.log_backup.log_url is not None:
-        _check_destination(options, request, pd, tls, server)
-        request, empty_indexes = ctx.with_resource(with_log(request, options, tls))
+        into, check = None if pd is None else into_pd(pd, request), None
+        _check_destination(options, request, into, server)
+        if into is not None:
+            check = partial(_check_cluster, options, into, server)
+        request, empty_indexes = ctx.with_resource(with_log(request, options, tls, check))
     if (fill_from := options.damage.fill_from) is not None:
         request = ctx.with_resource(with_older_keys(request, fill_from, options.keys))
     request = replace(request, keys=KeyRange(*restore_window(options.keys, request)))
     if pd is not None:
-        into = options.cluster.request(request, pd, tls)
-        command = shell_command(["restore", *typed_options(ctx, options, _OF_ONE_STEP)])
-        into, storage = replace(into, command=command), request.backup.storage
+        into, storage = into_pd(pd, request), request.backup.storage
         with nullcontext() if remote is None else host_workers(remote, storage) as pool:
             code = _into_running_cluster(options, replace(into, hosts=pool), server, empty_indexes)
         raise typer.Exit(code)
@@ -145,24 +153,49 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
 def _check_destination(
     options: RestoreOptions,
     request: RestoreRequest,
-    pd: str | None,
-    tls: Tls | None,
+    into: ClusterRequest | None,
     server: SqlServer | None,
 ) -> None:
-    """Raise the errors of the destination that do not depend on the data, before a long replay."""
-    if pd is None:
+    """Raise the errors of the destination that do not depend on the backup or the log."""
+    if into is None:
         from bkctl.restore.directory.run import checked_target
 
         checked_target(request)
-        return
-    into = options.cluster.request(request, pd, tls)
-    if server is not None:
+    elif server is not None:
         from bkctl.clients.sql import SqlClient
         from bkctl.tidb.rewrite.rename_rules import Renames
 
         check_table_options(into)
         Renames.parse(options.tidb.rename or ())
         SqlClient(server).close()  # It logs in.
+    elif options.cluster.as_new:
+        check_as_new_options(into)
+
+
+def _check_cluster(
+    options: RestoreOptions, into: ClusterRequest, server: SqlServer | None, preview: ReplayedBackup
+) -> None:
+    """Run the restore's own checks of the cluster on a replay's preview, before the download."""
+    from bkctl.keys import KeyRange
+    from bkctl.restore.cluster.run import check_cluster
+    from bkctl.restore.overwrite.run import check_put_back
+    from bkctl.restore.tidb.model import TablesRequest
+    from bkctl.restore.tidb.run import check_tables
+    from bkctl.tidb.rewrite.rename_rules import Renames
+
+    # A salvage would read the entire base backup once more.
+    what = replace(_of_replay(into.what, preview), skips_damaged=False)
+    what = replace(what, keys=KeyRange(*restore_window(options.keys, what)))
+    request = replace(into, what=what)
+    if server is not None:
+        check_table_options(request)
+        renames = Renames.parse(options.tidb.rename or ())
+        tables = TablesRequest(request, server, renames, preview.empty_indexes)
+        check_tables(tables, dry_run=options.dry_run)
+    elif options.cluster.as_new:
+        check_put_back(request)
+    else:
+        check_cluster(request, dry_run=options.dry_run)
 
 
 def _into_running_cluster(
@@ -294,7 +327,10 @@ def with_older_keys(
 
 @contextmanager
 def with_log(
-    request: RestoreRequest, options: RestoreOptions, tls: Tls | None
+    request: RestoreRequest,
+    options: RestoreOptions,
+    tls: Tls | None,
+    preview: Callable[[ReplayedBackup], None] | None,
 ) -> Iterator[tuple[RestoreRequest, frozenset[tuple[int, int]]]]:
     """Apply the log backup (--log) to its base backup, producing a temporary backup.
 
@@ -314,6 +350,7 @@ def with_log(
         Indexes.REBUILD if has_tidb else Indexes.READ,
         request.fetching.work_dir,
         jobs=min(request.fetching.jobs, cores()),
+        preview=preview,
     )
     can_skip = not (request.update or cluster.as_new)
     skips_damaged = request.skips_damaged if can_skip else None
@@ -333,5 +370,9 @@ def with_log(
         tls=tls,
         progress=options.progress.value,
     ) as replay:
-        backup = replace(request.backup, storage=replay.storage, name=replay.name, at=None)
-        yield replace(request, backup=backup, replay_seconds=replay.seconds), replay.empty_indexes
+        yield _of_replay(request, replay), replay.empty_indexes
+
+
+def _of_replay(request: RestoreRequest, replay: ReplayedBackup) -> RestoreRequest:
+    backup = replace(request.backup, storage=replay.storage, name=replay.name, at=None)
+    return replace(request, backup=backup, replay_seconds=replay.seconds)

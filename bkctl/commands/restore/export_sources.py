@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from bkctl.export.model.request import ExportRequest
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
+    from bkctl.pitr.replay.backup import ReplayedBackup
     from bkctl.security import Tls
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.workers import Executor
@@ -59,6 +60,17 @@ def open_chain_contents(
     check_without_log(fill_from, log_backup.log_url)
     cipher = options.encryption.cipher()
     spec = backups.spec(cipher, skips_damaged=request.skips_damaged)
+
+    def check(preview: ReplayedBackup) -> None:
+        # A salvage would read the entire base backup once more.
+        strict = structs.replace(request, skips_damaged=False)
+        with chain_contents(
+            preview.storage, preview.name, None, strict, store_id=backups.store_id, cipher=cipher
+        ) as contents:
+            if not options.dry_run:
+                settings = {**request.settings(), **contents.settings}
+                destination.check_preview(settings, resumes=request.resume)
+
     with contextlib.ExitStack() as stack:
         if log_backup.log_url is not None:
             from bkctl.export.output.check_destination import check_apart_from_log
@@ -70,7 +82,7 @@ def open_chain_contents(
                 name, at = _resumed_point(destination, name, at)
             select = select_keys(request.tables)
             backup = BackupChoice(spec, name, at, backups.store_id, cipher)
-            wanted = ReplayRequest(backup, select, Indexes.IGNORE, request.work_dir)
+            wanted = ReplayRequest(backup, select, Indexes.IGNORE, request.work_dir, preview=check)
             wanted = structs.replace(wanted, check=partial(_check_stop, stop), jobs=request.jobs)
             advice = "Select other tables with --filter, or pass --allow-gaps to export the rest"
             replay = stack.enter_context(

@@ -32,6 +32,17 @@ AsNew = Annotated[
 ]
 
 
+def check_as_new_options(request: ClusterRequest) -> None:
+    """Raise UsageError if `request` has an option that --as-new does not support."""
+    if request.resume:
+        raise UsageError(
+            "--as-new cannot be used with --resume. To continue an interrupted restore, run "
+            "the command again without --resume"
+        )
+    if request.into_nonempty:
+        raise UsageError("--as-new already overwrites existing keys; remove --into-nonempty")
+
+
 def put_back(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
 ) -> int:
@@ -43,13 +54,7 @@ def put_back(
     from bkctl.restore.overwrite.run import put_back as put_keys_back
     from bkctl.ui.progress.transfer import TransferLine
 
-    if request.resume:
-        raise UsageError(
-            "--as-new cannot be used with --resume. To continue an interrupted restore, run "
-            "the command again without --resume"
-        )
-    if request.into_nonempty:
-        raise UsageError("--as-new already overwrites existing keys; remove --into-nonempty")
+    check_as_new_options(request)
     keep_memory()
     with closing(TransferLine(progress.value)) as line:
         result = put_keys_back(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.errors import UsageError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
@@ -51,12 +51,20 @@ def replayed(
         line.show(FetchProgress(files, total_files, size, total_size, step))
 
     def refuse(gaps: Sequence[LogGap]) -> None:
-        if gaps:
+        if gaps and not allow_gaps:
             more = f" (and {len(gaps) - 1:,} more)" if gaps[1:] else ""
             raise UsageError(f"cannot apply the log: {gaps[0].reason}{more}. {advice}")
 
-    started_at = time.monotonic()
-    request = replace(request, show=show, refuse=None if allow_gaps else refuse)
+    def preview(backup: ReplayedBackup) -> None:
+        assert check is not None
+        try:
+            check(backup)
+        except CorruptionError:
+            if not skips_damaged:  # Otherwise the command salvages the result, and checks that.
+                raise
+
+    started_at, check = time.monotonic(), request.preview
+    request = replace(request, show=show, refuse=refuse, preview=preview if check else None)
     with ExitStack() as stack:
         # The log's connections are closed before the command forks its workers.
         with (
@@ -75,8 +83,7 @@ def replayed(
         for message in salvage.warnings:
             log.warning("note", message)
         warn_of_skipped(replay.passed_over, replay.warnings)
-        if not allow_gaps:
-            refuse(replay.gaps)
+        refuse(replay.gaps)
         for gap in replay.gaps:
             log.warning("gaps", gap.reason)
         yield replace(replay, seconds=time.monotonic() - started_at)

@@ -120,6 +120,13 @@ class Destination:
             )
         return True
 
+    def check_preview(self, settings: Mapping[str, object], *, resumes: bool) -> None:
+        """Raise the UsageError of `taken`, except for the settings that depend on a log's rows."""
+        if self.is_started(resumes=resumes):
+            saved = self.saved_settings()
+            unknown = {name: saved.get(name) for name in ("sha256", "lost_keys", "rows_by_id")}
+            self._check_same({**settings, **unknown})
+
     def _check_same(self, settings: Mapping[str, object]) -> None:
         saved = self.saved_settings()
         for name in dict.fromkeys([*settings, *saved]):

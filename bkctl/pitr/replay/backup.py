@@ -73,6 +73,8 @@ class ReplayRequest(Struct, frozen=True):
     - `check`: called regularly, and raises to stop the work.
     - `jobs`: the most worker processes.
     - `refuse`: gets the gaps that are certain before any rows are downloaded, and may raise.
+    - `preview`: then gets the result without the log's changes to rows, and may raise. That backup
+      has the final schemas and key ranges, so it serves to check a destination, but not to read.
     """
 
     backup: BackupChoice
@@ -82,7 +84,8 @@ class ReplayRequest(Struct, frozen=True):
     check: Callable[[], None] = lambda: None
     jobs: int = 1
     show: ShowProgress = lambda *progress: None
-    refuse: Callable[[Sequence[LogGap]], None] | None = None
+    refuse: Callable[[Sequence[LogGap]], None] = lambda gaps: None
+    preview: Callable[[ReplayedBackup], None] | None = None
 
 
 class ReplayedBackup(Struct, frozen=True):
@@ -258,9 +261,7 @@ class _Replayer:
 
     def write(self, parent: Path) -> ReplayedBackup:
         """Create the backup in a new directory below `parent`."""
-        request, base = self._request, self._base
-        folder = parent / f"{NAME_PREFIX}{self._log.end_ts}"
-        scope = self._scope()
+        request, name, scope = self._request, f"{NAME_PREFIX}{self._log.end_ts}", self._scope()
         selected = request.select(self._tables) & scope
         self._warnings += check_cut_tables(self._log, selected)
         self._warnings += (
@@ -272,22 +273,46 @@ class _Replayer:
             selected -= _index_keys(self._tables)
         # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
         settings = keys_of_ids(each.id for each in self._tables if each.full_name == "mysql.tidb")
-        needed = selected | ((META_KEYS | settings) & scope)
+        schemas = (META_KEYS | settings) & scope
+        needed, certain = selected | schemas, self._certain_gaps(selected)
         logged = LOGGED_KEYS - self._finder.unallocated_keys()
-        if request.refuse is not None:
-            request.refuse(self._certain_gaps(selected))
-        replayed = self._replay(folder, needed & (self._in_base | self._new) & logged)
+        keys = needed & (self._in_base | self._new) & logged
+        request.refuse([gap for gap in certain if not self._is_rebuilt(gap)])
+        if request.preview is not None:
+            self._log.log.prefetch(self._log.start_ts, self._log.end_ts, keys & schemas)
+            with PrivateFolder("bkctl-preview-", request.work_dir) as other:
+                with temp_file_errors(other):
+                    (other / name).mkdir()
+                preview = self._finish(other / name, [], keys & schemas, selected, needed, certain)
+                request.preview(preview)
+        replayed = self._replay(parent / name, keys)
         gaps = [gap for gap in self._gaps(selected) if gap.keys & selected]
+        # After damage in the later log, the finder no longer has the evidence from there.
+        found = _keys_of(gaps)
+        gaps += (gap for gap in certain if gap.keys - found)
+        return self._finish(parent / name, replayed, keys, selected, needed, gaps)
+
+    def _finish(
+        self,
+        folder: Path,
+        replayed: Replayed,
+        keys: KeySet,
+        selected: KeySet,
+        needed: KeySet,
+        gaps: Sequence[LogGap],
+    ) -> ReplayedBackup:
+        """Publish the changes to `keys` as a backup that covers the `needed` keys, except gaps."""
+        base, warnings = self._base, list(self._warnings)
         rebuilt = [gap for gap in gaps if self._is_rebuilt(gap)]
         gaps = [gap for gap in gaps if not self._is_rebuilt(gap)]
         wanted = needed - _keys_of(gaps)
         empty = _keys_of(rebuilt) & wanted
         in_full = (wanted & self._new) | empty
         changed = (wanted & self._in_base) - empty
-        files = self._complete(folder, replayed, ((changed | in_full) - empty) & logged)
+        files = self._complete(folder, replayed, ((changed | in_full) - empty) & keys)
         uncertain = changed - base.coverage.through.keys
         if uncertain & selected:
-            self._warnings.append(
+            warnings.append(
                 f"backup {base.backups[-1]} may be missing writes that the cluster acknowledged, "
                 "and the log has only those after that backup"
             )
@@ -299,7 +324,7 @@ class _Replayer:
         covered = [CoveredKeys(keys, since, to) for own, since, to in parts for keys in own.ranges]
         uncovered = [UncoveredKeys(keys, 0, gap.reason) for gap in gaps for keys in gap.keys.ranges]
         if self._is_of_br:
-            others = scope - in_full - changed - _keys_of(gaps)
+            others = self._scope() - in_full - changed - _keys_of(gaps)
             uncovered += (
                 UncoveredKeys(keys, 0, "not in the base backup")
                 for keys in (others & selected).ranges
@@ -310,12 +335,12 @@ class _Replayer:
         with temp_file_errors(folder.parent):
             self._publish(folder, files, covered, uncovered, selected)
         return ReplayedBackup(
-            replace(request.backup.storage, overlay=str(folder)),
+            replace(self._request.backup.storage, overlay=str(folder)),
             folder.name,
             tuple(gaps),
             frozenset(gap.index for gap in rebuilt if gap.index),
             base.passed_over,
-            (*self._warnings, *self._finder.warnings),
+            (*warnings, *self._finder.warnings),
         )
 
     def _is_rebuilt(self, gap: LogGap) -> bool:
@@ -327,7 +352,7 @@ class _Replayer:
         return [
             gap
             for gap in self._gaps(selected, audits=False)
-            if gap.keys & selected and not (self._is_rebuilt(gap) or (may_skip and gap.is_inferred))
+            if gap.keys & selected and not (may_skip and gap.is_inferred)
         ]
 
     def _replay(self, folder: Path, keys: KeySet) -> Replayed:

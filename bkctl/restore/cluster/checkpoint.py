@@ -194,6 +194,13 @@ class Checkpoint(Generic[_State]):
                 self._storage.delete(self.name)
             self.state, self._is_changed = None, False
 
+    def has_alike(self) -> bool:
+        """Return whether a restore of the same backup into the same cluster is unfinished.
+
+        It may be of other keys or files than this one.
+        """
+        return self._subject.description in self._others()
+
     def missing_error(self) -> UsageError:
         """Return the error for `--resume` without a checkpoint, listing any unfinished restores."""
         others = "; ".join(islice(self._others(), _MOST_LISTED))

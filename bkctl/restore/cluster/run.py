@@ -148,6 +148,17 @@ def plan_into_cluster(request: ClusterRequest, warn: Warn) -> ClusterResult:
         return replace(run.result(started_at), settings=settings)
 
 
+def check_cluster(preview: ClusterRequest, *, dry_run: bool) -> None:
+    """Raise the errors of `restore_into_cluster` that a log's changes to rows cannot resolve.
+
+    `preview` selects a backup without these changes. Warnings are left to the restore.
+    """
+    with planning(preview.what) as (storage, plan), ExitStack() as stack:
+        if not plan.findings:
+            warn = None if dry_run else lambda message: None
+            _ClusterRestore(preview, plan, storage, stack, warn).check_preview()
+
+
 def restore_into_cluster(
     request: ClusterRequest, warn: Warn, advance: Advance = lambda progress: None
 ) -> ClusterResult:
@@ -270,7 +281,7 @@ class _ClusterRestore:
         `warn` receives a message for each log backup task and changefeed that misses the data,
         about missing keyspaces and system tables, and about the jobs that TiDB will continue.
         """
-        self._check(warn)
+        self._check(warn, lambda: self._checkpoint.state is not None)
         self._check_space(warn)
         if not self._table_ids.has_ids:
             warn_of_other_application(self._chain, self._plan.requested, warn)
@@ -293,8 +304,17 @@ class _ClusterRestore:
             self._request, self._plan, self._stores, self._layout, self._fence, self._warn
         )
 
-    def _check(self, warn: Warn) -> None:
-        """Raise UsageError unless the planned data can safely be restored into the cluster."""
+    def check_preview(self) -> None:
+        """Check the cluster without the log's files, on which the checkpoint's name depends."""
+        self._check(self._warn, self._checkpoint.has_alike)
+        if not self._request.resume:
+            self._check_space(self._warn)
+
+    def _check(self, warn: Warn, is_started: Callable[[], bool]) -> None:
+        """Raise UsageError unless the planned data can safely be restored into the cluster.
+
+        `is_started` returns whether an earlier run of this restore did not finish.
+        """
         warn_of_stopped_stores(self._request.pd, self._request.tls, self._warn)
         check_clock(self._pd, self._plan.end_ts)
         check_layout(self._pd, self._layout)
@@ -312,7 +332,7 @@ class _ClusterRestore:
                 "--into-nonempty if they are already restored), and omit it here."
             )
         if self._request.resume:
-            if self._checkpoint.state is None:
+            if not is_started():
                 raise self._checkpoint.missing_error()
             return
         if self._request.into_nonempty:
@@ -320,7 +340,7 @@ class _ClusterRestore:
         try:
             check_empty(self._pd, self._stores, self._layout, self._windows)
         except UsageError as not_empty_error:
-            if self._checkpoint.state is not None:
+            if is_started():
                 raise UsageError(
                     f"{not_empty_error}. An earlier run of this restore did not finish: continue "
                     "it with --resume"

@@ -193,6 +193,19 @@ def put_back(
         )
 
 
+def check_put_back(preview: ClusterRequest) -> None:
+    """Raise the errors of `put_back` that a log's changes to rows cannot resolve.
+
+    `preview` selects a backup without these changes. Warnings are left to the restore.
+    """
+    with open_storage(preview.what.backup.storage) as storage:
+        chain = preview.what.backup.open(storage)
+        _check_backup(chain, preview)
+        with PdClient(preview.pd, preview.tls) as pd:
+            check_stores(pd, lambda message: None)
+            _OverwriteRun(preview, chain, pd, lambda message: None, lambda progress: None)
+
+
 def _check_backup(chain: ChainReader, request: ClusterRequest) -> None:
     """Raise UsageError if keys that are to be restored may be missing from the backup.
 

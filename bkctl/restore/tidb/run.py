@@ -109,6 +109,17 @@ def plan_tables(request: TablesRequest) -> TablesResult:
         return run.result(started_at)
 
 
+def check_tables(preview: TablesRequest, *, dry_run: bool) -> None:
+    """Raise the errors of `restore_tables` that a log's changes to rows cannot resolve.
+
+    `preview` selects a backup without these changes. Warnings are left to the restore.
+    """
+    with planning(preview.into.what) as (_, plan), ExitStack() as stack:
+        if not plan.findings:
+            warn = None if dry_run else lambda message: None
+            _TableRestore(preview, plan, stack, warn).check_definitions(is_preview=True)
+
+
 def restore_tables(
     request: TablesRequest, warn: Warn, advance: Advance = lambda progress: None
 ) -> TablesResult:
@@ -207,8 +218,11 @@ class _TableRestore:
     def _slicing(self, each: ChosenTable, created: Table) -> Slicing:
         return Slicing(self._source.loaded_parts(each, created), self._borders)
 
-    def check(self) -> None:
-        """Raise UsageError unless the selected tables can be restored into the cluster."""
+    def check_definitions(self, *, is_preview: bool = False) -> None:
+        """Raise UsageError unless the selected tables can be created in the cluster.
+
+        If the backup `is_preview`, an earlier run's rows are not compared with it.
+        """
         into = self._request.into
         check_layout(self._pd, LAYOUT)
         warn_of_unknown_release(self._pd, self._caution)
@@ -224,10 +238,15 @@ class _TableRestore:
         self._notes += self._source.describe_omissions(with_users=is_all)
         warn_of_stopped_stores(into.pd, into.tls, self._warn)
         if self._checkpoint.state is not None:
-            self._take_over()
+            self._take_over(is_preview=is_preview)
         elif into.resume:
             raise self._checkpoint.missing_error()
         self._tables.check_absent()
+
+    def check(self) -> None:
+        """Raise UsageError unless the selected tables can be restored into the cluster."""
+        into = self._request.into
+        self.check_definitions()
         self._find_subscribers()
         self._methods.choose(self._source)
         self._check_any_remains()
@@ -267,19 +286,24 @@ class _TableRestore:
                 "; ".join(f"cannot restore table {'.'.join(name)}: {why}" for name, why in reasons)
             )
 
-    def _take_over(self) -> None:
+    def _take_over(self, *, is_preview: bool) -> None:
         """Find an earlier run's tables in the cluster, and decide which of them to keep."""
         tables = self._tables
         names = [name for e in tables.remaining for name in (e.new_name, tables.temporary_name(e))]
-        if not self._is_dry_run:
+        if not (self._is_dry_run or is_preview):
             self._sql.wait_for_jobs({folded(name) for name in names}, self._warn)
         found = read_tables(self._pd, names)
         adopt_objects(tables, self._records, found)
         tables.adopt_databases([tables.chosen[at].new_name[0] for at in self._progress.databases])
-        if self._request.into.resume:
-            self._inspect(found)
-        elif tables.published or any(tables.has(e) and not e.has_rows for e in tables.remaining):
+        resumes = self._request.into.resume
+        if not resumes and (
+            tables.published or any(tables.has(e) and not e.has_rows for e in tables.remaining)
+        ):
             raise UsageError(f"an earlier run of this restore did not finish; {self._advice()}")
+        if is_preview:
+            return
+        if resumes:
+            self._inspect(found)
         elif tables.has_unfinished:
             self._inspect(found)
             self._warn("an earlier run of this restore did not finish; this one continues it")

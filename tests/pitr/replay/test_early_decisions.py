@@ -1,8 +1,13 @@
 """A replay refuses before its download what it can, and does not repeat work."""
 
+import os
+from pathlib import Path
+
 import pytest
 
-from bkctl.errors import UsageError
+from bkctl.errors import StorageError, UsageError
+from bkctl.export.sources.from_chain import ChainContents
+from bkctl.pitr.log import part_index
 from bkctl.pitr.log.damage import DamageCheck, LogSalvage
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.replay import row_audit
@@ -11,8 +16,9 @@ from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.storage.url import StorageSpec
-from tests.pitr.replay.test_gaps import BARE, END_TS, FULL, PLAIN, Scene, definition
-from tests.support.br.table_backups import ddl_job
+from bkctl.tidb.tablecodec import TablePart
+from tests.pitr.replay.test_gaps import BARE, EMPTY, END_TS, FULL, NEW, PLAIN, Scene, definition
+from tests.support.br.table_backups import CREATE_TABLE, ddl_job
 from tests.support.console import bkctl
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -92,3 +98,78 @@ def test_a_leftover_of_a_flush_is_compared_in_one_search(tmp_path, monkeypatch):
     salvage = LogSalvage()
     assert len(list(scene._open().salvaging(salvage).versions(10, END_TS))) == 20
     assert len({each.keys for each in salvage.losses}) == 1
+
+
+def test_a_corrupt_part_between_the_leftovers_parts_is_not_needed(tmp_path):
+    scene, frames = Scene(tmp_path, is_filtered=True), []
+    for handle in range(3):
+        scene.write(PLAIN, 10 + handle, 20 + handle)
+        scene.log.flush()
+        frames.append(next((tmp_path / "log").rglob(f"{handle + 1}-0.log")))
+    leftover = tmp_path / "log/v1/19700101/00/1/1-retried.log"
+    leftover.parent.mkdir(parents=True)
+    leftover.write_bytes(frames[0].read_bytes() + frames[2].read_bytes())
+    frames[1].write_bytes(bytes(frames[1].stat().st_size))
+    rows = TablePart(PLAIN)
+    assert scene._open().has_keys(10, END_TS, rows.prefix, rows.end)
+    with pytest.raises(DamagedLogError):
+        list(scene._open().versions(10, END_TS))
+    (tmp_path / "log/v1/backupmeta/3-0.meta").unlink()
+    frames[2].unlink()
+    with pytest.raises(DamagedLogError, match="may be lost"):
+        scene._open().has_keys(10, END_TS, rows.prefix, rows.end)
+
+
+@pytest.mark.parametrize("is_corrupt", [False, True])
+def test_damage_after_the_selected_time_hides_no_known_gap(tmp_path, is_corrupt):
+    scene = Scene(tmp_path, is_filtered=True)
+    scene.write(FULL, 1, 20)
+    scene.log.job(1, ddl_job(CREATE_TABLE, NEW, NEW, 49) | {"seq_num": 1}, 50)  # shows a filter
+    scene.log.flush()
+    scene.write(EMPTY, 1, 60)
+    source = "--storage", tmp_path / "repo", "--log", scene.log.finish(END_TS), "--at", 40
+    if is_corrupt:
+        file = next((tmp_path / "log").rglob("2-0.log"))
+        file.write_bytes(bytes(file.stat().st_size))
+    command = "export", *source, "--filter", "shop.bare", "--filter", "shop.empty"
+    outcome = bkctl(*command, "--to", tmp_path / "out")
+    assert (outcome.code, "may lack writes" in outcome.stderr) == (2, True), outcome.stderr
+    outcome = bkctl(*command, "--to", tmp_path / "out", "--allow-gaps")
+    assert "may lack writes to table `shop`.`bare`" in outcome.stderr
+
+
+def test_an_export_is_not_replayed_to_resume_with_other_options(tmp_path, monkeypatch):
+    def fail(*arguments):
+        raise StorageError("the disk is full")
+
+    source = "--storage", tmp_path / "repo", "--log", Scene(tmp_path).log.finish(END_TS)
+    command = "export", *source, "--to", tmp_path / "out", "--format"
+    monkeypatch.setattr(ChainContents, "run", fail)
+    assert bkctl(*command, "csv").code == 1
+    monkeypatch.delattr(RangePasses, "run")
+    for words in ["sql"], ["csv", "--at", END_TS - 1]:
+        outcome = bkctl(*command, *words, "--resume")
+        assert (outcome.code, "cannot resume" in outcome.stderr) == (2, True), outcome.stderr
+
+
+def test_the_index_is_refused_before_the_metadata_is_read(tmp_path, monkeypatch):
+    scene, work_dir, statvfs = Scene(tmp_path), tmp_path / "work", os.statvfs
+    log = scene.log.finish(END_TS)
+    size = sum(each.stat().st_size for each in log.rglob("*.meta"))
+    work_dir.mkdir()
+
+    def nearly_full(path):
+        if not Path(path).is_relative_to(work_dir):
+            return statvfs(path)
+        return os.statvfs_result((1, 1, 1 << 30, size, size, *statvfs(path)[5:]))
+
+    monkeypatch.setattr(os, "statvfs", nearly_full)
+    with scene._open().spooling(work_dir) as view:
+        assert list(view.versions(10, END_TS))  # A small index needs no file.
+    monkeypatch.setattr(part_index, "_CACHE_SIZE", 0)
+    assert list(scene._open().versions(10, END_TS))  # It is on another volume.
+    monkeypatch.delattr(part_index, "read_parts")
+    source = "--storage", tmp_path / "repo", "--log", log, "--work-dir", work_dir
+    outcome = bkctl("restore", *source, "--to", tmp_path / "out")
+    assert outcome.code == 1
+    assert f"metadata needs 1 MiB of temporary space, but {work_dir} has 0" in outcome.stderr
