@@ -284,10 +284,7 @@ class ChainReader:
         return (
             len(self._layers) == 1
             and not self.is_partial
-            and any(
-                each.start_key <= raw_key and raw_key in KeySet((each.keys,))
-                for each in self._layers[0].meta.files
-            )
+            and next(self._contents[0].files_in(raw_key, raw_key + b"\0"), None) is not None
         )
 
     @property

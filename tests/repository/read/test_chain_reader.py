@@ -12,6 +12,7 @@ import pytest
 
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_reader import (
     Answer,
     BackupChoice,
@@ -32,6 +33,8 @@ from tests.source.worker.test_raw_range_api_v2 import RawHistory, take
 from tests.support.real_stores import raw_backup
 from tests.support.soak import rounds, some
 from tests.support.take_backup import backup, files_of
+from tests.tidb import made
+from tests.tidb.stores import opened
 
 pytestmark = pytest.mark.thorough
 
@@ -197,3 +200,24 @@ def test_changed_bytes_end_in_the_right_answer_or_in_an_error(
             found += 1
         path.write_bytes(whole)
     assert found > ROUNDS // 10
+
+
+def test_a_lookup_does_not_go_through_all_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        tidb.create_database("shop")
+        for each in range(30):
+            table = tidb.create_table("shop", f"t{each}")["id"]
+            tidb.insert(table, 1, b"v")
+        end = tidb.mark()
+    backup(tmp_path / "store", tmp_path / "repo", end_ts=end)
+    examined: list[str] = []
+    keys = BackupFile.keys.fget
+    with reading(tmp_path / "repo") as reader:
+        assert len(list(reader.files)) > 30
+        counting = property(lambda file: examined.append(file.name) or keys(file))
+        monkeypatch.setattr(BackupFile, "keys", counting)
+        assert reader.get(made.row_key(table, made.number(1))).state is KeyState.FOUND
+    assert len(set(examined)) <= 2
