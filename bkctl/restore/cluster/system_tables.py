@@ -23,6 +23,7 @@ from bkctl.restore.cluster.advice import SYSTEM_TABLES, Commands
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import DeniedError, UnreadableFileError
 from bkctl.tidb.rewrite.compare_layout import has_rows
+from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, TablePart
 
@@ -125,10 +126,14 @@ def describe_empty_tables(plan: RestorePlan, chain: ChainReader) -> Iterator[str
     """Yield a warning if the restored schemas have tables that the backup's filter left out."""
     if not (excluded := plan.loaded.coverage.excluded) or not plan.requested & META_KEYS:
         return
+    # One at a time, because the parsed definitions of a large cluster take gigabytes.
+    tables = SchemaReader(ChainReader(plan.schemas, chain.cipher).pairs).all_tables(
+        Needed(database=lambda each: not each.is_system), keep_unreadable=True
+    )
     names = [
         each.full_name
-        for each in ChainReader(plan.schemas, chain.cipher).tables()
-        if not each.database.is_system and is_excluded(each, excluded) and has_rows(each)
+        for each in tables
+        if not each.problem and is_excluded(each, excluded) and has_rows(each)
     ]
     if names:
         more = len(names) - _MOST_NAMES

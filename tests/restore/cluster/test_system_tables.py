@@ -147,3 +147,25 @@ def test_which_backups_have_accounts(site):
     with LocalStorage(site.repository) as storage:
         found = {name for name in (*FILTERS, "lost") if has_accounts(open_chain(storage, name))}
     assert found == {"all", "with-mysql", "no-db"}
+
+
+def test_a_corrupt_definition_of_a_table_that_was_left_out_stops_no_restore(tmp_path):
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        for database in ("shop", "crm"):
+            tidb.create_database(database)
+        ids = {name: tidb.create_table(*name.split("."))["id"] for name in TABLES}
+        for each in ids.values():
+            tidb.insert(each, 1, b"v")
+        tidb.create_table("crm", "odd", partition="corrupt")
+        end = tidb.mark()
+    tables = TableFilter.parse(["shop.*", "mysql.*"])
+    with inline():
+        backup(tmp_path / "store", tmp_path / "backups", end_ts=end, name="b", tables=tables)
+    with Cluster(tmp_path, stores=1) as cluster:
+        done = restore(Archive(tmp_path / "backups", ({}, {})), cluster, tmp_path, "b")
+        orders = TablePart(ids["shop.orders"]).prefix
+        assert any(key.startswith(orders) for key in cluster.contents())
+    assert done.code == 8, done.stderr
+    assert "table crm.odd: not examined" in done.stderr
+    assert "without rows: crm.people\n" in done.stderr
