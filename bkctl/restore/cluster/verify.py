@@ -128,6 +128,31 @@ def split_at_file_boundaries(files: Sequence[_FilePart]) -> Iterator[RestoredRan
             yield RestoredRange(KeyRange(start, end), tuple(ordered))
 
 
+def _by_largest_part(
+    segments: Sequence[RestoredRange],
+) -> Iterator[tuple[_FilePart, Iterator[RestoredRange]]]:
+    """Group consecutive ranges by the file that is estimated to have most of their bytes.
+
+    Only a whole file of the full backup has known totals, so its ranges stay together unless the
+    later backups have more bytes there. They may have far more, as after the last row of a table.
+    """
+    spans = Counter(id(part) for each in segments for part in each.files)
+    later: Counter[int] = Counter()
+
+    def share(part: _FilePart) -> int:
+        return part.file.size // spans[id(part)]
+
+    for each in segments:
+        size = sum(share(part) for part in each.files if part.number)
+        later.update({id(part): size for part in each.files if not part.number})
+
+    def rank(part: _FilePart) -> tuple[bool, int]:
+        is_whole = not part.number and part.keys == part.file.keys
+        return is_whole and later[id(part)] <= part.file.size, share(part)
+
+    return groupby(segments, lambda each: max(each.files, key=rank))
+
+
 class Expected(Struct, frozen=True):
     """The totals of a key range in the backup, and a digest of its first pairs.
 
@@ -262,12 +287,8 @@ class ReadBack:
             for file in loaded.backups[number].meta.files
             for own in wanted.within(file.keys).ranges
         ]
-        segments = list(split_at_file_boundaries(parts))
-        spans = Counter(id(part) for each in segments for part in each.files)
         self._by_largest_file: dict[tuple[str, str], list[KeyRange]] = {}
-        for largest, some in groupby(
-            segments, lambda e: max(e.files, key=lambda part: part.file.size / spans[id(part)])
-        ):
+        for largest, some in _by_largest_part(list(split_at_file_boundaries(parts))):
             name = self._backups[largest.number].name, largest.file.name
             self._by_largest_file.setdefault(name, []).extend(
                 KeySet.of(e.keys for e in some).ranges

@@ -1,5 +1,7 @@
 """`restore --verify` derives a chain's totals from backupmeta, and still notices bugs."""
 
+from random import Random
+
 import pytest
 from msgspec.structs import replace
 
@@ -9,6 +11,7 @@ from bkctl.restore import plan
 from bkctl.restore.cluster import changed_sums, load, verify
 from bkctl.restore.cluster.changed_sums import ChangedSums
 from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.verify import ExpectedSource
 from examples.tikv_store import TikvStore
 from tests.restore.into_cluster import Archive, restore
 from tests.restore.test_planted_bugs import plant
@@ -25,31 +28,43 @@ SIZES = (..., None, 0, 20, 400)
 HISTORIES = [(400, ..., ...)] * 200 + [
     (first, second, third) for first in SIZES for second in SIZES for third in SIZES
 ]
+KEYS = [b"key%03d" % number + b"+" * (number % 11) for number in range(len(HISTORIES))]
+NIGHTS = [
+    [(key, size) for key, size in zip(KEYS, sizes, strict=True) if size is not ...]
+    for sizes in zip(*HISTORIES, strict=True)
+]
 
 
-@pytest.fixture(scope="module")
-def chain(tmp_path_factory):
-    folder, pairs, ts = tmp_path_factory.mktemp("changed"), {}, START_TS
+def write_nights(folder, nights):
+    """Write each night's changes, and return the last pairs and each night's end timestamp."""
+    pairs, ts, ends = {}, START_TS, []
     with TikvStore(folder / "store") as store:
-        for night in range(3):
-            for number, sizes in enumerate(HISTORIES):
-                key, size, ts = b"key%03d" % number + b"+" * (number % 11), sizes[night], ts + 2
-                if size is ...:
-                    continue
+        for changes in nights:
+            for key, size in changes:
+                ts += 2
                 if size is None:
                     store.must_prewrite_delete(key, key, ts)
                     pairs.pop(key, None)
                 else:
-                    pairs[key] = (b"%d" % ts**30)[:size]
+                    pairs[key] = Random(ts).randbytes(size)
                     store.must_prewrite_put(key, pairs[key], key, ts)
                 store.must_commit(key, ts, ts + 1)
-    paths = folder / "store", folder / "backups"
-    ends = [START_TS + 2 * len(HISTORIES) * night + 1 for night in (1, 2, 3)]
+            ends.append(ts + 1)
+    return pairs, ends
+
+
+def take_nights(folder, nights, **options):
+    pairs, ends = write_nights(folder, nights)
     with inline():
-        backup(*paths, end_ts=ends[0], name="full")
-        backup(*paths, start_ts=ends[0], end_ts=ends[1], name="first")
-        backup(*paths, start_ts=ends[1], end_ts=ends[2], name="second")
+        for name, start, end in zip(("full", "first", "second"), (0, *ends), ends, strict=False):
+            paths = folder / "store", folder / "backups"
+            backup(*paths, start_ts=start, end_ts=end, name=name, **options)
     return Archive(folder / "backups", ({}, pairs))
+
+
+@pytest.fixture(scope="module")
+def chain(tmp_path_factory):
+    return take_nights(tmp_path_factory.mktemp("changed"), NIGHTS)
 
 
 @pytest.fixture
@@ -58,7 +73,7 @@ def run(chain, tmp_path, monkeypatch):
     summed = []
     plant(monkeypatch, verify, "sums_of", lambda sums: summed.append(sums) or sums)
 
-    def run(*options):
+    def run(*options, chain=chain):
         with Cluster(tmp_path, stores=1) as cluster:
             done = restore(chain, cluster, tmp_path, "--verify", *options)
             assert options or (cluster.contents() == chain.contents[1]) == (done.code == 0)
@@ -69,6 +84,22 @@ def run(chain, tmp_path, monkeypatch):
 
 def test_the_totals_of_every_kind_of_change_are_derived(run):
     assert run() == (0, False)
+
+
+@pytest.mark.parametrize("size", [300, 3000])
+def test_a_file_is_divided_only_if_later_files_outweigh_it(run, tmp_path, monkeypatch, size):
+    """One night divides the file into many ranges, and the next has a larger file for the last."""
+    keys = [b"key%03d" % number for number in range(300)]
+    nights = (keys, 300), (keys[::20], 300), (keys[-19:], size * 2)
+    pairs, ends = write_nights(tmp_path, [[(key, n) for key in own] for own, n in nights])
+    paths = tmp_path / "store", tmp_path / "backups"
+    backup(*paths, end_ts=ends[0], name="full")
+    backup(*paths, start_ts=ends[0], end_ts=ends[1], name="first", sst_max_size=300)
+    backup(*paths, start_ts=ends[1], end_ts=ends[2], name="second", sst_max_size=6000)
+    counts = []
+    plant(monkeypatch, ExpectedSource, "read", lambda read: counts.append(read.sums.kvs) or read)
+    assert run(chain=Archive(paths[1], ({}, pairs))) == (0, size == 3000)
+    assert (max(counts) == len(keys)) == (size == 300)
 
 
 def test_the_chain_is_read_for_a_part_of_a_file(run):
