@@ -125,11 +125,11 @@ def export(
                 [*contents.databases, database], [*supported, *by_id], contents.schemas.policies
             )
         is_loadable = request.files.file_format == "sql" and not result.cancelled
-        zones = contents.sample_zones() if is_loadable and not result.failures else {}
+        zones = contents.sample_zones(is_cancelled) if is_loadable and not result.failures else {}
         report = replace(
             _report(request, contents, _counts(run.tables, files), zones),
             failures=tuple(result.failures),
-            is_cancelled=result.cancelled,
+            is_cancelled=result.cancelled or is_cancelled(),
             read_on=None if hosts is None else hosts.take_place(),
         )
         report = replace(report, lost=(*report.lost, *result.lost))

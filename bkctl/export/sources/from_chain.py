@@ -106,8 +106,8 @@ class ChainContents(Contents):
             bounds = [(each.keys.start_key, each.keys.end_key) for each in source.lost]
             self.settings["lost_keys"] = hashlib.sha256(repr(bounds).encode()).hexdigest()
 
-    def sample_zones(self) -> dict[str, list[str]]:
-        return sample_zones(self._reader, self.tables.tables, self.notes.append)
+    def sample_zones(self, is_cancelled: Callable[[], bool]) -> dict[str, list[str]]:
+        return sample_zones(self._reader, self.tables.tables, self.notes.append, is_cancelled)
 
     def _gaps(self, reader: ChainReader) -> Iterator[str]:
         """Yield a message for each table or key range to export that the backup chain is missing.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -41,7 +41,7 @@ class Contents:
     backups: tuple[str, ...] = ()
     minority: tuple[int, ...] = ()
 
-    def sample_zones(self) -> dict[str, list[str]]:
+    def sample_zones(self, is_cancelled: Callable[[], bool]) -> dict[str, list[str]]:
         """Map the stems of tables to SQL conditions that hold in the time zone of their writers.
 
         Only a backup can be sampled; stores are read by workers in whole key ranges.

@@ -42,13 +42,18 @@ _Pair = tuple[bytes, bytes]
 
 
 def sample_zones(
-    reader: ChainReader, tables: Iterable[ExportedTable], warn: Callable[[str], None]
+    reader: ChainReader,
+    tables: Iterable[ExportedTable],
+    warn: Callable[[str], None],
+    is_cancelled: Callable[[], bool],
 ) -> dict[str, list[str]]:
     """Map the stems of tables to SQL conditions that hold in the time zone of their writers."""
     zoned = [each for each in tables if each.ids and WriteRules(each.model).has_zoned_values]
     count = max(_FEWEST_ROWS, min(_MOST_ROWS, _ROWS_OF_EXPORT // max(1, len(zoned))))
     found = {}
     for table in zoned:
+        if is_cancelled():
+            break
         try:
             conditions = dict.fromkeys(_Sampler(reader, table).conditions(count))
         except (CorruptionError, StorageError) as e:

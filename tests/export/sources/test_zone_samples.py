@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import shutil
+import signal
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
 
+from bkctl.export.sources import zone_samples
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import part_of
@@ -123,3 +125,23 @@ def test_a_lost_index_file_costs_only_the_evidence(repository: Path, tmp_path: P
     assert done.code == 0, done.stderr
     assert "cannot read the evidence of its time zone" in done.stderr
     assert "constraints in the server's time zone" in done.stderr
+
+
+def test_a_signal_ends_the_sampling(
+    repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sampled, sampler = [], zone_samples._Sampler
+
+    def interrupted(reader, table):
+        sampled.append(table.name)
+        if len(sampled) == 1:
+            signal.raise_signal(signal.SIGTERM)
+        return sampler(reader, table)
+
+    options = "--storage", repository, "--format", "sql"
+    monkeypatch.setattr(zone_samples, "_Sampler", interrupted)
+    export(tmp_path, *options, code=143)
+    assert len(sampled) == 1
+    assert not (tmp_path / "metadata").exists()
+    export(tmp_path, *options, "--resume")
+    assert (tmp_path / "load.sh").read_text().count("infer_zone shop.") == len(WRITERS)
