@@ -93,11 +93,12 @@ class Comparison:
                 if has_room and self._may_ask():
                     if task := queues.take():
                         running[threads.submit(self._ask, due[task[1]])] = task
-                    elif queued < len(due) and len(queues) < _MOST_WAITING:
+                    # A failing store always has room, and must not keep the others' pieces out.
+                    if queued < len(due) and len(queues) < _MOST_WAITING:
                         store = self._cluster.checksums.store_of(due[queued].keys)
                         queues.add(store, queued, queued)
                         queued += 1
-                    else:
+                    elif not task:
                         self._wait(*running)
                 elif running:
                     self._wait(*running)
