@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from bkctl.clients.tikv import Services
 from bkctl.codec.proto.debug_service_pb2 import GetMetricsRequest
@@ -60,6 +60,14 @@ class Work(Struct):
     seconds: float | None = None
 
 
+class _Watched(Struct):
+    services: Services
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    count: float | None = None
+    read_at: float = -math.inf
+    unknown_until: float = math.inf
+
+
 class Applications:
     """Watches the stores' counts of requests for a sign of an application; it is thread-safe.
 
@@ -67,29 +75,40 @@ class Applications:
     """
 
     def __init__(self) -> None:
-        self._locks: dict[int, threading.Lock] = {}
-        self._counts: dict[int, tuple[float, float | None]] = {}
-        self._unknown_until: dict[int, float] = {}
+        self._stores: dict[int, _Watched] = {}
         self._seen_at = -math.inf
 
     def are_absent(self, store_id: int, services: Services) -> bool:
-        """Return whether a store is known to be idle. Its metrics are read if they are due."""
-        with self._locks.setdefault(store_id, threading.Lock()):
-            now = time.monotonic()
-            read_at, before = self._counts.get(store_id, (-math.inf, None))
-            is_settled = before is None or now < self._seen_at + _QUIET_SECONDS
-            due_at = read_at + (_QUIET_SECONDS if is_settled else _WATCH_SECONDS)
-            if now >= due_at and (before is None or now >= self._unknown_until[store_id]):
-                count = _application_requests(_metrics_of(services))
-                self._counts[store_id] = time.monotonic(), count
-                if count is None:
-                    self._unknown_until[store_id] = math.inf
-                elif before is None:
-                    self._unknown_until[store_id] = now + _FIRST_QUIET_SECONDS
-                elif count != before:
-                    self._seen_at = time.monotonic()
-            read_at = self._counts[store_id][0]
-            return read_at >= max(self._unknown_until[store_id], self._seen_at + _QUIET_SECONDS)
+        """Return whether this store and all earlier ones are known to be idle.
+
+        Its metrics are read if they are due, and so are the oldest, because their store may get no
+        more requests from us.
+        """
+        own = self._stores.setdefault(store_id, _Watched(services))
+        own.services, stores = services, [*self._stores.values()]
+        with own.lock:
+            self._read_if_due(own)
+        if (oldest := min(stores, key=lambda e: e.read_at)).lock.acquire(blocking=False):
+            try:
+                self._read_if_due(oldest)
+            finally:
+                oldest.lock.release()
+        quiet_at = self._seen_at + _QUIET_SECONDS
+        return all(each.read_at >= max(each.unknown_until, quiet_at) for each in stores)
+
+    def _read_if_due(self, store: _Watched) -> None:
+        now, before = time.monotonic(), store.count
+        is_settled = before is None or now < self._seen_at + _QUIET_SECONDS
+        due_at = store.read_at + (_QUIET_SECONDS if is_settled else _WATCH_SECONDS)
+        if now >= due_at and (before is None or now >= store.unknown_until):
+            store.count = _application_requests(_metrics_of(store.services))
+            if store.count is None:
+                store.unknown_until = math.inf
+            elif before is None:
+                store.unknown_until = now + _FIRST_QUIET_SECONDS
+            elif store.count != before:
+                self._seen_at = time.monotonic()
+            store.read_at = time.monotonic()
 
 
 class StorePace:
@@ -120,8 +139,9 @@ class StorePace:
         they are over. It may return early, or raise to give up.
         """
         with self._news:
-            self._news.wait_for(lambda: len(self._taken) < self.slots)
-            free = set(range(self.slots)) - self._taken
+            while len(self._taken) >= (slots := self.slots):  # `is_idle` changes without the lock.
+                self._news.wait()
+            free = set(range(slots)) - self._taken
             self._taken.add(slot := min(free, key=self._rests_until.__getitem__))
         try:
             while (rest := self._rests_until[slot] - time.monotonic()) > 0:
@@ -148,8 +168,9 @@ class StorePace:
         budget, limit = self._cores, self._pacing.limit
         if _has_waited(took, work):
             budget = min(budget, self._pacing.core_share * _FEWEST_CORES)
-        for_cores = took * self.slots / budget if budget else 0.0
-        return max(took, for_cores, self.slots * work.size / limit if limit else 0.0)
+        slots = max(self.slots, len(self._taken))  # Some may remain from an idle time.
+        for_cores = took * slots / budget if budget else 0.0
+        return max(took, for_cores, slots * work.size / limit if limit else 0.0)
 
 
 def _has_waited(took: float, work: Work) -> bool:

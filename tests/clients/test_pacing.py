@@ -101,3 +101,44 @@ def test_a_store_without_the_counts_is_never_idle(is_idle):
     assert not any(is_idle(now, {}) for now in range(100))
     assert [is_idle(now, {"": 1}) for now in (200, 203)] == [False, True]
     assert not is_idle(204, {})
+
+
+@pytest.mark.parametrize("count", [lambda now: now, lambda now: max(now, 50), lambda now: None])
+def test_a_store_that_gets_no_more_checksums_is_still_watched(monkeypatch, count):
+    def services(count):
+        def metrics(*_, timeout):
+            line = f'tikv_grpc_request_source_counter_vec{{source=""}} {count(now)}\n'
+            return SimpleNamespace(prometheus=line)
+
+        return SimpleNamespace(debug=SimpleNamespace(GetMetrics=metrics))
+
+    monkeypatch.setattr(pacing, "time", SimpleNamespace(monotonic=lambda: now))
+    applications, idle = Applications(), []
+    for now in range(200):
+        if now < 5:
+            applications.are_absent(1, services(count))
+        idle.append(applications.are_absent(2, services(lambda now: 7)))
+    assert not any(idle[52:])
+
+
+def test_requests_that_outlast_the_idle_time_share_the_limit(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(pacing, "time", clock)
+    pace, rests = StorePace(Pacing(1 / 8, 100, 1 / 4), 16), []
+    pace.is_idle = True
+    with pace.turn(rests.append), pace.turn(rests.append), pace.turn(rests.append):
+        pace.is_idle = False
+        assert pace.period(0.0, Work(size=100)) == 3
+
+
+def test_an_application_may_start_while_a_slot_is_chosen():
+    class Changing(StorePace):
+        @property
+        def slots(self):
+            return counts.pop() if counts else 1
+
+    pace, counts, rests = Changing(Pacing(), 8), [], []
+    with pace.turn(rests.append):
+        counts.append(2)
+        with pace.turn(rests.append):
+            assert rests == [0, 0]
