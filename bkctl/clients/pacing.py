@@ -9,7 +9,7 @@ has a few slots, each of which runs one request and then rests.
 A store gets more while no application uses the cluster. The delay of our own requests cannot show
 that, because an application's slowest requests suffer long before TiKV's read pool is full.
 
-Source: TiKV's src/server/metrics.rs, and client-go's util/request_source.go.
+Source: metrics.rs in TiKV's server, sst_importer and backup, and client-go's request_source.go.
 """
 
 from __future__ import annotations
@@ -34,6 +34,10 @@ _REQUESTS = re.compile(
 )
 # TiDB's own work, which may follow the kind of read, such as "retry_leader_"; and bkctl's.
 _BACKGROUND = re.compile(r"(?:(?!external_)[a-z]+_)*internal(?:_|$)|external_bkctl")
+# Imports, which include restores and ADD INDEX, and br's backups use other services than those.
+_BULK_WORK = re.compile(
+    r"^tikv_(?:import_rpc_duration|backup_range_size_bytes)_count\S* (\d[\d.e+]*)$", re.MULTILINE
+)
 _METRICS_SECONDS = 10.0
 # About once a second, each of TiKV's threads publishes the count of one source.
 _WATCH_SECONDS, _FIRST_QUIET_SECONDS, _QUIET_SECONDS = 1.0, 3.0, 30.0
@@ -185,10 +189,10 @@ def cores_of(services: Services) -> float:
 
 def _application_requests(metrics: str) -> float | None:
     """Return the number of requests that are not known to be background work, or None."""
-    counts = _REQUESTS.findall(metrics)
-    return (
-        sum(float(n) for source, n in counts if not _BACKGROUND.match(source)) if counts else None
-    )
+    if not (counts := _REQUESTS.findall(metrics)):
+        return None
+    own = [count for source, count in counts if not _BACKGROUND.match(source)]
+    return sum(map(float, own + _BULK_WORK.findall(metrics)))
 
 
 def _metrics_of(services: Services) -> str:

@@ -69,9 +69,9 @@ def is_idle(monkeypatch):
     """Ask about a store at a time, at which it has these counts of requests by source."""
     applications = Applications()
 
-    def ask(now, counts, store=1):
+    def ask(now, counts, store=1, others=""):
         name = "tikv_grpc_request_source_counter_vec"
-        text = "".join(f'{name}{{source="{k}"}} {v}\n' for k, v in counts.items())
+        text = others + "".join(f'{name}{{source="{k}"}} {v}\n' for k, v in counts.items())
         debug = SimpleNamespace(GetMetrics=lambda *_, timeout: SimpleNamespace(prometheus=text))
         monkeypatch.setattr(pacing, "time", SimpleNamespace(monotonic=lambda: now))
         return applications.are_absent(store, SimpleNamespace(debug=debug))
@@ -84,6 +84,22 @@ def is_idle(monkeypatch):
 )
 def test_background_requests_leave_a_store_idle(is_idle, source):
     assert [is_idle(now, {source: now}) for now in range(5)] == [False] * 3 + [True] * 2
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        'tikv_import_rpc_duration_count{request="multi-ingest",result="ok"}',
+        'tikv_backup_range_size_bytes_count{cf="write"}',
+    ],
+)
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_a_store_is_busy_during_an_import_or_a_backup_by_br(is_idle, name, goes_on):
+    found = [
+        is_idle(now, {"internal_ddl": now}, others=f"{name} {7 + now * goes_on}\n")
+        for now in range(5)
+    ]
+    assert found[-1] != goes_on
 
 
 @pytest.mark.parametrize(
