@@ -143,12 +143,10 @@ bench-publish: $(STAMP) $(BASELINE)  ## measure the data of docs/benchmark.md, o
 	$(MEASURE) --db "real tables=$(STORES)/imported" --db "real tables in LZ4=$(STORES)/compacted" \
 		--store own,versions --rows 3000000 --measure incremental,restore,verify,export,scan $(BENCH)
 	$(MEASURE) --store production --rows 19600000 --runs 1
-	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.integration.benchmark_nights "$(STORES)/nights" docs/benchmark-incremental.json
 
-bench-docs: $(STAMP)  ## generate the figures of the benchmark page and the README from that data
+bench-docs: $(STAMP)  ## generate the figures of the benchmark page from that data
 	$(BIN)/bkctl bench --from docs/benchmark.json --chart docs/benchmark.svg \
 		--page docs/benchmark.md >/dev/null
-	$(BIN)/python -m tests.docs.figures
 
 reference: $(STAMP)  ## generate docs/reference.md from the --help output
 	$(BIN)/python -m tests.docs.reference

@@ -1,6 +1,6 @@
-"""Measure nightly backups of three real stores, to the GCS emulator.
+"""Measure nightly backups of three real stores, to the GCS emulator, and print a table.
 
-    python -m tests.integration.benchmark_nights DIR RESULTS.json
+    python -m tests.integration.benchmark_nights DIR
 
 This needs the programs of `make cluster-test`, and go-tpc. Each of two databases has its own chain.
 A day moves the GC safe point as far as the holds allow, changes 1% of the pairs, and moves leaders.
@@ -25,6 +25,7 @@ from contextlib import contextmanager, suppress
 from functools import reduce
 from operator import xor
 from pathlib import Path
+from statistics import mean
 
 from bkctl.bench.measure import run_bkctl
 from bkctl.clients.pd import PdClient
@@ -197,17 +198,36 @@ def measure_week(cluster, week, dice):
     return results
 
 
-def main(directory, output):
+def shares(chain):
+    """Return a mean night's traffic, downloaded data and CPU time, relative to a full backup."""
+
+    def average(name):
+        return mean(each[name] for each in chain[1:])
+
+    traffic = (
+        (average("up") + average("down")) / chain[0]["size"],
+        average("data") / chain[0]["size"],
+    )
+    if "full_cpu" not in chain[-1]:
+        return traffic
+    opening = average("opening_cpu")
+    return *traffic, (average("cpu") - opening) / (average("full_cpu") - opening)
+
+
+def main(directory):
     with Cluster(directory, Release(), Settings(stores=3, tikv=TIKV)) as cluster:
         cluster.start()
         load_tpcc(cluster)
         load_skewed(cluster)
         dice = random.Random(1)
         results = measure_week(cluster, "held", dice) | measure_week(cluster, "default", dice)
-    output.write_text(json.dumps(results, indent=1) + "\n")
+    print("| Chain | Traffic both ways | Downloaded data | CPU time, without opening the stores |")
+    print("|---|---:|---:|---:|")
+    for name, chain in results.items():
+        print("|", " | ".join([name, *(f"{each:.0%}" for each in shares(chain))]), "|")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3:
+    if len(sys.argv) != 2:
         sys.exit(__doc__)
-    main(Path(sys.argv[1]).resolve(), Path(sys.argv[2]))
+    main(Path(sys.argv[1]).resolve())
