@@ -161,7 +161,7 @@ class LogChecker:
                 else:
                     self._found.files += 1
                     self._check_file(list(of_file), size)
-        self._check_compactions(times, migrations, names, sizes)
+        self._check_compactions(times, migrations, list(names), sizes)
         return [file for path, size in sizes.items() if (file := data_file(path, size))]
 
     def _check_compactions(
