@@ -27,7 +27,7 @@ backup)
     # Prune after a failure too, as its cause may be a full disk.
     # Remove this command if the credentials cannot delete backups, and prune from another machine.
     # Wait for the repository lock, because backups of other stores may still be running.
-    run prune --keep-daily 7 --keep-weekly 5 --wait-lock 1h --warnings-only
+    run prune --keep-daily 7 --keep-weekly 5 --wait-others 1h --warnings-only
     run status --max-age 26h --warnings-only
     exit "$code"
     ;;

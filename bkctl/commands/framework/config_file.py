@@ -98,7 +98,7 @@ def ignoring_settings(ctx: Any, command: Any, names: Iterable[str]) -> Iterator[
             raise UsageError(f"--ignore-setting: {name} is not an option{_hint(name, known)}")
         ignored += [known[name]] if name else []
     ctx.meta[_IGNORED] = {each.name for each in ignored}
-    variables = {each.envvar for each in ignored} & os.environ.keys()
+    variables = {name for each in ignored for name in _variables(each)} & os.environ.keys()
     hidden = {name: os.environ.pop(name) for name in variables}
     try:
         yield
@@ -121,7 +121,7 @@ def settings_for(ctx: typer.Context, command: str) -> list[str]:
         name
         for name, option in _options(other.command).items()
         if in_file.get(option.name)
-        or os.environ.get(option.envvar or "")
+        or any(map(os.environ.get, _variables(option)))
         # For an option with three states, false is not the default.
         or (option.name in in_file and option.secondary_opts)
     ]
@@ -129,7 +129,7 @@ def settings_for(ctx: typer.Context, command: str) -> list[str]:
 
 def warn_about_misspelled_variables(command: Any) -> None:
     """Warn about `BKCTL_…` environment variables that look like misspelled option names."""
-    known = {each.envvar for each in command.params if each.envvar}
+    known = {name for each in command.params for name in _variables(each)}
     for name in os.environ:
         if name.startswith(_PREFIX) and name not in known:
             near = get_close_matches(
@@ -198,7 +198,7 @@ def value_origin(ctx: Any, name: str) -> str:
         return f"from {ctx.meta['bkctl.config']}"
     if source is not None and source.name == "ENVIRONMENT":
         parameter = next(known for known in ctx.command.params if known.name == name)
-        return f"from {parameter.envvar}"
+        return f"from {max(_variables(parameter), key=lambda name: bool(os.environ.get(name)))}"
     return ""
 
 
@@ -370,6 +370,12 @@ def _flat(table: dict[str, Any], known: dict[str, Any]) -> dict[str, Any]:
 def _options(command: Any) -> dict[str, Any]:
     """Map each long option name of a command, without the dashes, to its parameter."""
     return {name: param for param in command.params for name in _long_names(param)}
+
+
+def _variables(parameter: Any) -> list[str]:
+    """Return a parameter's environment variables. The first one that is set counts."""
+    names = parameter.envvar or []
+    return [names] if isinstance(names, str) else names
 
 
 def _long_names(parameter: Any) -> Iterator[str]:

@@ -48,10 +48,10 @@ def env_name(option: str) -> str:
 def option(*names: str, **settings: Any) -> Any:
     """Declare a Typer option that can also be set through its `BKCTL_…` environment variable.
 
-    `settings` are passed to `typer.Option`.
+    Later long names are former ones, which the help omits. `settings` go to `typer.Option`.
     """
-    variable = env_name(names[0].split("/")[0])
-    return typer.Option(*names, envvar=variable, show_envvar=False, **settings)
+    variables = [env_name(each.split("/")[0]) for each in names if each.startswith("--")]
+    return typer.Option(*names, envvar=variables, show_envvar=False, **settings)
 
 
 def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
@@ -207,7 +207,7 @@ def is_dry_run() -> bool:
 
 
 def waits_for_turn(wait_lock: int | None) -> bool:
-    """Return whether this is a scheduled run without --wait-lock, which waits for other runs."""
+    """Return whether this is a scheduled run without --wait-others, which waits for other runs."""
     return wait_lock is None and quiet.shows_warnings()
 
 

@@ -20,8 +20,8 @@ _EVERYDAY = {
     "bench": "--store --rows --runs --codec --jobs --db",
     "changes": "--start-ts --end-ts --txn --filter --format --to --pd --db --topology "
     "--storage --log",
-    "copy": "--store-id --dry-run --wait-lock --rate-limit --json",
-    "delete": "--storage --with-dependents --dry-run --wait-lock --json",
+    "copy": "--store-id --dry-run --wait-others --rate-limit --json",
+    "delete": "--storage --with-dependents --dry-run --wait-others --json",
     "doctor": "--db --storage --raft-dir --wal-dir --master-key --work-dir --jobs --json",
     "prune": "--storage --store-id --keep-last --keep-daily --keep-weekly --keep-monthly "
     "--keep-within --keep-tag --leftovers-after --dry-run --json",
@@ -133,6 +133,8 @@ def _write_options(
         if (record := parameter.get_help_record(ctx)) is None:
             continue
         usage, description = record
+        for former in [name for name in parameter.opts if name.startswith("--")][1:]:
+            usage = usage.replace(f", {former}", "")
         heading = getattr(parameter, "rich_help_panel", None) or "Options"
         if parameter.param_type_name == "argument":
             heading, usage = "Arguments", argument_metavar(parameter)

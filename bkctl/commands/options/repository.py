@@ -89,13 +89,14 @@ def _parse_span(text: str) -> int:
 WaitLock = Annotated[
     int | None,
     option(
-        "--wait-lock",
         "--wait-others",
+        "--wait-lock",
         metavar="SPAN",
         parser=_parse_span,
         help=(
             "How long to wait if another bkctl run holds the repository lock, such as 30m. With "
-            "--warnings-only, backup and prune by default wait for as long as that run works."
+            "--warnings-only, backup and prune by default wait for as long as that run works. "
+            "The former name --wait-lock still works."
         ),
     ),
     Printed("{}s".format),

@@ -47,7 +47,8 @@ def _parameters(command: Any) -> Promises:
             "kind": "flag" if getattr(each, "is_flag", False) else kind,
             "takes_several": bool(getattr(each, "multiple", False) or each.nargs != 1),
             "is_required": each.required,
-            "variable": each.envvar,
+            # The last variable is the oldest.
+            "variable": each.envvar[-1] if isinstance(each.envvar, list) else each.envvar,
             "choices": _choices(each),
             "default": _plain(each.default),
         }
