@@ -27,7 +27,7 @@ pytestmark = pytest.mark.cluster
 _MOST_MEMORY = 300 << 20
 _README = (ROOT / "README.md").read_text().replace("gcs://bucket/backups", "/srv/backups")
 _CRON_LINE = re.search(r"(?m)^(?:[\d*]+ ){5}(bkctl .*)", _README)[1]
-_DOCTOR = re.search(r"(?m)^bkctl doctor --topology [^#]*", _README)[0].strip()
+_DOCTOR = re.search(r"(?m)^bkctl doctor --topology [^#\n]*", _README)[0].strip()
 _FLUSHES = r'tikv_engine_event_total(?={cf="default",db="kv",type="flush"})'
 _ACCIDENTS = {
     "small rows": f"UPDATE shop.mail SET folder = 1 WHERE id < {SMALL_MAILS}",
