@@ -22,7 +22,13 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
-from bkctl.errors import BkctlError, CorruptionError, SourceError, StoreReadError
+from bkctl.errors import (
+    BkctlError,
+    CorruptionError,
+    SourceError,
+    StoreReadError,
+    UnsupportedStoreError,
+)
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import (
     DATA_PREFIX,
@@ -68,7 +74,7 @@ def stored_safe_point(stores: Stores) -> int | None:
     if not _may_have_safe_point(stores):
         return None
     table = None
-    with contextlib.suppress(CorruptionError):
+    with contextlib.suppress(CorruptionError, UnsupportedStoreError):
         table = _find_table(SchemaReader(partial(latest_pairs, stores.sources)))
 
     def read(source: OpenStore) -> int | None:
@@ -76,7 +82,7 @@ def stored_safe_point(stores: Stores) -> int | None:
 
     points: list[int | None] = []
     bounds = _data_bounds(*(_FIRST_TABLES if table is None else _row_keys(table)))
-    with contextlib.suppress(CorruptionError):
+    with contextlib.suppress(CorruptionError, UnsupportedStoreError):
         for point in from_each_store(read, stores.sources, bounds):
             points.append(point)  # They are kept if another store fails.
     return max(filter(None, points), default=None)
@@ -99,7 +105,7 @@ def from_each_store(
             result = read(source)
         except SourceError:
             continue  # The store has no such column family.
-        except (CorruptionError, StoreReadError) as e:
+        except (CorruptionError, StoreReadError, UnsupportedStoreError) as e:
             if isinstance(e, StoreReadError):
                 if not has_spare:
                     raise

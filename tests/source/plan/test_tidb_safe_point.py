@@ -9,13 +9,15 @@ import pytest
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import parse_timestamp
-from bkctl.errors import CorruptionError, StoreReadError
+from bkctl.errors import CorruptionError, StoreReadError, UnsupportedStoreError
+from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.stores import Stores
 from bkctl.source.plan import tidb_safe_point
 from bkctl.source.plan.tidb_safe_point import latest_pairs, parse_time, stored_safe_point
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
 from tests.source.replicas.clusters import records_of
+from tests.store.titan.titan_store import TitanStore
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
 
@@ -87,6 +89,22 @@ def test_safe_point_is_found_without_the_meta_keys_in_its_store(tmp_path: Path) 
         alone = Stores([rows], None, allow_minority=False)
         expected = parse_timestamp("2026-01-06T00:00:00Z")
         assert (stored_safe_point(both), stored_safe_point(alone)) == (expected, expected)
+
+
+def test_schemas_that_no_reader_supports_hide_neither_the_safe_point_nor_other_replicas(tmp_path):
+    point = {1: b"tikv_gc_safe_point", 2: b"20260106-00:00:00.000 +0000", 3: None}
+    with TitanStore(tmp_path / "titan") as titan, TikvStore(tmp_path / "plain") as plain:
+        for store in titan, plain:
+            MadeTidb(store, START_TS).put(row_key(20, number(9)), row_v1(point))
+        titan.delete_range("default", b"z0", b"z1")
+    unsupported, other = (RaftSource(SourceOptions(tmp_path / e)) for e in ("titan", "plain"))
+    with Stores([unsupported, other], None, allow_minority=False) as both:
+        alone = Stores([unsupported], None, allow_minority=False)
+        assert stored_safe_point(alone) == parse_timestamp("2026-01-06T00:00:00Z")
+        with pytest.raises(UnsupportedStoreError, match="range deletions"):
+            list(latest_pairs(alone.sources, b"m", b"n"))
+        expected = list(latest_pairs([other], b"m", b"n"))
+        assert list(latest_pairs(both.sources, b"m", b"n")) == expected
 
 
 class Replica:
