@@ -12,6 +12,7 @@ Source: `scan`, `raw_scan` and `raw_checksum` in TiKV's src/storage/mod.rs.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from typing import Any
 
@@ -29,6 +30,8 @@ MOST_PAIRS = 4096
 """The highest limit of all. It bounds the keys and the short values of an answer."""
 
 _FIRST_LISTED = 256
+# In a range that is too large to measure again, one request in so many skips ahead.
+_SKIP_INTERVAL = 16
 _WANTED_BYTES, _MOST_BYTES = 4 << 20, 8 << 20
 
 Ask = Callable[[bytes, bytes, int, bool], tuple[Any, Region]]
@@ -45,12 +48,15 @@ class MeasuredLimits:
         self._count = _FIRST_LISTED
         self._checked_until: bytes | None = None
         self._is_short = False
-        self._heavy_end, self._heavy_limit = b"", FEW_PAIRS
+        self._heavy_keys: list[bytes] = []
+        self._heavy_limit, self._heavy_requests = FEW_PAIRS, 0
 
     def at(self, key: bytes) -> tuple[int, bytes] | None:
         """Return the limit and the end key of a request from `key`, or None if TiKV cannot tell."""
-        if key < self._heavy_end:
-            return self._heavy_limit, self._end
+        if self._heavy_keys and key <= self._heavy_keys[-1]:
+            self._heavy_requests += 1
+            count = 0 if self._heavy_requests % _SKIP_INTERVAL else self._count_light_keys(key)
+            return max(self._heavy_limit, count), self._end
         until = self._checked_until
         if self._can_measure and not self._is_raw and (until is None or b"" < until <= key):
             self._check_region(key)
@@ -61,11 +67,23 @@ class MeasuredLimits:
             return limit, self._checked_until or b""
         return self._measure(key)
 
-    def _check_region(self, key: bytes) -> None:
-        """Find out whether the rest of the Region has hardly any long values, like an index."""
+    def _list_long_values(self, key: bytes) -> tuple[Any, Region]:
+        """Ask for the default CF's next keys, of which the answer has one more than `FEW_PAIRS`."""
         start, end = map(self._stores.region_key, (key, self._end))
         request = RawScanRequest(start_key=start, end_key=end, limit=FEW_PAIRS + 1, key_only=True)
-        answer, region = self._raw.scan(lambda store: store.tikv.RawScan, request)
+        return self._raw.scan(lambda store: store.tikv.RawScan, request)
+
+    def _count_light_keys(self, key: bytes) -> int:
+        """Return how many of the heavy range's keys from `key` on have only a few long values."""
+        keys, found = self._heavy_keys, self._list_long_values(key)[0].kvs
+        stop = len(keys)
+        if len(found) > FEW_PAIRS:
+            stop = bisect_right(keys, found[FEW_PAIRS].key, key=self._stores.region_key) - 1
+        return stop - bisect_left(keys, key)
+
+    def _check_region(self, key: bytes) -> None:
+        """Find out whether the rest of the Region has hardly any long values, like an index."""
+        answer, region = self._list_long_values(key)
         # A cluster with API V2 accepts TiDB's API V1 requests, but no such RawKV request.
         self._can_measure = not any(each.HasField("error") for each in answer.kvs)
         self._is_short = len(answer.kvs) <= FEW_PAIRS
@@ -89,8 +107,9 @@ class MeasuredLimits:
             asked = count = max(1, count * _WANTED_BYTES // size)
             if size > 4 * _MOST_BYTES and not self._is_raw:
                 # This may be one key's old versions, which each closer look would read again.
-                self._heavy_end, self._heavy_limit = last_key + b"\0", min(FEW_PAIRS, count)
-                self._count = count
+                keys = (each.key or each.error.locked.key for each in listed)
+                self._heavy_keys = [each for each in keys if b"" < each <= last_key]
+                self._heavy_limit, self._count = min(FEW_PAIRS, count), count
                 return self._heavy_limit, self._end
         fitting = count * _WANTED_BYTES // size if size else MOST_PAIRS
         self._count = max(1, min(MOST_PAIRS, 4 * asked, fitting))

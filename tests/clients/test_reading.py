@@ -138,3 +138,15 @@ def test_old_versions_of_a_hot_key_are_measured_once(
             cluster.commit(hot, ts, ts + 1, pairs[hot])
         assert dict(pairs_of(pages_at(StoreClient(pd), 200, b"t", b"u"))) == pairs
     assert sum(size > MOST_BYTES for size in sizes) == 1
+
+
+def test_short_rows_beside_a_run_of_large_ones_are_not_read_a_few_at_a_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pairs = _pairs((2000, 10), (30, 20_000), (1000, 10))
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        _commit(cluster, pairs)
+        calls = _count_calls(cluster, monkeypatch)
+        assert dict(pairs_of(pages_at(StoreClient(pd), 30, b"t", b"u"))) == pairs
+        assert calls.total() < 80
+        assert cluster.state.largest_answer < MOST_BYTES + (8 << 10)
