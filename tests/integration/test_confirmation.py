@@ -101,6 +101,13 @@ def test_a_backup_during_a_flashback_has_none_of_the_undone_rows(cluster, tmp_pa
 
     with cluster.sql() as sql, ThreadPoolExecutor() as pool:
         sql.run("CREATE TABLE shop.undone (id INT PRIMARY KEY, note BLOB)")
+        # TiDB refuses a time at which a DDL job was queued, and it compares only milliseconds.
+        jobs = "SELECT 1 FROM mysql.tidb_ddl_job AS OF TIMESTAMP NOW(3) - INTERVAL 1 SECOND"
+        ended_at = sql.tso()
+        cluster.wait_for(
+            "the end of the DDL job",
+            lambda: sql.tso() - ended_at > 1000 << 18 and not sql.run(jobs),
+        )
         ts = sql.tso()
         sql.insert("shop.undone", [(n, rng.randbytes(200)) for n in range(60_000)])
         flashback = pool.submit(sql.run, f"FLASHBACK CLUSTER TO TSO {ts}")
