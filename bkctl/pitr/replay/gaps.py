@@ -214,9 +214,8 @@ class GapFinder:
             )
         ):
             return False
-        pairs = (self._base.chain.pairs(each.start_key, each.end_key) for each in rows.ranges)
         try:
-            return not any(next(each, None) for each in pairs)
+            return not any(next(self._auditor.base_keys(each), None) for each in ids)
         except (CorruptionError, DamagedBackupError):
             return False  # The audit reports this, if it needs the table.
 

@@ -100,6 +100,22 @@ class RowAuditor:
         weakref.finalize(self, self._db.close)
         self._db.executescript(_SCHEMA)
         self._audits = 0
+        self._first_keys: dict[int, bytes] = {}
+
+    def base_keys(self, physical_id: int) -> Iterator[bytes]:
+        """Yield the row keys that a table or partition has in the base backup.
+
+        The first one is remembered, because it usually suffices, and reading it takes requests.
+        """
+        part, first = TablePart(physical_id), self._first_keys.get(physical_id)
+        if first == b"":
+            return
+        if first:
+            yield first
+        for key, _ in self._base.pairs(first + b"\0" if first else part.prefix, part.end):
+            self._first_keys.setdefault(physical_id, key)
+            yield key
+        self._first_keys.setdefault(physical_id, b"")
 
     def count_base_rows(self, log: LogWindow, ids: Sequence[int]) -> int | None:
         """Return how many rows the tables or partitions `ids` have in the base backup.
@@ -107,8 +123,8 @@ class RowAuditor:
         Return None unless `log` deletes all of these rows, since an import needs an empty table.
         """
         count = 0
-        for part in map(TablePart, ids):
-            keys, step = (key for key, _ in self._base.pairs(part.prefix, part.end)), 1
+        for keys in map(self.base_keys, ids):
+            step = 1
             # The first rows usually settle it, without reading the table's entire log.
             while some := list(islice(keys, step)):
                 versions = log.versions(some[0], some[-1] + b"\0")

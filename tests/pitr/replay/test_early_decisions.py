@@ -14,7 +14,7 @@ from bkctl.pitr.replay import row_audit
 from bkctl.pitr.replay.backup import Indexes, ReplayRequest, replaying, select_keys
 from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.read.chain_reader import BackupChoice
+from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.tablecodec import TablePart
 from tests.pitr.replay.test_gaps import BARE, EMPTY, END_TS, FULL, NEW, PLAIN, Scene, definition
@@ -71,6 +71,15 @@ def test_a_table_that_was_empty_is_not_counted_again(tmp_path, monkeypatch, at):
     monkeypatch.setattr(row_audit, "Tally", lambda *e: counted.append(e[0]) or tally(*e))
     assert "its ID counter rose" in scene.gaps(at)
     assert not any(keys & keys_of_ids([BARE]) for keys in counted)
+
+
+def test_the_start_of_a_changed_table_is_read_once_from_the_base(tmp_path, monkeypatch):
+    scene, starts, pairs = Scene(tmp_path), [], ChainReader.pairs
+    scene.write(PLAIN, 1, 20)
+    scene.insert(EMPTY, 1, 20)
+    monkeypatch.setattr(ChainReader, "pairs", lambda *e: starts.append(e[1]) or pairs(*e))
+    assert not scene.gaps()
+    assert [starts.count(TablePart(each).prefix) for each in (FULL, PLAIN, EMPTY)] == [1, 1, 1]
 
 
 def test_a_leftover_of_a_flush_is_compared_in_one_search(tmp_path, monkeypatch):
