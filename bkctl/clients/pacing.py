@@ -41,6 +41,8 @@ _BULK_WORK = re.compile(
 _METRICS_SECONDS = 10.0
 # About once a second, each of TiKV's threads publishes the count of one source.
 _WATCH_SECONDS, _FIRST_QUIET_SECONDS, _QUIET_SECONDS = 1.0, 3.0, 30.0
+# A store's metrics take megabytes, so each store of a large cluster is read less often.
+_MOST_READS_PER_SECOND = 4
 # A request that took longer than this has waited for other reads.
 _BUSY_RATIO, _NETWORK_SECONDS = 1.25, 0.05
 
@@ -103,7 +105,8 @@ class Applications:
     def _read_if_due(self, store: _Watched) -> None:
         now, before = time.monotonic(), store.count
         is_settled = before is None or now < self._seen_at + _QUIET_SECONDS
-        due_at = store.read_at + (_QUIET_SECONDS if is_settled else _WATCH_SECONDS)
+        watch_seconds = max(_WATCH_SECONDS, len(self._stores) / _MOST_READS_PER_SECOND)
+        due_at = store.read_at + max(watch_seconds, _QUIET_SECONDS * is_settled)
         if now >= due_at and (before is None or now >= store.unknown_until):
             store.count = _application_requests(_metrics_of(store.services))
             if store.count is None:

@@ -158,3 +158,19 @@ def test_an_application_may_start_while_a_slot_is_chosen():
         counts.append(2)
         with pace.turn(rests.append):
             assert rests == [0, 0]
+
+
+@pytest.mark.parametrize("stores", [4, 40])
+def test_the_metrics_traffic_does_not_grow_with_the_cluster(stores, monkeypatch):
+    applications, clock, reads = Applications(), SimpleNamespace(now=0.0), []
+    monkeypatch.setattr(pacing, "time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    def get_metrics(*_, timeout):
+        reads.append(clock.now)
+        return SimpleNamespace(prometheus='tikv_grpc_request_source_counter_vec{source="a"} 1\n')
+
+    services = SimpleNamespace(debug=SimpleNamespace(GetMetrics=get_metrics))
+    for clock.now in range(100):
+        found = [applications.are_absent(each, services) for each in range(stores)]
+    assert all(found)
+    assert 300 < len(reads) <= 400
