@@ -4,7 +4,9 @@ import shutil
 
 import pytest
 
+from bkctl.clients import blocked_stores
 from bkctl.clients.importing import Importer
+from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError, DamagedBackupError
 from bkctl.pitr.log.part_index import PartIndex
 from bkctl.pitr.replay.range_passes import RangePasses
@@ -13,6 +15,7 @@ from examples.make_store import row_key as sample_key
 from tests.restore.into_cluster import restore
 from tests.restore.tidb.test_resume import ORDERS, made, site
 from tests.support.br.log_writer import LogWriter
+from tests.support.closed_ports import closed_port
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
@@ -140,3 +143,12 @@ def test_damage_in_the_preview_is_left_to_the_salvage(site, logged, monkeypatch)
 
     monkeypatch.setattr("bkctl.restore.tidb.run.check_tables", fail)
     assert [site.restore(*logged, *more).code for more in ([], ["--skip-damaged"])] == [5, 0]
+
+
+def test_a_blocked_store_is_named_before_the_replay(archive, log, refused, tmp_path, monkeypatch):
+    monkeypatch.setattr(blocked_stores, "_blocked", {})
+    with Cluster(tmp_path, stores=2) as cluster, closed_port("refused") as address:
+        monkeypatch.setattr(PdClient, "wait", lambda pd, seconds: cluster.advance(15))
+        cluster.state.stores[3 - cluster.regions[0].leader.store_id].address = address
+        message = refused(restore, archive, cluster, tmp_path, *log, "--resume")
+    assert message.count("although PD receives its heartbeats") == 1, message

@@ -24,6 +24,7 @@ from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
 from bkctl.process.capacity import cores
 from bkctl.process.watchdog import WATCHDOG
+from bkctl.ui.terminal import log
 from bkctl.ui.terminal.shell import shell_command
 
 if TYPE_CHECKING:
@@ -135,6 +136,7 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
         into, check = None if pd is None else into_pd(pd, request), None
         _check_destination(options, request, into, server)
         if into is not None:
+            _check_stores(into)
             check = partial(_check_cluster, options, into, server)
         request, empty_indexes = ctx.with_resource(with_log(request, options, tls, check))
     if (fill_from := options.damage.fill_from) is not None:
@@ -170,6 +172,15 @@ def _check_destination(
         SqlClient(server).close()  # It logs in.
     elif options.cluster.as_new:
         check_as_new_options(into)
+
+
+def _check_stores(into: ClusterRequest) -> None:
+    """Warn of blocked stores. Only the first check does, and those of a replay are silent."""
+    from bkctl.clients.blocked_stores import check_stores
+    from bkctl.clients.pd import PdClient
+
+    with PdClient(into.pd, into.tls) as pd:
+        check_stores(pd, partial(log.warning, "cluster"))
 
 
 def _check_cluster(
