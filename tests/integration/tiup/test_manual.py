@@ -93,10 +93,10 @@ def test_the_rescue_after_all_hosts_have_crashed(lab, prod):
     for host in prod.hosts:
         lab.script("hosts.sh", "boot", host)
     target = Deployment(lab, "new", 1)
-    (doctor,), rescue, _ = blocks("README.md", "The cluster is dead")
+    (doctor,), backup, restore, start, _ = blocks("README.md", "The cluster is dead")
     lab.run(doctor, code=None)  # Its advice depends on how far the servers have restarted.
     stop = re.search(r"`(tiup cluster stop .*?)`", (ROOT / "README.md").read_text())[1]
-    for line in (stop, doctor, *rescue):
+    for line in (stop, doctor, *backup, *restore, *start):
         lab.run(line)
     with target.sql() as sql:
         tables = {name: table.rows for name, table in sql.truth().tables.items()}
