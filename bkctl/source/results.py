@@ -55,8 +55,13 @@ class RangeFailure(Struct, frozen=True):
 
     @property
     def is_damage(self) -> bool:
-        """Whether this replica is corrupt or unreadable, so that another one may be read."""
+        """Whether this replica is corrupt or unreadable, so that its keys may be given up."""
         return self.kind == CorruptionError.kind or issubclass(self.error, StoreReadError)
+
+    @property
+    def needs_other_replica(self) -> bool:
+        """Whether this replica is damaged or in an unsupported format, and another may not be."""
+        return self.is_damage or issubclass(self.error, UnsupportedStoreError)
 
 
 class RunResult(Struct):

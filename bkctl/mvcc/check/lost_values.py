@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -20,7 +21,7 @@ from msgspec import Struct
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, UnsupportedStoreError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, decode_data_key, encode_ts
 from bkctl.mvcc.format.lock import PUT, parse_lock
@@ -80,14 +81,21 @@ def find_lost_values(request: LostValues) -> Iterator[list[KeyRange]]:
 
 def _find(database: Database, request: LostValues) -> Iterator[KeyRange]:
     for keys in request.spans.ranges:
-        lower, upper = keys.start_key, keys.end_key
-        if request.is_raw:
-            yield from _lost_raw_keys(database, lower, upper, has_plain_keys=request.has_plain_keys)
-            continue
-        yield from _lost_ranges(_visible_keys(database, lower, upper, request))
-        for raw_key, is_lost in _locked_keys(database, lower, upper, request):
-            if is_lost:
-                yield KeyRange(raw_key, raw_key + b"\0")
+        # Unsupported data is not lost. The scan fails on it, and then tries the other replicas.
+        with suppress(UnsupportedStoreError):
+            yield from _find_in(database, keys.start_key, keys.end_key, request)
+
+
+def _find_in(
+    database: Database, lower: bytes, upper: bytes, request: LostValues
+) -> Iterator[KeyRange]:
+    if request.is_raw:
+        yield from _lost_raw_keys(database, lower, upper, has_plain_keys=request.has_plain_keys)
+        return
+    yield from _lost_ranges(_visible_keys(database, lower, upper, request))
+    for raw_key, is_lost in _locked_keys(database, lower, upper, request):
+        if is_lost:
+            yield KeyRange(raw_key, raw_key + b"\0")
 
 
 def _lost_ranges(statuses: _KeyStatuses) -> Iterator[KeyRange]:

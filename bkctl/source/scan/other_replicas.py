@@ -35,7 +35,7 @@ class _OtherReplica(Struct):
         brange = failure.backup_range
         return (
             not self.is_used
-            and failure.is_damage
+            and failure.needs_other_replica
             and brange.store_index != self.store_index
             and self.keys.has(brange.raw_keys)
         )

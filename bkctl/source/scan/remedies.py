@@ -132,7 +132,7 @@ class _Repair:
         self._rescan = rescan
 
     def treats(self, failure: RangeFailure) -> bool:
-        return failure.is_damage and not self._rescan.reading.request.repairs
+        return failure.needs_other_replica and not self._rescan.reading.request.repairs
 
     def apply(self, failed: list[RangeFailure], so_far: RunResult) -> RunResult:
         reading = self._rescan.reading
