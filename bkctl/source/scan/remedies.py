@@ -209,14 +209,14 @@ class _LockWait:
         self, ask: AskCluster | None, locked: list[RangeFailure], gate: RetryGate
     ) -> RunResult:
         """Retry the ranges when their locks have gone, unless no one can resolve those."""
-        is_cancelled = self._rescan.context.is_cancelled
-        if self._has_read_stopped and not gate.is_any_running(locked):
+        timeout, is_cancelled = self._timeout, self._rescan.context.is_cancelled
+        is_chosen = timeout is not None and timeout.is_chosen  # The stores may only be restarting.
+        if self._has_read_stopped and not (is_chosen or gate.is_any_running(locked)):
             return RunResult(failures=locked)
         self._outage = self._lasting_outage(locked)
         if self._outage is not None:
             return RunResult(failures=locked, cancelled=is_cancelled())
-        timeout = self._timeout
-        is_default = timeout is not None and not timeout.is_chosen
+        is_default = timeout is not None and not is_chosen
         if ask and is_default and not (gate.is_any_running(locked) or ask.cluster.answers()):
             self._timeout = None  # Neither a store nor PD runs, so the cluster is asked only once.
         result, self._timeout = retry_locked(

@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 from rocksdict import Options, Rdict
 
+from bkctl.backup import pipeline
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.raft.raft_apply.replayer import RaftReplayer
@@ -24,8 +25,10 @@ from bkctl.source import stores as opening
 from bkctl.source.results import RangeFailure
 from bkctl.source.scan import rescan
 from bkctl.source.scan.some_stores import renumbered
+from tests.cluster import commands
 from tests.cluster.stores import FAMILIES
 from tests.remote.topology.test_executor import run
+from tests.source.plan import test_assignment
 from tests.source.plan.test_assignment import END_TS, ROWS, make_stores
 from tests.support.console import Outcome, bkctl
 from tests.support.ssh_hosts import SshHosts
@@ -119,6 +122,61 @@ def test_only_a_troubled_store_and_that_of_a_locked_range_are_opened_again(
     assert dict(pairs_of(stores.folder / "r", "b")) == ROWS | {b"new": b"x"}
     report = json.loads((stores.folder / "r/b/report.json").read_bytes())
     assert not report.get("minority")
+
+
+def stop_during_backup(monkeypatch):
+    """Stop the stores after their first snapshots. Return a list whose last item is their state."""
+
+    def stopping(*arguments):
+        monkeypatch.setattr(pipeline, "run_plan", run_plan)
+        states.append("stopped")
+        return run_plan(*arguments)
+
+    states, run_plan = ["running"], pipeline.run_plan
+    monkeypatch.setattr(pipeline, "run_plan", stopping)
+    for name in ("snapshot.snapshot", "datadir.store_tail"):
+        monkeypatch.setattr(f"bkctl.store.{name}.is_open", lambda path: states[-1] == "running")
+    return states
+
+
+@pytest.mark.parametrize("stores", ["local"], indirect=True)
+def test_a_commit_after_a_restart_is_in_the_next_incremental_backup(stores, monkeypatch):
+    states = stop_during_backup(monkeypatch)
+    done = stores.backup()
+    assert done.code == 0, done.stderr
+    assert dict(pairs_of(stores.folder / "r", "b")) == ROWS
+    states.append("running")
+    stores.commit()
+    where = "--db", stores.folder / "stores/*", "--storage", stores.folder / "r"
+    done = bkctl("backup", *where, "--name", "c", "--incremental", "--end-ts", END_TS + 1)
+    assert done.code == 0, done.stderr
+    assert pairs_of(stores.folder / "r", "c") == [(b"new", b"x")]
+
+
+@pytest.fixture
+def one_of_two_regions(monkeypatch):
+    def region_of(*peers):
+        return commands.Region(2, b"", encode(b"p"), 1, 1, peers)
+
+    monkeypatch.setattr(test_assignment, "region_of", region_of)
+
+
+@pytest.mark.parametrize("stores", ["local"], indirect=True)
+def test_the_time_of_wait_locks_also_applies_while_the_stores_restart(
+    one_of_two_regions, stores, monkeypatch
+):
+    def pause_for(*_):
+        stores.commit()
+        states.append("running")
+
+    states = stop_during_backup(monkeypatch)
+    monkeypatch.setattr(lock_retry, "pause_for", pause_for)
+    # The files cannot decide this lock, because these stores lack the Region of its primary key.
+    for families in stores.families:
+        families["lock"][LOCK_KEY] = b"P\x06zzz\x1e\x01v\x01x"
+    done = stores.backup("--wait-locks", "10m", "--end-key", b"p".hex())
+    assert done.code == 0, done.stderr
+    assert dict(pairs_of(stores.folder / "r", "b")) == ROWS | {b"new": b"x"}
 
 
 @pytest.mark.parametrize("stores", ["local"], indirect=True)
