@@ -76,6 +76,8 @@ class MeasuredLimits:
     def _count_light_keys(self, key: bytes) -> int:
         """Return how many of the heavy range's keys from `key` on have only a few long values."""
         keys, found = self._heavy_keys, self._list_long_values(key)[0].kvs
+        if any(each.HasField("error") for each in found):
+            return 0
         stop = len(keys)
         if len(found) > FEW_PAIRS:
             stop = bisect_right(keys, found[FEW_PAIRS].key, key=self._stores.region_key) - 1

@@ -12,6 +12,7 @@ from bkctl.clients import scan_limits
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import pages_at, pairs_of, raw_pages
 from bkctl.clients.tikv import API_V2, StoreClient
+from bkctl.codec.proto.kvrpcpb_pb2 import RawScanResponse
 from bkctl.errors import ClusterError
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.faults import Fault
@@ -149,4 +150,21 @@ def test_short_rows_beside_a_run_of_large_ones_are_not_read_a_few_at_a_time(
         calls = _count_calls(cluster, monkeypatch)
         assert dict(pairs_of(pages_at(StoreClient(pd), 30, b"t", b"u"))) == pairs
         assert calls.total() < 80
+        assert cluster.state.largest_answer < MOST_BYTES + (8 << 10)
+
+
+def test_a_failed_list_of_long_values_does_not_raise_the_limit(tmp_path, monkeypatch):
+    def failing(self, key):
+        answer, region = listing(self, key)
+        if lists:  # TiKV reports a storage error as the only pair of its answer.
+            answer = RawScanResponse(kvs=[{"error": {"abort": "IO error"}}])
+        lists.append(key)
+        return answer, region
+
+    pairs, lists, listing = _pairs((200, 20_000)), [], scan_limits.MeasuredLimits._list_long_values
+    monkeypatch.setattr(scan_limits.MeasuredLimits, "_list_long_values", failing)
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        _commit(cluster, pairs)
+        assert dict(pairs_of(pages_at(StoreClient(pd), 30, b"t", b"u"))) == pairs
+        assert len(lists) > 1
         assert cluster.state.largest_answer < MOST_BYTES + (8 << 10)
