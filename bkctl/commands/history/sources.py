@@ -22,6 +22,7 @@ from bkctl.commands.options.store_choice import overridden_options, with_default
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
+from bkctl.commands.runtime.point_in_time import state_log_assumption
 from bkctl.errors import BkctlError, GcPassedError, UsageError
 from bkctl.history.sources.safe_point import OLDER_SOURCES, STOP_GC, Collected
 from bkctl.process.events import Routine
@@ -360,6 +361,7 @@ def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
             cluster=stack.enter_context(running_cluster(sources.pd, tls, log)),
         )
         earlier = stack.enter_context(opened)
+        state_log_assumption()
         yield earlier if later is None else JoinedHistory(earlier, later)
 
 

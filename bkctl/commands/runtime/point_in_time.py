@@ -20,6 +20,16 @@ if TYPE_CHECKING:
     from bkctl.security import Tls
 
 
+def state_log_assumption() -> None:
+    """Say what every read of a log assumes, because the log's files cannot prove it."""
+    log.caveat(
+        "log_assumed_complete",
+        "the log is assumed to have all writes since the base backup. An import, br restore "
+        "point, a log task's filter or deleted log files can leave rows out without a trace. To "
+        "check the log against a later backup, run bkctl verify with the same --storage and --log",
+    )
+
+
 @contextmanager
 def replayed(
     options: LogOptions,
@@ -86,4 +96,5 @@ def replayed(
         refuse(replay.gaps)
         for gap in replay.gaps:
             log.warning("gaps", gap.reason)
+        state_log_assumption()
         yield replace(replay, seconds=time.monotonic() - started_at)
