@@ -125,15 +125,17 @@ def test_keys_and_checkpoints(archive, log, refused, tmp_path, monkeypatch):
         assert restore(*command, "--into-nonempty").code == 0
 
 
+@pytest.mark.parametrize("is_changed", [False, True])
 @pytest.mark.parametrize("is_missing", [False, True])
-def test_a_corrupt_base_is_still_salvaged(site, logged, tmp_path, is_missing):
+def test_a_corrupt_base_is_still_salvaged(site, logged, tmp_path, is_missing, is_changed):
     site.repository = shutil.copytree(site.repository, tmp_path / "copy")
     (file,) = site.repository.glob("all/**/*_4_1_*_write.sst")
     if is_missing:
         file.unlink()
     else:
         file.write_bytes(bytes(file.stat().st_size))
-    outcome = site.restore(*logged[:-1], logged[-1] - 4, "--skip-damaged")  # before the change
+    at = logged[-1] if is_changed else logged[-1] - 4
+    outcome = site.restore(*logged[:-1], at, "--skip-damaged")
     assert outcome.code == 8, outcome.stderr
 
 

@@ -76,6 +76,28 @@ def test_skip_damaged_reads_a_log_without_metadata(tmp_path: Path, command: str)
     assert run(command, log, out, "--skip-damaged") == (8, truth)
 
 
+@pytest.mark.parametrize("command", ["export", "restore"])
+def test_skip_damaged_saves_the_true_rows_beside_a_corrupt_base(tmp_path: Path, command) -> None:
+    log, out = shutil.copytree(real_backups(), tmp_path / "copy") / "log", tmp_path / "out"
+
+    def read(*options):
+        code, found = run(command, log, out, *options)
+        return code, set(found.items()) if isinstance(found, dict) else found
+
+    (code, truth), codes = read(), set()
+    assert code == 0
+    files = sorted(log.with_name("full").rglob("*.sst"), key=lambda each: -each.stat().st_size)
+    for file in files if IS_SOAK else [e for e in files if e.name.endswith("_write.sst")][:4]:
+        intact = file.read_bytes()
+        file.write_bytes(bytes(len(intact)))
+        code, found = read("--skip-damaged")
+        assert (code, found) == (0, truth) or (code == 8 and found <= truth), file
+        assert len(found) > len(truth) / 2
+        codes.add(code)
+        file.write_bytes(intact)
+    assert 8 in codes
+
+
 def test_a_corrupt_file_costs_only_its_tables_and_later_times(tmp_path: Path) -> None:
     log, out = take_log(tmp_path / "log", require_shared() / "pitr"), tmp_path / "out"
     _, truth = run("export", log, out)

@@ -53,6 +53,7 @@ from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TABLE, table_prefix
 # A log backup task observes only TiDB's keys.
 LOGGED_KEYS = META_KEYS | KeySet((KeyRange(TABLE, b"u"),))
 NAME_PREFIX = "log-"
+_UNAUDITED = "the base backup is corrupt, so the table was not checked for rows that the log lacks"
 
 
 class Indexes(Enum):
@@ -413,6 +414,9 @@ class _Replayer:
     ) -> None:
         """Write the metadata that links the backup to its base."""
         base, end_ts, salvage = self._base, self._log.end_ts, self._log.log.salvage
+        uncertain = [] if salvage is None else list(salvage.uncertain(selected))
+        unaudited = self._finder.unaudited & selected
+        uncertain += (UncoveredKeys(keys, 0, _UNAUDITED) for keys in unaudited.ranges)
         report = Report(
             folder.name,
             "ok",
@@ -422,7 +426,7 @@ class _Replayer:
             covered=tuple(covered),
             uncovered=tuple(uncovered),
             complete_through=end_ts,
-            uncertain=() if salvage is None else tuple(salvage.uncertain(selected)),
+            uncertain=tuple(uncertain),
         )
         tables = self._table_notes(folder, base.newest[1], selected)
         publish_temporary(folder, base, files, report, tables)

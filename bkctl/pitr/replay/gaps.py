@@ -26,6 +26,7 @@ from bkctl.codec.tso import compose, format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs
 from bkctl.pitr.replay.commit_counts import CommitCounts
 from bkctl.pitr.replay.point_restores import loader_in, marked_loads
@@ -119,12 +120,13 @@ class GapFinder:
     """Finds the rows and indexes that replaying `log` onto a base backup would miss.
 
     `log` ends at the time to restore to. `cluster` is the log's running cluster. `warnings` names
-    evidence that was unreadable.
+    evidence that was unreadable. If the log skips damage, so does the finder in the base backup:
+    `unaudited` then has the keys of the tables that it could not check.
     """
 
     def __init__(self, log: LogWindow, base: LogBaseChain, cluster: Witness | None = None) -> None:
         self._log, self._base, self._br_tables = log, base, base.br_tables
-        self._cluster = cluster
+        self._cluster, self.unaudited = cluster, NO_KEYS
         self.warnings = [
             f"{each.command} was running during the base backup, so tables that it created may "
             f"be missing; use a backup from after {format_ts(each.times.last)}"
@@ -420,18 +422,24 @@ class GapFinder:
         loads += self._witnessed(rows & known, wanted)
         # Later signs of ingested rows say nothing once a later load explains them.
         last = min([self._ahead.end_ts, *(each.ts - 1 for each in loads if each.ts > log.end_ts)])
-        base_rows = None if rows - known else self._auditor.count_base_rows(log, ids)
-        verdict = self._auditor.audit(
-            log if base_rows is None else replace(self._ahead, end_ts=last),
-            replace(
-                self._subject(physical_id, last),
-                copied_until=max(self._logged.get(each, 0) for each in ids),
-            ),
-            base_rows,
-            rows & known & wanted if base_rows is None else rows,
-            log.end_ts,
-            recent,
-        )
+        try:
+            base_rows = None if rows - known else self._auditor.count_base_rows(log, ids)
+            verdict = self._auditor.audit(
+                log if base_rows is None else replace(self._ahead, end_ts=last),
+                replace(
+                    self._subject(physical_id, last),
+                    copied_until=max(self._logged.get(each, 0) for each in ids),
+                ),
+                base_rows,
+                rows & known & wanted if base_rows is None else rows,
+                log.end_ts,
+                recent,
+            )
+        except DamagedBackupError as e:
+            if log.log.salvage is None or isinstance(e, DamagedLogError):
+                raise
+            self.unaudited |= keys_of_ids({self._events.owner(physical_id) or physical_id, *ids})
+            verdict = AuditResult(proven_until=0)
         if not (loads := [each for each in loads if each.ts <= log.end_ts]):
             return verdict
         overwritten = [each.ts for each in loads if each.overwrites]

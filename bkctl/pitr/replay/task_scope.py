@@ -120,13 +120,23 @@ class TaskScope:
         shapes = self._events.shapes(table.id) if parts else []
         if not shapes or not all(shape.complete_indexes for _, shape in shapes):
             return False
-        for part in parts:
+        return any(map(self._inserts_or_deletes, parts))
+
+    def _inserts_or_deletes(self, part: TablePart) -> bool:
+        keys = []
+        for each in islice(self._log.versions(part.prefix, part.end), _MOST_EXAMINED):
+            if each.value is None:
+                return True
+            keys.append(each.key)
+        try:
             # In a table that was empty, what looks like an insert may update an imported row.
             had_rows = next(self._base.pairs(part.prefix, part.end), None) is not None
-            for each in islice(self._log.versions(part.prefix, part.end), _MOST_EXAMINED):
-                if each.value is None or (had_rows and self._base.get(each.key).value is None):
-                    return True
-        return False
+            return had_rows and any(self._base.get(key).value is None for key in keys)
+        except DamagedBackupError as e:
+            if (salvage := self._log.log.salvage) is None:
+                raise
+            salvage.warnings[f"cannot look for signs of a log task's filter: {e}"] = None
+            return False
 
     def _tables(self) -> Iterator[TableInfo]:
         """Yield the tables to check for signs of a task filter, the system tables first.

@@ -8,15 +8,17 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.proto import backup_pb2
+from bkctl.errors import DamagedBackupError
 from bkctl.history.sources.log import log_history
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.replay.backup import ReplayRequest, find_recorded_gaps, replaying, select_keys
 from bkctl.pitr.replay.witnesses import Witness
-from bkctl.repository.read.chain_reader import BackupChoice
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.read.chain_reader import BackupChoice, open_chain
 from bkctl.storage.local import LocalStorage
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, TablePart, hash_range
 from tests.support.br.archives import BrArchive, schema
@@ -85,6 +87,9 @@ class Scene:
         log = self._open().salvaging(salvage) if salvage else self._open()
         with replaying(request, log, self.cluster) as replay:
             self.warnings = replay.warnings
+            with open_storage(replay.storage) as storage:
+                uncertain = open_chain(storage, replay.name, None).uncertain(ALL_KEYS)
+            self.uncertain = KeySet.of(each.keys for each in uncertain)
             return "\n".join(gap.reason for gap in replay.gaps)
 
     def doubted(self, table_id: int, start_ts: int = BASE_TS) -> list[int]:
@@ -92,6 +97,13 @@ class Scene:
         repository, rows = LocalStorage(self.folder / "repo"), TablePart(table_id)
         with log_history(repository, self._open(), start_ts, None, cluster=self.cluster) as history:
             return [each.key[-1] for each in history.changed(rows.prefix, rows.end) if each.doubt]
+
+    def corrupt_base(self, table_id: int) -> None:
+        with LocalStorage(self.folder / "repo") as storage:
+            files = open_chain(storage, "base", None).files
+            (name,) = (each.name for each in files if keys_of_ids([table_id]).meets(each.keys))
+        path = self.folder / "repo/base" / name
+        path.write_bytes(bytes(path.stat().st_size))
 
     def _open(self):
         return open_log(LocalStorage(self.log.finish(END_TS)))
@@ -268,6 +280,31 @@ def test_later_damage_does_not_hide_a_filter(tmp_path):
     (tmp_path / "log/v1/backupmeta" / later).write_bytes(b"")
     assert "may lack writes to table `shop`.`plain`" in scene.gaps(50)
     assert "cannot look for signs of ingested rows" in scene.warnings[0]
+
+
+@pytest.mark.parametrize("at", [50, END_TS])
+def test_a_corrupt_base_makes_only_its_table_uncertain(scene, at):
+    scene.corrupt_base(FULL)
+    with pytest.raises(DamagedBackupError):
+        scene.gaps(at)
+    assert scene.gaps(at, LogSalvage()) == ""
+    assert (scene.uncertain, scene.warnings) == (keys_of_ids([FULL]), ())
+
+
+def test_a_corrupt_base_does_not_hide_an_import_into_another_table(scene):
+    scene.corrupt_base(FULL)
+    scene.write(EMPTY, 7, 60)  # It shows only after the selected time.
+    assert "`empty` has rows that are in neither" in scene.gaps(50, LogSalvage())
+
+
+def test_a_corrupt_base_can_hide_a_filter_only_with_a_warning(tmp_path):
+    scene, salvage = Scene(tmp_path, is_filtered=True), LogSalvage()
+    scene.write(FULL, 3, 20)
+    scene.corrupt_base(FULL)
+    with pytest.raises(DamagedBackupError):
+        scene.gaps()
+    assert (scene.gaps(END_TS, salvage), scene.uncertain) == ("", keys_of_ids([FULL]))
+    assert ["signs of a log task's filter" in each for each in salvage.warnings] == [True]
 
 
 def test_recorded_gaps_need_no_temporary_directory(scene, monkeypatch):
