@@ -92,7 +92,8 @@ def later_backup(
     failures: list[Exception] = []
 
     def commits(keys: KeyRange, after_ts: int) -> Commits:
-        if failures:
+        # A corrupt file spoils only its own keys, but any other failure would repeat.
+        if failures and not (readers and isinstance(failures[-1], DamagedBackupError)):
             return
         try:
             if not readers:
@@ -100,11 +101,12 @@ def later_backup(
                 readers.append(ChainReader(chain, base.cipher))
             yield from _backup_commits(readers[0], base, keys, after_ts)
         except (CorruptionError, DamagedBackupError, DeniedError, UsageError) as e:
-            failures.append(e)
-            warn(
-                f"cannot check the log against the later backup {name}: {e}. Check that backup "
-                "with bkctl verify"
-            )
+            if not failures:
+                warn(
+                    f"cannot check the log against the later backup {name}: {e}. Check that "
+                    "backup with bkctl verify"
+                )
+            failures[:] = [e]
 
     return Witness(f"the later backup {name}", commits)
 
