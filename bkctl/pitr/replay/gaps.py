@@ -467,6 +467,10 @@ class GapFinder:
             reason = f"{loader_in(shape.mode)} was still loading {_describe(table)} at that time"
             yield LogGap(keys_of_ids(table.physical_ids), reason)
             return
+        if self._log.log.salvage is not None and self._looking_ahead(
+            lambda: not self._scope.is_filtered and self._scope.is_in_doubt
+        ):
+            self.unaudited |= keys_of_ids(table.physical_ids)
         audited: set[int] = set()
         for each in ids:
             keys = keys_of_ids([each])

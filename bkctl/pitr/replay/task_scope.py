@@ -31,7 +31,8 @@ class TaskScope:
     """Determines which rows and indexes `log` may lack because of its task's filter.
 
     `observed` are the task's key ranges if PD still has them. `has_ddl` returns whether a DDL job
-    that went through TiDB's job table finished during `log`.
+    that went through TiDB's job table finished during `log`. `is_in_doubt` becomes true if skipped
+    damage in `base` may hide a sign of a filter.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class TaskScope:
     ) -> None:
         self._log, self._base, self._events = log, base, events
         self._observed, self._has_ddl = observed, has_ddl
+        self.is_in_doubt = False
 
     @cached_property
     def is_complete(self) -> bool:
@@ -136,6 +138,7 @@ class TaskScope:
             if (salvage := self._log.log.salvage) is None:
                 raise
             salvage.warnings[f"cannot look for signs of a log task's filter: {e}"] = None
+            self.is_in_doubt = True
             return False
 
     def _tables(self) -> Iterator[TableInfo]:

@@ -98,11 +98,11 @@ class Scene:
         with log_history(repository, self._open(), start_ts, None, cluster=self.cluster) as history:
             return [each.key[-1] for each in history.changed(rows.prefix, rows.end) if each.doubt]
 
-    def corrupt_base(self, table_id: int) -> None:
+    def corrupt_base(self, table_id: int, backup: str = "base") -> None:
         with LocalStorage(self.folder / "repo") as storage:
-            files = open_chain(storage, "base", None).files
+            files = open_chain(storage, backup, None).files
             (name,) = (each.name for each in files if keys_of_ids([table_id]).meets(each.keys))
-        path = self.folder / "repo/base" / name
+        path = self.folder / "repo" / backup / name
         path.write_bytes(bytes(path.stat().st_size))
 
     def _open(self):
@@ -297,13 +297,21 @@ def test_a_corrupt_base_does_not_hide_an_import_into_another_table(scene):
     assert "`empty` has rows that are in neither" in scene.gaps(50, LogSalvage())
 
 
-def test_a_corrupt_base_can_hide_a_filter_only_with_a_warning(tmp_path):
+def test_a_corrupt_file_does_not_hide_what_a_later_backup_has_of_other_tables(scene):
+    scene.backup("later", 90, {FULL: {1: 2}, BARE: {1: 40}})
+    scene.corrupt_base(FULL, "later")
+    assert "`bare` has rows that are in neither" in scene.gaps(50)
+    assert ["cannot check the log against" in each for each in scene.warnings] == [True]
+
+
+def test_a_corrupt_base_that_may_hide_a_filter_makes_all_tables_uncertain(tmp_path):
     scene, salvage = Scene(tmp_path, is_filtered=True), LogSalvage()
     scene.write(FULL, 3, 20)
     scene.corrupt_base(FULL)
     with pytest.raises(DamagedBackupError):
         scene.gaps()
-    assert (scene.gaps(END_TS, salvage), scene.uncertain) == ("", keys_of_ids([FULL]))
+    everything = keys_of_ids([FULL, PLAIN, EMPTY, BARE])
+    assert (scene.gaps(END_TS, salvage), scene.uncertain) == ("", everything)
     assert ["signs of a log task's filter" in each for each in salvage.warnings] == [True]
 
 
