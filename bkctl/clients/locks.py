@@ -85,16 +85,19 @@ class LockResolver:
         self._known: dict[int, _TxnOutcome] = {}
         self.ended = 0
 
-    def resolve(self, start: bytes, end: bytes, ts: int) -> OpenLock | None:
+    def resolve(
+        self, start: bytes, end: bytes, ts: int, *, may_stop_early: bool = False
+    ) -> OpenLock | None:
         """Resolve the locks that block a read of `[start, end)` at `ts`; an empty end is open.
 
         Return the first lock that remains. If there is none, return None: the leaders of all
         Regions in the range have then applied the outcomes.
 
-        Also return None early if a ScanLock response has only locks of transactions that were just
-        found to commit after `ts`. There may be millions more, and the caller finds any other lock
-        faster by reading again. Raise ClusterError if the cluster does not respond in time or
-        returns inconsistent results.
+        With `may_stop_early`, stop at a full page of one transaction that was just found to commit
+        after `ts`. It may have millions of locks, and is usually the only obstacle, so the caller
+        reads again first. If that read is blocked too, the caller must not allow this again.
+
+        Raise ClusterError if the cluster does not respond in time or returns inconsistent results.
         """
         remaining: OpenLock | None = None
         key, tries, previous = start, 0, None
@@ -130,13 +133,14 @@ class LockResolver:
                 key = self._stores.user_key(region.end_key)
                 if not key or (end and key >= end):
                     return remaining
-            elif all(self._is_newly_bypassed(lock.lock_version) for lock in page.locks):
+            elif may_stop_early and self._is_one_newly_bypassed(page.locks):
                 return remaining
             else:
                 key = page.locks[-1].key + b"\0"
 
-    def _is_newly_bypassed(self, start_ts: int) -> bool:
-        return start_ts in self._bypassed and start_ts not in self._bypassed_before
+    def _is_one_newly_bypassed(self, locks: Iterable[LockInfo]) -> bool:
+        start_ts, *others = {lock.lock_version for lock in locks}
+        return not others and start_ts in self._bypassed and start_ts not in self._bypassed_before
 
     def end(self, lock: LockInfo) -> OpenLock | None:
         """Resolve a lock that blocks a write.

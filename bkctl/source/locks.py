@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from bkctl.clients.outage import Outage, fetch_outage
 from bkctl.errors import BkctlError, ClusterError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.lock import EARLIER_END_TS, LOCK_REMEDY
 from bkctl.process import idle
 from bkctl.process.deadline import ELECTION_SECONDS
@@ -84,14 +85,17 @@ def wait_for_locks(
     - `result`: the files and failures of the backup so far.
     - `again`: a function that backs up key ranges from a new store snapshot.
     - `end`: a function that is called before each retry with the failures caused by locks. It
-      returns two lists: the failures to give up on, and the failures to retry.
+      returns two lists: the failures to give up on, and the failures to retry. Its time is not
+      counted as waiting, because millions of locks take minutes to resolve.
     - `pauses`: the first and the longest pause between retries, in seconds.
     - `is_due`: a function that is called after each pause, and can put off the retry.
     """
     deadline, (pause, longest) = timeout.clock() + timeout.seconds, pauses
     held: list[RangeFailure] = []
     while not result.cancelled and (locked := [f for f in result.failures if f.kind == LOCKED]):
+        asked_at = timeout.clock()
         stay, free = end(locked)
+        deadline += timeout.clock() - asked_at
         held += stay
         others = [failure for failure in result.failures if failure.kind != LOCKED]
         result.failures = others + free
@@ -237,6 +241,10 @@ class AskCluster(Struct, frozen=True):
 
     `notify` receives a message with the number of resolved transactions. If the cluster cannot be
     reached, the key ranges remain failed and the reason is added to their messages.
+
+    Only the first call for a key range may stop at a large transaction. Later ones list all locks,
+    so the number of snapshots does not grow with the number of transactions. `asked` has the keys
+    of the earlier calls.
     """
 
     cluster: OnlineCluster
@@ -245,11 +253,14 @@ class AskCluster(Struct, frozen=True):
     end_ts: int
     notify: Callable[[str], None]
     is_cancelled: Callable[[], bool]
+    asked: list[KeyRange] = field(default_factory=list)
 
     def __call__(self, locked: Sequence[RangeFailure]) -> list[RangeFailure | None]:
+        before = KeySet.of(self.asked)
+        self.asked[:] = (before | KeySet.of(map(_user_keys, locked))).ranges
         try:
             with self._resolver() as resolver:
-                answers = [self._ask(resolver, failure) for failure in locked]
+                answers = [self._ask(resolver, failure, before) for failure in locked]
                 if resolver.ended:
                     what = "transaction" if resolver.ended == 1 else "transactions"
                     self.notify(
@@ -262,10 +273,14 @@ class AskCluster(Struct, frozen=True):
         except BkctlError as e:
             return [_with_cluster_error(failure, e) for failure in locked]
 
-    def _ask(self, resolver: LockResolver, failure: RangeFailure) -> RangeFailure | None:
-        brange = failure.backup_range
+    def _ask(
+        self, resolver: LockResolver, failure: RangeFailure, before: KeySet
+    ) -> RangeFailure | None:
+        keys = _user_keys(failure)
         try:
-            stays = resolver.resolve(brange.raw_start_key, brange.raw_end_key, self.end_ts)
+            stays = resolver.resolve(
+                keys.start_key, keys.end_key, self.end_ts, may_stop_early=not before.meets(keys)
+            )
         except ClusterError as e:
             return _with_cluster_error(failure, e)
         if stays is None:
@@ -294,6 +309,10 @@ class AskCluster(Struct, frozen=True):
                 )
             stores = StoreClient(pd, self.api_version)
             yield LockResolver(stores, self.cluster.bypassed_at(self.end_ts))
+
+
+def _user_keys(failure: RangeFailure) -> KeyRange:
+    return KeyRange(failure.backup_range.raw_start_key, failure.backup_range.raw_end_key)
 
 
 def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailure:

@@ -80,6 +80,4 @@ def test_an_abandoned_lock_behind_a_large_transaction_is_resolved(
     cluster.lock(b"d", Lock("P", b"d", cluster.now() - HOUR, short_value=b"v"))
     bypassed, ts = set[int](), cluster.now()
     assert resolve(cluster, ts, bypassed) is None
-    assert b"d" in cluster.locks()
-    assert resolve(cluster, ts, bypassed) is None
     assert b"d" not in cluster.locks()

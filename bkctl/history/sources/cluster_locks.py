@@ -33,13 +33,9 @@ class ClusterLocks:
         """
         deadline, pause = time.monotonic() + DEFAULT_LOCK_WAIT_SECONDS, _FIRST_PAUSE
         while True:
-            count = len(self.bypassed)
             lock = LockResolver(self._stores, self.bypassed).resolve(start, end, self._end_ts)
             if lock is None:
-                # The resolver can stop early when it finds a new transaction to bypass.
-                if len(self.bypassed) == count:
-                    return
-                continue
+                return
             if time.monotonic() >= deadline:
                 raise KeyIsLockedError(
                     f"{lock}; try again later, or specify an --end-ts below {lock.start_ts}"

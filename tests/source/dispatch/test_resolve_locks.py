@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
+from bkctl.clients import locks
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.source.locks import AskCluster, OnlineCluster, Timeout, resolve_locks
@@ -71,6 +73,42 @@ def test_retries_time_out_if_the_store_never_catches_up() -> None:
     assert failure.kind == LOCKED
     assert "this store has not applied that yet" in failure.message
     assert 60 <= time.now < 66
+
+
+def test_a_slow_resolution_leaves_time_for_the_retry() -> None:
+    time, store = Time(), Store(lag=0)
+
+    def ask(locked: Sequence[RangeFailure]) -> list[RangeFailure | None]:
+        time.pause(900)
+        return store.ask(locked)
+
+    result, timeout = RunResult(failures=_locked(1)), Timeout(60, time.clock, time.pause)
+    result = resolve_locks(result, ask, store.again, lambda: False, timeout)
+    assert (result.done, result.failures) == (1, [])
+
+
+@pytest.mark.parametrize(("rows", "found_first"), [(1, 12), (3, 12), (4, 1), (9, 1)])
+def test_two_rounds_get_past_any_number_of_recently_abandoned_transactions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, found_first: int
+) -> None:
+    monkeypatch.setattr(locks, "_PAGE", 4)
+    with Cluster(tmp_path, stores=1) as cluster:
+        first = cluster.now() - HOUR // 30
+        for number in range(12):
+            keys = [bytes([1, number, row]) for row in range(rows)]
+            ts = first + number
+            for key in keys:
+                cluster.lock(key, Lock("P", keys[0], ts, short_value=b"v", min_commit_ts=ts + 1))
+        online, end_ts = OnlineCluster(cluster.pd_address), cluster.now()
+        ask = AskCluster(online, CLUSTER_ID, 0, end_ts, pytest.fail, lambda: False)
+        assert ask(_locked(1)) == [None]
+        assert len(online.bypassed_at(end_ts)) == found_first
+        # A retry can split the range, and read the part with the first transaction.
+        (whole,) = _locked(1)
+        rest = replace(whole, backup_range=replace(whole.backup_range, start_key=b"\x01\x01"))
+        assert ask([rest]) == [None]
+        assert len(online.bypassed_at(end_ts)) == 12
+        assert len(cluster.locks()) == 12 * rows
 
 
 def test_retries_stop_on_cancellation() -> None:
