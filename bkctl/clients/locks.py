@@ -177,8 +177,8 @@ class LockResolver:
         if status.error.HasField("primary_mismatch") or status.error.HasField("txn_not_found"):
             return False
         check_answer(status.error)
-        # TiKV before 6.5.3 ignores `verify_is_primary`.
-        is_primary = status.lock_info.primary_lock == lock.primary_lock
+        # TiKV before 6.5.3 ignores `verify_is_primary`, and before 5.0 it names no primary.
+        is_primary = status.lock_info.primary_lock in (b"", lock.primary_lock)
         return is_primary and not _has_expired(lock.lock_version, status.lock_ttl, now)
 
     def _release_pessimistic(self, lock: LockInfo) -> None:
@@ -253,7 +253,8 @@ class LockResolver:
         if _is_refused(status):
             return self._ask_past_shared_lock(lock, earlier)
         is_missing = status.error.HasField("txn_not_found")
-        if is_missing or status.HasField("lock_info"):
+        # TiKV before 5.0 reports a lock with a TTL of 0 like a rollback. Asking at `now` ends it.
+        if is_missing or _is_locked(status) or not (lock.lock_ttl or status.ListFields()):
             ttl = lock.lock_ttl if is_missing else status.lock_ttl
             is_in_grace = not _has_expired(lock.lock_version, ttl, earlier)
             if is_in_grace and read_ts and _commits_after(read_ts, lock, status):
@@ -277,7 +278,7 @@ class LockResolver:
             if _is_refused(status):
                 return _SHARED_PRIMARY
             check_answer(status.error)
-        if status.HasField("lock_info"):
+        if _is_locked(status):
             return _PUSHED if read_ts and status.action == Action.MinCommitTSPushed else _ALIVE
         if not status.commit_version and status.action not in _ROLLED_BACK:
             return f"TiKV did not commit or roll back its transaction (action {status.action})"
@@ -419,6 +420,12 @@ def _commits_after(read_ts: int, lock: LockInfo, status: CheckTxnStatusResponse)
         # It cannot be pushed, but it commits at the highest min_commit_ts of its locks.
         return read_ts < status.lock_info.min_commit_ts
     return status.action == Action.MinCommitTSPushed
+
+
+def _is_locked(status: CheckTxnStatusResponse) -> bool:
+    """Return whether the primary key is still locked. TiKV before 5.0 sends no `lock_info`."""
+    is_pushed = status.action == Action.MinCommitTSPushed
+    return is_pushed or status.lock_ttl > 0 or status.HasField("lock_info")
 
 
 def _is_shared(lock: LockInfo) -> bool:

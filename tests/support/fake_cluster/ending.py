@@ -57,6 +57,8 @@ class EndingCalls:
                 response = check_status(ending, request, unlocks_stale=unlocks_stale)
             except Denied as denied:
                 return CheckTxnStatusResponse(error=denied.error)
+            if self._state.is_before(5, 0, 0):
+                response.ClearField("lock_info")
             self._state.write(region, ending.changes)
             return response
 
