@@ -29,6 +29,10 @@ class RegionRefusedError(ClusterError):
         self.at_least = at_least
 
 
+class UnknownRequestError(ClusterError):
+    """Raised if a store's release does not have the requested RPC."""
+
+
 _CHANGED = (
     "epoch_not_match",
     "region_not_found",

@@ -3,7 +3,8 @@
 TiKV limits an answer only by the requested number of pairs, and builds all of it in memory. The
 pairs read so far do not tell the size of the next ones. So the next keys are listed without their
 values, and a RawChecksum request adds up what the default CF has for them, which TiKV does without
-keeping or caching it. All other values have at most 255 bytes.
+keeping or caching it. All other values have at most 255 bytes. TiKV before 5.2 lacks that request,
+so its answers get only a few long values each.
 
 A wrong measurement changes the size of an answer, and never the pairs that the scan finds.
 
@@ -16,6 +17,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from typing import Any
 
+from bkctl.clients.refusals import UnknownRequestError
 from bkctl.clients.tikv import API_V2, StoreClient
 from bkctl.codec.proto.kvrpcpb_pb2 import KeyRange, RawChecksumRequest, RawScanRequest
 from bkctl.regions.region import Region
@@ -30,7 +32,7 @@ MOST_PAIRS = 4096
 """The highest limit of all. It bounds the keys and the short values of an answer."""
 
 _FIRST_LISTED = 256
-# In a range that is too large to measure again, one request in so many skips ahead.
+# In a range that is read without measuring, one request in so many skips ahead.
 _SKIP_INTERVAL = 16
 _WANTED_BYTES, _MOST_BYTES = 4 << 20, 8 << 20
 
@@ -55,7 +57,8 @@ class MeasuredLimits:
         """Return the limit and the end key of a request from `key`, or None if TiKV cannot tell."""
         if self._heavy_keys and key <= self._heavy_keys[-1]:
             self._heavy_requests += 1
-            count = 0 if self._heavy_requests % _SKIP_INTERVAL else self._count_light_keys(key)
+            may_skip = not (self._is_raw or self._heavy_requests % _SKIP_INTERVAL)
+            count = self._count_light_keys(key) if may_skip else 0
             return max(self._heavy_limit, count), self._end
         until = self._checked_until
         if self._can_measure and not self._is_raw and (until is None or b"" < until <= key):
@@ -100,7 +103,12 @@ class MeasuredLimits:
             last = listed[count - 1]
             if not (last_key := last.key or last.error.locked.key):
                 return 1, self._end  # The request for that pair reports the error.
-            if (measured := self._size(key, last_key + b"\0")) is None:
+            try:
+                measured = self._size(key, last_key + b"\0")
+            except UnknownRequestError:
+                self._count = min(MOST_PAIRS, 4 * asked)
+                return self._begin_heavy(listed, last_key, FEW_PAIRS)
+            if measured is None:
                 self._can_measure = False
                 return None
             size = measured
@@ -109,14 +117,19 @@ class MeasuredLimits:
             asked = count = max(1, count * _WANTED_BYTES // size)
             if size > 4 * _MOST_BYTES and not self._is_raw:
                 # This may be one key's old versions, which each closer look would read again.
-                keys = (each.key or each.error.locked.key for each in listed)
-                self._heavy_keys = [each for each in keys if b"" < each <= last_key]
-                self._heavy_limit, self._count = min(FEW_PAIRS, count), count
-                return self._heavy_limit, self._end
+                self._count = count
+                return self._begin_heavy(listed, last_key, min(FEW_PAIRS, count))
         fitting = count * _WANTED_BYTES // size if size else MOST_PAIRS
         self._count = max(1, min(MOST_PAIRS, 4 * asked, fitting))
         # An answer that is not full tells the scan that the Region has no more.
         return min(asked, count + 1), self._end
+
+    def _begin_heavy(self, listed: Any, last_key: bytes, limit: int) -> tuple[int, bytes]:
+        """Have the `listed` keys up to `last_key` read `limit` at a time, without measuring."""
+        keys = (each.key or each.error.locked.key for each in listed)
+        self._heavy_keys = [each for each in keys if b"" < each <= last_key]
+        self._heavy_limit = limit
+        return limit, self._end
 
     def _size(self, start: bytes, end: bytes) -> int | None:
         """Return the bytes of a range in the default CF, with all versions, or None on an error."""

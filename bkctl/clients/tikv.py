@@ -17,7 +17,7 @@ from msgspec import Struct
 from bkctl.clients.blocked_stores import describe_blocked, is_blocked, note_reached
 from bkctl.clients.messages import context_of, read_region
 from bkctl.clients.pd import PdClient, StoreInfo, describe_rpc_error
-from bkctl.clients.refusals import RegionRefusedError, refusal_of
+from bkctl.clients.refusals import RegionRefusedError, UnknownRequestError, refusal_of
 from bkctl.codec import memcomparable
 from bkctl.codec.proto import errorpb_pb2, import_service_pb2, kvrpcpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
@@ -204,6 +204,8 @@ class StoreClient:
             cause = describe_rpc_error(e)
             problem = f"region {region.id}: store {peer.store_id} does not answer ({cause})"
             code = e.code().name if isinstance(e, grpc.Call) else ""
+            if code == "UNIMPLEMENTED":
+                raise UnknownRequestError(problem) from None
             if code in FINAL_CODES or "IncompatibleApiVersion" in problem:
                 raise ClusterError(problem) from None
             if is_blocked(store) and self.pd.region_of(region.start_key).leader == peer:

@@ -50,13 +50,16 @@ def _count_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Counter[s
 
 @pytest.mark.parametrize("kind", ["transactional", "records", "raw"])
 @pytest.mark.parametrize("small", [10, 300])
-@pytest.mark.parametrize("bounds", [(), (b"t00400",)])
+@pytest.mark.parametrize(
+    ("bounds", "version"), [((), "8.5.3"), ((b"t00400",), "8.5.3"), ((b"t00400",), "5.1.5")]
+)
 def test_large_values_after_small_ones_come_in_small_answers(
-    tmp_path: Path, kind: str, small: int, bounds: tuple[bytes, ...]
+    tmp_path: Path, kind: str, small: int, bounds: tuple[bytes, ...], version: str
 ) -> None:
     pairs = _pairs((400, small), (60, 20_000), (300, small), (20, 30_000))
-    with Cluster(tmp_path, stores=1, bounds=bounds, is_raw=kind == "raw") as cluster:
-        if kind == "raw":
+    is_raw = kind == "raw"
+    with Cluster(tmp_path, stores=1, bounds=bounds, is_raw=is_raw, version=version) as cluster:
+        if is_raw:
             for key, value in pairs.items():
                 cluster.put_raw(key, value)
         else:
@@ -71,13 +74,17 @@ def test_large_values_after_small_ones_come_in_small_answers(
         assert cluster.state.largest_answer < MOST_BYTES + (8 << 10)
 
 
+@pytest.mark.parametrize("version", ["8.5.3", "5.0.6"])
 @pytest.mark.parametrize("seed", range(3))
-def test_measuring_loses_no_pair_while_regions_change(tmp_path: Path, seed: int) -> None:
+def test_no_pair_is_lost_while_regions_change(tmp_path: Path, seed: int, version: str) -> None:
     draw = random.Random(seed)
     runs = [(draw.randint(1, 40), draw.choice((0, 10, 300, 20_000))) for _ in range(20)]
     pairs = _pairs(*runs)
     bounds = sorted(draw.sample([*pairs], 6))
-    with Cluster(tmp_path, bounds=bounds, seed=seed) as cluster, PdClient(cluster.pd_address) as pd:
+    with (
+        Cluster(tmp_path, bounds=bounds, seed=seed, version=version) as cluster,
+        PdClient(cluster.pd_address) as pd,
+    ):
         _commit(cluster, pairs)
         for key in pairs:
             cluster.state.may_split_at(b"z" + cluster.state.bound(key))
@@ -141,11 +148,15 @@ def test_old_versions_of_a_hot_key_are_measured_once(
     assert sum(size > MOST_BYTES for size in sizes) == 1
 
 
+@pytest.mark.parametrize("version", ["8.5.3", "5.1.5"])
 def test_short_rows_beside_a_run_of_large_ones_are_not_read_a_few_at_a_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str
 ) -> None:
     pairs = _pairs((2000, 10), (30, 20_000), (1000, 10))
-    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+    with (
+        Cluster(tmp_path, stores=1, version=version) as cluster,
+        PdClient(cluster.pd_address) as pd,
+    ):
         _commit(cluster, pairs)
         calls = _count_calls(cluster, monkeypatch)
         assert dict(pairs_of(pages_at(StoreClient(pd), 30, b"t", b"u"))) == pairs

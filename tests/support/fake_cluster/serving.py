@@ -204,6 +204,9 @@ class TikvService(TikvServicer):
     def RawChecksum(
         self, request: kvrpcpb_pb2.RawChecksumRequest, context: grpc.ServicerContext
     ) -> kvrpcpb_pb2.RawChecksumResponse:
+        if self._state.is_before(5, 2, 0):
+            context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
+
         def work(_drawn: frozenset[Fault]) -> kvrpcpb_pb2.RawChecksumResponse:
             ours, asked = self._state.api_version, request.context.api_version
             for keys in request.ranges:
