@@ -3,18 +3,24 @@
 PyYAML's loaders keep the last of two equal keys without a word, and do not limit what aliases and
 merge keys (`<<: *anchor`) expand to. This module therefore builds the document from PyYAML's
 events. Every scalar stays text, so that a user or directory named "no" or "010" is not converted.
+
+The events come from libyaml, of which TiUP's parser is a port. PyYAML's own scanner refuses tabs.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import yaml
+from yaml.cyaml import CBaseLoader
 
 _MAX_DEPTH = 32
 _MAX_VALUES = 250_000
 _NULLS = frozenset({"~", "null", "Null", "NULL"})
 _MERGE_KEY = "<<"
+# TiUP also accepts tabs before a comment and on an empty line in places where libyaml does not.
+_BLANKS_WITHOUT_CONTENT = re.compile(r"^[ \t]+(?=[#\r]|$)", re.MULTILINE)
 
 
 class InvalidYamlError(ValueError):
@@ -30,10 +36,10 @@ def parse_yaml(text: str) -> object:
 
 
 def _events(text: str) -> Iterator[yaml.Event]:
+    text = _BLANKS_WITHOUT_CONTENT.sub(lambda blanks: " " * len(blanks[0]), text)
     try:
-        yield from yaml.parse(text, yaml.BaseLoader)
-    # PyYAML does not check the numbers in escapes such as "\UFFFFFFFF", or in a %YAML directive.
-    except (yaml.YAMLError, ValueError, OverflowError) as e:
+        yield from yaml.parse(text, CBaseLoader)
+    except (yaml.YAMLError, UnicodeError) as e:
         reason = " ".join(str(e).replace('in "<unicode string>", ', "at ").split())
         raise InvalidYamlError(reason[:300]) from None
 

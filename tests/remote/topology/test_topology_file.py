@@ -174,9 +174,26 @@ def test_a_cluster_name_selects_its_meta_yaml_and_key(tmp_path, monkeypatch):
             "once aliases are expanded",
             id="wide merges",
         ),
-        pytest.param("[" * 5000, "levels of nesting", id="deep"),
+        pytest.param("[" * 33 + "a" + "]" * 33, "32 levels of nesting", id="deep"),
+        pytest.param("[" * 5000, "nesting", id="very deep"),
     ],
 )
 def test_an_invalid_file_is_refused_with_the_cause(tmp_path, text, message):
     with pytest.raises(UsageError, match=message):
         read(tmp_path, text)
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "tikv_servers:\t\n- host: a\t\n  data_dir: /d\t# disk 1\n",
+        "tikv_servers:\t# all\n- host:\ta\n  data_dir\t:\t'/d'\t\n",
+        "tikv_servers: [\n\t{host: a,\tdata_dir: /d}\t]\n",
+        "# stores\n\t# of rack 1\n\t\ntikv_servers:\n- host: a\n  \t\n  data_dir: /d\n# end\n\t",
+        "note: |\t\n  a\n  \t# b\n  \tc\ntikv_servers: [{host: a, data_dir: /d}]\n",
+    ],
+)
+def test_tabs_are_accepted_where_tiup_accepts_them(tmp_path, text, newline):
+    expected = read(tmp_path, "tikv_servers: [{host: a, data_dir: /d}]")
+    assert read(tmp_path, text.replace("\n", newline)).hosts == expected.hosts
