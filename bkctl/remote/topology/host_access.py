@@ -4,6 +4,9 @@ The host's own settings are kept if they work, because a site's data should not 
 that it does not need. Otherwise the host tries the coordinator's proxy, and then that proxy
 through the SSH connection. Each attempt asks for one object in a child process, which can be ended
 even while it waits for a name server.
+
+The choice holds for the whole run, so a passing failure must not decide it. An attempt repeats its
+request, and a route that failed is tried again once a later one has answered.
 """
 
 from __future__ import annotations
@@ -32,6 +35,10 @@ _ATTEMPT_SECONDS = 10.0
 _START_SECONDS = 30.0
 _TOTAL_SECONDS = 45.0
 _ROUNDS = 2
+_PAUSE_SECONDS = 0.1
+_REPEAT_SECONDS = 7.0
+_BUSY_TRIES = 12
+_SILENT_TRIES = 3
 _OBJECT = "bkctl-probe"
 # A host's own identity comes from these addresses, which a proxy would answer for itself.
 _METADATA_SERVERS = "169.254.169.254,169.254.170.2,fd00:ec2::254,metadata.google.internal"
@@ -41,7 +48,8 @@ class _Reach(IntEnum):
     NO_ANSWER = 0
     FAILED = 1
     REFUSED = 2
-    WORKS = 3
+    BUSY = 3
+    WORKS = 4
 
 
 class _Attempt(NamedTuple):
@@ -49,6 +57,11 @@ class _Attempt(NamedTuple):
     problem: str
     proxies: Mapping[str, str]
     profile: str
+
+    @property
+    def rank(self) -> _Reach:
+        """How much speaks for these settings. A proxy that reaches nothing also answers "busy"."""
+        return _Reach.FAILED if self.reach == _Reach.BUSY and self.proxies else self.reach
 
 
 def set_up_access(name: str, access: StorageAccess, folder: Path) -> bool:
@@ -60,13 +73,19 @@ def set_up_access(name: str, access: StorageAccess, folder: Path) -> bool:
     host.announce()
     uses_tunnels = False
     if access.proxies or access.tunneled or access.profile:
-        attempts = _try_all(access)
-        best = max(attempts, key=lambda attempt: attempt.reach)
-        if best.reach <= _Reach.FAILED:
+        specs = [
+            StorageSpec(each.scheme, bucket=each.name, prefix=each.prefix, options=each.options)
+            for each in access.buckets
+        ]
+        attempts = _try_all(specs, access)
+        best = max(attempts, key=lambda attempt: attempt.rank)
+        if best.rank <= _Reach.FAILED:
             # Nothing speaks for a change, and the storage may only be down for a moment.
             best = attempts[0]
             if attempts[-1].proxies:
                 host = replace(host, proxy_problem=attempts[-1].problem)
+        else:
+            best = _try_earlier_again(specs, access, best)
         _apply(best.proxies, access.no_proxy, best.profile)
         uses_tunnels = bool(best.proxies) and best.proxies == access.tunneled
     replace(host, name=name).announce()
@@ -85,18 +104,13 @@ def _write_ca_files(certificates: Mapping[str, str], folder: Path) -> dict[str, 
     return files
 
 
-def _try_all(access: StorageAccess) -> list[_Attempt]:
+def _try_all(specs: Sequence[StorageSpec], access: StorageAccess) -> list[_Attempt]:
     """Try the settings in the order of preference, until some work."""
-    specs = [
-        StorageSpec(each.scheme, bucket=each.name, prefix=each.prefix, options=each.options)
-        for each in access.buckets
-    ]
     for spec in specs:
         load_backend(spec)
-    routes = [{}, *filter(None, (access.proxies, access.tunneled))]
     attempts, end = [], time.monotonic() + _TOTAL_SECONDS
     for _ in range(_ROUNDS):
-        for proxies in routes:
+        for proxies in _routes(access):
             for profile in dict.fromkeys(("", access.profile)):
                 attempts.append(attempt := _try(specs, proxies, access.no_proxy, profile))
                 if attempt.reach == _Reach.WORKS or time.monotonic() > end:
@@ -106,6 +120,23 @@ def _try_all(access: StorageAccess) -> list[_Attempt]:
         if all(attempt.reach != _Reach.NO_ANSWER for attempt in attempts):
             break
     return attempts
+
+
+def _try_earlier_again(
+    specs: Sequence[StorageSpec], access: StorageAccess, best: _Attempt
+) -> _Attempt:
+    """Return a route that is preferred to that of `best` and has recovered, or else `best`."""
+    routes = _routes(access)
+    for proxies in routes[: routes.index(best.proxies)]:
+        again = _try(specs, proxies, access.no_proxy, best.profile)
+        if again.rank >= best.rank:
+            return again
+    return best
+
+
+def _routes(access: StorageAccess) -> list[Mapping[str, str]]:
+    """Return the proxies of each route in the order of preference; the host's own has none."""
+    return [{}, *filter(None, (access.proxies, access.tunneled))]
 
 
 def _try(
@@ -140,7 +171,21 @@ def _ask(
     for spec in specs:
         load_backend(spec)
     answers.send(True)  # On a busy host, a slow start must not count as a slow network.
-    answers.send(min(map(_reach, specs)))
+    start = time.monotonic()
+    answers.send(min(_reach_patiently(spec, start) for spec in specs))
+
+
+def _reach_patiently(spec: StorageSpec, start: float) -> tuple[_Reach, str]:
+    """Repeat a request while the bucket is busy or silent; return how far it got, and its error."""
+    limits, tries = {_Reach.BUSY: _BUSY_TRIES, _Reach.NO_ANSWER: _SILENT_TRIES}, 0
+    while True:
+        began, tries = time.monotonic(), tries + 1
+        reach, problem = _reach(spec)
+        now, pause = time.monotonic(), tries * _PAUSE_SECONDS
+        # The next request is expected to take as long as this one, and must end in time too.
+        if tries >= limits.get(reach, 1) or now + pause + (now - began) > start + _REPEAT_SECONDS:
+            return reach, problem
+        time.sleep(pause)
 
 
 def _reach(spec: StorageSpec) -> tuple[_Reach, str]:
@@ -154,7 +199,7 @@ def _reach(spec: StorageSpec) -> tuple[_Reach, str]:
         error = e.__cause__ if isinstance(e.__cause__, TransientError) else e
         problem = str(error).removeprefix(f"{spec.display}: ").removeprefix(f"{_OBJECT}: ")
         if isinstance(error, TransientError):
-            return _Reach.FAILED if error.is_answer else _Reach.NO_ANSWER, problem
+            return _Reach.BUSY if error.is_answer else _Reach.NO_ANSWER, problem
         return _Reach.REFUSED if isinstance(error, UnavailableError) else _Reach.FAILED, problem
     return _Reach.WORKS, ""
 

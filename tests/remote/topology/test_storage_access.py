@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from contextlib import ExitStack
+from unittest import mock
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -12,6 +14,7 @@ import certifi
 import pytest
 
 from bkctl.errors import StorageError
+from bkctl.remote.topology import host_access
 from bkctl.remote.topology.host_access import set_up_access
 from bkctl.remote.topology.protocol import StorageAccess
 from bkctl.remote.topology.storage_access import proxy_addresses, storage_access, with_tunnels
@@ -20,7 +23,9 @@ from bkctl.storage.url import load_backend, parse_storage
 from tests.source.plan.test_assignment import END_TS, KEYS, make_stores
 from tests.storage.cloud.test_options_private_ca import authority, encrypted  # noqa: F401
 from tests.storage.clouds import CLOUDS, url_of
+from tests.storage.gcs_sessions import Answer
 from tests.storage.refusals import retrying
+from tests.storage.servers import Fault, FaultProxy, first
 from tests.support.console import bkctl
 from tests.support.ssh_hosts import SshHosts
 from tests.support.web_proxy import PASSWORD, web_proxy
@@ -114,6 +119,67 @@ def test_a_host_that_reaches_the_bucket_never_asks_the_proxy(site, ca, tmp_path)
     set_up_access("tikv-1", offered(url, HTTPS_PROXY=proxy.url, SSL_CERT_FILE=other), tmp_path)
     assert_works(url)
     assert proxy.targets == []
+
+
+@pytest.fixture
+def routes(monkeypatch, tmp_path):
+    """A function that starts a direct route and a tunneled proxy to a cloud.
+
+    It returns both, and a function that says whether a host chooses the tunnel.
+    """
+
+    def try_here(specs, proxies, no_proxy, profile):
+        with mock.patch.dict(os.environ):
+            host_access._apply(proxies, no_proxy, profile)
+            found = host_access._reach_patiently(specs[0], time.monotonic())
+        return host_access._Attempt(*found, proxies, profile)
+
+    # A child process would really pause.
+    monkeypatch.setattr(host_access, "_try", try_here)
+    monkeypatch.setattr(host_access, "_PAUSE_SECONDS", 0.0)
+
+    class EmptyBucket(FaultProxy):
+        def forward(self, request):
+            if "bkctl-probe" in request.target:
+                return Answer(404, {"x-ms-error-code": "BlobNotFound"}, b"{}")
+            return Answer(200, {}, b"{}")
+
+    with ExitStack() as stack:
+
+        def start(kind):
+            direct = stack.enter_context(EmptyBucket("").running())
+            proxy = stack.enter_context(EmptyBucket("").running())
+            access = offered(url_of(kind, direct.endpoint, "a"), HTTP_PROXY=proxy.endpoint)
+            access = with_tunnels(access, {each: each[1] for each in proxy_addresses(access)})
+            return direct, proxy, lambda: set_up_access("tikv-1", access, tmp_path)
+
+        yield start
+
+
+@pytest.mark.parametrize("kind", CLOUDS)
+@pytest.mark.parametrize("fault", [Fault.STATUS_503, Fault.STATUS_429, Fault.LOST_ANSWER])
+def test_a_host_keeps_its_route_after_a_transient_failure(routes, kind, fault):
+    direct, proxy, uses_tunnel = routes(kind)
+    direct.plan = first(fault, 1, lambda request: True)
+    assert not uses_tunnel()
+    assert (direct.faults[fault], proxy.requests) == (1, {})
+
+
+@pytest.mark.parametrize("fault", [Fault.STATUS_503, Fault.LOST_ANSWER])
+def test_a_host_keeps_its_route_if_an_outage_ends_when_the_proxy_is_tried(routes, fault):
+    direct, proxy, uses_tunnel = routes("gcs")
+    direct.plan = lambda request: None if proxy.requests else fault
+    assert not uses_tunnel()
+    assert proxy.requests
+
+
+def test_a_route_that_stays_busy_is_left_only_for_one_that_works(routes):
+    direct, proxy, uses_tunnel = routes("gcs")
+    direct.plan = lambda request: Fault.STATUS_503  # as some firewalls answer
+    proxy.forward = lambda request: Answer(403, {}, b"{}")
+    assert not uses_tunnel()
+    del proxy.forward
+    assert uses_tunnel()
 
 
 def test_a_host_keeps_its_own_proxy(site, ca, tmp_path):
