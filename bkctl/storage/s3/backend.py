@@ -29,6 +29,7 @@ from bkctl.storage.base import (
     TransientError,
     already_exists,
     changed,
+    failure,
     not_found,
 )
 from bkctl.storage.cloud.backend import (
@@ -112,6 +113,10 @@ class _NoConditionsError(Exception):
     """The S3 service rejects headers such as `If-None-Match` that make a write conditional."""
 
 
+class _NoListV2Error(Exception):
+    """The S3 service rejects ListObjectsV2, or answers it in the form of ListObjects."""
+
+
 class S3Storage(CloudStorage):
     """Storage in an S3 bucket, without retries."""
 
@@ -127,7 +132,7 @@ class S3Storage(CloudStorage):
         self._bucket, self.sums = spec.bucket, SentChecksums()
         # `_check_place` determines whether the service really supports conditional writes.
         self._has_conditions = True
-        self._must_create = False
+        self._must_create = self._lacks_list_v2 = False
         self._put_options: dict[str, Any] = {
             parameter: value
             for option, parameter in _PUT_OPTIONS.items()
@@ -184,27 +189,67 @@ class S3Storage(CloudStorage):
     def _pages(
         self, prefix: str, folder: str, start: str, delimiter: str = ""
     ) -> Iterator[ListingPage]:
-        arguments: dict[str, Any] = {"Bucket": self._bucket, "Prefix": folder}
-        if start:
-            arguments["StartAfter"] = start
+        scope = {"Bucket": self._bucket, "Prefix": folder}
         if delimiter:
-            arguments["Delimiter"] = delimiter
+            scope["Delimiter"] = delimiter
+        if not self._lacks_list_v2:
+            with suppress(_NoListV2Error):
+                yield from self._follow(prefix, partial(self._page_v2, scope, start))
+                return
+        yield from self._follow(prefix, partial(self._page_v1, scope, start))
+
+    def _follow(
+        self, prefix: str, fetch: Callable[[str], tuple[ListingPage, str]]
+    ) -> Iterator[ListingPage]:
+        """Yield all pages. `fetch` returns the page at a token, and the next token or ""."""
+        token = ""
         while True:
             with self.reporting(prefix, "cannot be listed"):
-                found = self.client.list_objects_v2(**arguments)
-                page = ListingPage(
-                    tuple((entry["Key"], _listed(entry)) for entry in found.get("Contents", ())),
-                    tuple(entry["Prefix"] for entry in found.get("CommonPrefixes", ())),
-                )
-                token = found.get("NextContinuationToken")
-                if found.get("IsTruncated") is False:
-                    token = ""
-                elif not token and (found.get("IsTruncated") or "Name" not in found):
-                    raise ValueError("the listing is incomplete")
+                page, following = fetch(token)
+            if following and following == token:
+                what = "cannot be listed (the service repeats a page)"
+                check = "use an endpoint that supports paging in ListObjectsV2 or ListObjects"
+                raise failure(self.url, prefix, what, check)
             yield page
-            if not token:
+            if not (token := following):
                 return
-            arguments["ContinuationToken"] = token
+
+    def _page_v2(self, scope: dict[str, Any], start: str, token: str) -> tuple[ListingPage, str]:
+        """Fetch a page with ListObjectsV2. Only the first page can raise _NoListV2Error."""
+        position = {"StartAfter": start, "ContinuationToken": token}
+        arguments: dict[str, Any] = scope | {
+            name: value for name, value in position.items() if value
+        }
+        try:
+            found = self.client.list_objects_v2(**arguments)
+        except ClientError as e:
+            if token or http_status(e) not in UNSUPPORTED_STATUSES:
+                raise
+            raise _NoListV2Error from None
+        page, is_truncated = _listing_page(found), found.get("IsTruncated")
+        if is_truncated is False:
+            return page, ""
+        if following := found.get("NextContinuationToken"):
+            return page, following
+        # A service that ignores `list-type` answers as to ListObjects, which has no KeyCount.
+        if not token and (is_truncated or ("Name" in found and "KeyCount" not in found)):
+            raise _NoListV2Error
+        if is_truncated or "Name" not in found:
+            raise ValueError("the listing is incomplete")
+        return page, ""
+
+    def _page_v1(self, scope: dict[str, Any], start: str, marker: str) -> tuple[ListingPage, str]:
+        """Fetch a page with ListObjects, which names the next marker only with a delimiter."""
+        arguments: dict[str, Any] = scope | ({"Marker": marker or start} if marker or start else {})
+        found = self.client.list_objects(**arguments)
+        page, is_truncated = _listing_page(found), found.get("IsTruncated")
+        following = "" if is_truncated is False else found.get("NextMarker", "")
+        if is_truncated and not following:
+            following = max((*page.prefixes, *(key for key, _ in page.objects)), default="")
+        if not following and is_truncated is not False and (is_truncated or "Name" not in found):
+            raise ValueError("the listing is incomplete")
+        self._lacks_list_v2 = True
+        return page, following
 
     def _get(self, name: str, stored: ObjectMetadata, offset: int, length: int) -> bytes:
         part = f"bytes={offset}-{offset + length - 1}"
@@ -549,6 +594,13 @@ class S3Storage(CloudStorage):
                 # An external tool may have written a new token to the profile or credentials file.
                 self._renewed_at, self._client = now, self._connected()
         return True
+
+
+def _listing_page(found: Mapping[str, Any]) -> ListingPage:
+    return ListingPage(
+        tuple((entry["Key"], _listed(entry)) for entry in found.get("Contents", ())),
+        tuple(entry["Prefix"] for entry in found.get("CommonPrefixes", ())),
+    )
 
 
 def _listed(entry: Mapping[str, Any]) -> ObjectMetadata | None:
