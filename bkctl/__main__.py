@@ -10,7 +10,7 @@ import sys
 
 from bkctl.process import interrupts, streams
 from bkctl.process.open_files import raise_open_file_limit
-from bkctl.process.surroundings import name_unknown_user
+from bkctl.process.surroundings import name_unknown_user, trim_variables
 
 
 def main() -> None:
@@ -18,6 +18,7 @@ def main() -> None:
     interrupts.end_at_once()
     raise_open_file_limit()
     name_unknown_user()
+    trim_variables()
     # NumPy's linear algebra is unused, and starting its threads costs 0.1 s per process.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Arrow's allocator would start a thread, which makes forking workers unsafe.

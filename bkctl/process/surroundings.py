@@ -1,14 +1,35 @@
-"""Let libraries work for a user without a name, and in an unusable working directory.
+"""Let libraries work with untidy variables, a nameless user and an unusable working directory.
 
-Containers run under any UID, and `sudo -u` keeps a directory that the new user cannot enter.
+A secret that was made with `echo` ends in a line break, containers run under any UID, and `sudo -u`
+keeps a directory that the new user cannot enter.
 """
 
 import os
 import pwd
+import re
 import sys
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
+
+_TRIMMED = re.compile(
+    r"(AWS|AZURE|GOOGLE|GCE|CLOUDSDK)_\w+|NO_GCE_CHECK|(?i:(https?|all|no)_proxy)"
+    r"|SSL_CERT_FILE|REQUESTS_CA_BUNDLE|BKCTL_TIDB_PASSWORD"
+)
+# Any 32 bytes are a valid key, and stored objects can be read only with exactly those.
+_EXACT = "AZURE_ENCRYPTION_KEY"
+_MAY_HAVE_SPACES = ("_SECRET", "_SECRET_ACCESS_KEY", "_PASSWORD")
+
+
+def trim_variables() -> None:
+    """Remove the white space around credentials and cloud settings; passwords keep their spaces.
+
+    The clouds' libraries read the variables themselves, so the environment is corrected before it
+    is read or sent to other hosts.
+    """
+    for name, value in list(os.environ.items()):
+        if _TRIMMED.fullmatch(name) and name != _EXACT:
+            os.environ[name] = value.strip("\r\n" if name.endswith(_MAY_HAVE_SPACES) else None)
 
 
 def name_unknown_user() -> None:

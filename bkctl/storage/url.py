@@ -94,6 +94,8 @@ def parse_storage(url: str) -> StorageSpec:
         raise UsageError(
             "the storage URL is empty; specify a path or a URL such as local:///backups"
         )
+    if "://" in url:  # A secret that was read from a file often ends in a line break.
+        url = re.sub(r"[\r\n]{1,4}(?=&|\Z)", "", url)
     if not url.isprintable():
         raise _refusal(url, "contains unprintable characters")
     if "://" not in url:
@@ -244,8 +246,8 @@ def _options(
     """
     options: dict[str, str] = {}
     others: list[str] = []
-    for written, value in pairs:
-        name = written.lower().replace("_", "-")
+    for written, text in pairs:
+        name, value = written.lower().replace("_", "-"), text.rstrip("\r\n")
         if name not in _OPTIONS[scheme]:
             is_known = any(name in known for known in _OPTIONS.values())
             if is_known and (name.startswith(_PROTECTIONS) or scheme not in _LIBRARIES):

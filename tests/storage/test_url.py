@@ -102,7 +102,7 @@ def test_secrets_are_masked(url: str) -> None:
         "s3://bucket/p#access-key=HIDDEN",
         "s3://[bucket/p?access-key=HIDDEN",
         "s3://bucket/\n?access-key=HIDDEN",
-        "gcs://bucket/p?credentials-file=HIDDEN%0a",
+        "gcs://bucket/p?credentials-file=HIDDEN%0ax",
     ],
 )
 def test_secrets_are_masked_in_errors(url: str) -> None:
@@ -179,3 +179,9 @@ def test_a_backend_is_found_by_its_module(monkeypatch: pytest.MonkeyPatch) -> No
     spec = parse_storage("gcs://bucket/p")
     assert isinstance(open_storage(spec), NoopStorage)
     assert opened == [spec]
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r", "%0A", "%0d%0a"])
+def test_a_line_break_after_a_value_is_ignored(end: str) -> None:
+    url = "s3://bucket/p?access-key=a{0}&secret-access-key=b{0}"
+    assert parse_storage(url.format(end)) == parse_storage(url.format(""))

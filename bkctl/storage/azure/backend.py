@@ -57,6 +57,7 @@ from bkctl.storage.cloud.failures import (
     TRANSIENT_STATUSES,
     damaged,
     network_failure,
+    reporting_invalid_requests,
     status_failure,
 )
 from bkctl.storage.cloud.options import check_options
@@ -341,7 +342,8 @@ class AzureStorage(CloudStorage):
         written".
         """
         try:
-            yield
+            with reporting_invalid_requests(self.url, name, what):
+                yield
         except StorageError:
             raise
         except HttpResponseError as e:
@@ -405,6 +407,8 @@ def _key_options(spec: StorageSpec) -> dict[str, Any]:
     key = (spec.option("encryption-key") or os.environ.get("AZURE_ENCRYPTION_KEY", "")).encode()
     if not key:
         return {}
+    if len(key) > 32:  # Among the first 32 bytes, a line break is part of the key.
+        key = key[:32] + key[32:].rstrip(b"\r\n")
     if len(key) != 32:
         raise UsageError(f"{spec.display}: encryption-key must have 32 bytes, not {len(key)}")
     if spec.option("encryption-scope"):

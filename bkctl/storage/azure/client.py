@@ -130,7 +130,14 @@ def _credential(
             "account-key or sas-token, or the environment variable AZURE_STORAGE_KEY or "
             "AZURE_STORAGE_SAS_TOKEN."
         )
-    return DefaultAzureCredential(connection_verify=ca_option(spec))
+    ca = ca_option(spec)
+    try:
+        return DefaultAzureCredential(connection_verify=ca)
+    except (ValueError, OSError):
+        raise UsageError(
+            f"{spec.display}: cannot authenticate to Azure: a setting of Entra ID is not valid; "
+            "check AZURE_TENANT_ID, AZURE_AUTHORITY_HOST and the variables AZURE_CLIENT_*"
+        ) from None
 
 
 def _shared_key(spec: StorageSpec, account: str, key: str) -> AzureNamedKeyCredential:

@@ -12,6 +12,7 @@ import socket
 import ssl
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from email.utils import parsedate_to_datetime
 from urllib.parse import urlsplit
 from urllib.request import getproxies_environment
@@ -24,6 +25,10 @@ from bkctl.storage.on_host import this_host
 _LONGEST_PAUSE = 120.0
 _TUNNEL_STATUS = re.compile(r"Tunnel connection failed: (\d{3})")
 _URL_ERRORS = frozenset({"InvalidProxyURL", "LocationParseError"})
+# How http.client and requests refuse to send a request; neither has a class for only that.
+_INVALID_REQUEST = re.compile(
+    r"Invalid header (name|value) b|Invalid leading whitespace|URL can't contain control characters"
+)
 _CHECK_PROXY = "check the proxy in HTTPS_PROXY or HTTP_PROXY, and whether NO_PROXY should apply"
 
 TRANSIENT_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
@@ -111,6 +116,26 @@ def damaged(url: str, name: str, what: str) -> TransientError:
     """Build the error for an upload or download of an object whose checksum or length is wrong."""
     error = failure(url, name, what, "if this happens again, check the network and its proxies")
     return TransientError(str(error))
+
+
+@contextmanager
+def reporting_invalid_requests(url: str, name: str, what: str) -> Iterator[None]:
+    """Raise a StorageError that is not retried if the client cannot build a request in the block.
+
+    The clients raise the same classes for that as for a network failure or a malformed response.
+    """
+    try:
+        yield
+    except Exception as e:
+        if isinstance(e, StorageError) or not any(map(_is_invalid_request, _chain(e))):
+            raise
+        what = f"{what} (a credential or a setting has a character that no request can contain)"
+        check = "look for a line break or stray character in the access key, token or account name"
+        raise failure(url, name, what, check) from None  # The cause quotes the credential.
+
+
+def _is_invalid_request(error: BaseException) -> bool:
+    return isinstance(error, UnicodeEncodeError) or bool(_INVALID_REQUEST.match(str(error)))
 
 
 def network_failure(

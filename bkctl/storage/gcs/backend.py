@@ -49,6 +49,7 @@ from bkctl.storage.cloud.failures import (
     damaged,
     missing_right,
     network_failure,
+    reporting_invalid_requests,
     status_failure,
 )
 from bkctl.storage.cloud.options import ca_option, check_options, endpoint_option, timeouts_option
@@ -359,7 +360,8 @@ class GcsStorage(CloudStorage):
     @contextmanager
     def _reporting(self, name: str, what: str) -> Iterator[None]:
         try:
-            yield
+            with reporting_invalid_requests(self.url, name, what):
+                yield
         except StorageError:
             raise
         except GoogleAPICallError as e:

@@ -9,6 +9,7 @@ Source: AWS Security Token Service API reference, "AssumeRole".
 
 from __future__ import annotations
 
+import os
 from datetime import datetime, timezone
 from functools import cache
 from typing import TYPE_CHECKING, Any, Literal
@@ -57,6 +58,13 @@ def open_client(spec: StorageSpec) -> S3Client:
         raise UsageError(
             f"{spec.display}: access-key and secret-access-key must be specified together"
         )
+    if not (spec.option("access-key") or spec.option("profile")):
+        for name in ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"):
+            if not os.environ.get(name, "").isprintable():
+                raise UsageError(
+                    f"{spec.display}: {name} has a line break or another unprintable character "
+                    "inside its value; set the variable again"
+                )
     config = Config(
         connect_timeout=connect,
         read_timeout=read,

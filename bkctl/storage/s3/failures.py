@@ -29,6 +29,7 @@ from bkctl.storage.cloud.failures import (
     damaged,
     missing_right,
     network_failure,
+    reporting_invalid_requests,
     status_failure,
 )
 from bkctl.storage.on_host import this_host
@@ -67,7 +68,7 @@ _ACTIONS = {
     ),
     **dict.fromkeys(("GetObject", "HeadObject"), "GetObject and s3:ListBucket"),
     "DeleteObjects": "DeleteObject",
-    "ListObjectsV2": "ListBucket",
+    **dict.fromkeys(("ListObjects", "ListObjectsV2"), "ListBucket"),
 }
 _CODE_CHECKS = {
     "AuthorizationHeaderMalformed": "check the region option",
@@ -107,7 +108,8 @@ def reporting(url: str, endpoint: str, name: str, what: str, check: str = "") ->
       check      advice for the user, which replaces the default advice for a refused request
     """
     try:
-        yield
+        with reporting_invalid_requests(url, name, what):
+            yield
     except StorageError:
         raise
     except ClientError as e:
