@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, field
 
 from bkctl.clients.locks import LockResolver
-from bkctl.clients.pacing import Applications, Pacing, StorePace, Work, cores_of
+from bkctl.clients.pacing import Applications, Pacing, StorePace, Work
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import Services, StoreClient
 from bkctl.codec.proto.coprocessor_pb2 import ChecksumResponse, Request, Response
@@ -219,14 +219,15 @@ class Checksums:
             if time.monotonic() < store.shunned_until:
                 raise ClusterError(store.problem)
             self._check()
+            if self._pacing.core_share:
+                pace.cores = self._applications.cores_of(store_id, services)
             if self._pacing.idle_share:
                 pace.is_idle = self._applications.are_absent(store_id, services)
             self._client.pd.wait(min(seconds, _POLL_SECONDS))
 
         with store.lock:
             if store.pace is None:
-                cores = cores_of(services) if self._pacing.core_share else 0.0
-                store.pace = StorePace(self._pacing, cores)
+                store.pace = StorePace(self._pacing, 0.0)
             pace = store.pace
         with pace.turn(wait) as work:
             yield work

@@ -62,7 +62,14 @@ def flush_store(
     stub = DebugStub(pd.channel_to(store))
     try:
         metrics = stub.GetMetrics(debug_service_pb2.GetMetricsRequest(), timeout=_METRICS_SECONDS)
-        _check_load(metrics.prometheus, owner.level0_limit)
+    except grpc.RpcError as e:
+        # A flush would wait in the same queue, and run when nobody needs it any more.
+        raise ClusterError(
+            "the store's debug service does not answer, as during a manual compaction "
+            f"({describe_rpc_error(e)})"
+        ) from None
+    _check_load(metrics.prometheus, owner.level0_limit)
+    try:
         for family in _FAMILIES:
             if is_cancelled():
                 raise CancelledError(0)

@@ -30,9 +30,9 @@ from msgspec import Struct
 
 from bkctl.clients.pd import StoreInfo, describe_rpc_error
 from bkctl.clients.refusals import RegionRefusedError
-from bkctl.clients.replica_positions import parse_position
+from bkctl.clients.store_probe import probe
 from bkctl.clients.tikv import Services, StoreClient
-from bkctl.codec.proto import debug_service_pb2, import_service_pb2, import_sstpb_pb2, metapb_pb2
+from bkctl.codec.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
 from bkctl.process import heartbeat
 from bkctl.process.deadline import Deadline, RetryCause
@@ -141,18 +141,16 @@ class Importer:
 
         if self._stores.store(peer.store_id).is_tiflash:
             return
-        ask = self._stores.services_of(peer.store_id).debug.RegionInfo
+        tikv = self._stores.services_of(peer.store_id).tikv
         problem = "the store does not have the Region yet"
         try:
-            answer = ask(debug_service_pb2.RegionInfoRequest(region_id=region.id), _UPLOAD_SECONDS)
-            position = parse_position(answer, peer.store_id)
-            if position is not None and position.peer_id == peer.id and position.is_normal:
+            error = probe(tikv, peer.store_id, region.id, peer.id, _UPLOAD_SECONDS)
+            if error.HasField("stale_command"):
                 return
+            if error.HasField("server_is_busy") or error.HasField("store_not_match"):
+                problem = error.message
         except grpc.RpcError as e:
-            code = e.code().name if isinstance(e, grpc.Call) else ""
-            if code == "UNIMPLEMENTED":  # A server without the debug service cannot be asked.
-                return
-            problem = problem if code == "NOT_FOUND" else describe_rpc_error(e)
+            problem = describe_rpc_error(e)
         self._stores.refuse_blocked(peer.store_id)
         self._stores.forget(peer.store_id)
         raise RegionRefusedError(

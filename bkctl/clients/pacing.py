@@ -38,7 +38,10 @@ _BACKGROUND = re.compile(r"(?:(?!external_)[a-z]+_)*internal(?:_|$)|external_bkc
 _BULK_WORK = re.compile(
     r"^tikv_(?:import_rpc_duration|backup_range_size_bytes)_count\S* (\d[\d.e+]*)$", re.MULTILINE
 )
-_METRICS_SECONDS = 10.0
+_METRICS_SECONDS = 5.0
+# A manual compaction holds the only thread that serves metrics, and TiKV keeps each request that
+# has timed out in its queue. So the pause after a timeout doubles, between these limits.
+_FIRST_PAUSE, _LONGEST_PAUSE = 60.0, 1800.0
 # About once a second, each of TiKV's threads publishes the count of one source.
 _WATCH_SECONDS, _FIRST_QUIET_SECONDS, _QUIET_SECONDS = 1.0, 3.0, 30.0
 # A store's metrics take megabytes, so each store of a large cluster is read less often.
@@ -72,6 +75,8 @@ class _Watched(Struct):
     count: float | None = None
     read_at: float = -math.inf
     unknown_until: float = math.inf
+    cores: float | None = None
+    pause: float = 0.0
 
 
 class Applications:
@@ -83,6 +88,15 @@ class Applications:
     def __init__(self) -> None:
         self._stores: dict[int, _Watched] = {}
         self._seen_at = -math.inf
+
+    def cores_of(self, store_id: int, services: Services) -> float:
+        """Return the number of cores that a store may use; assume few until it tells."""
+        store = self._stores.setdefault(store_id, _Watched(services))
+        if store.cores is None:
+            store.services = services
+            with store.lock:
+                self._read_if_due(store)
+        return store.cores or _FEWEST_CORES
 
     def are_absent(self, store_id: int, services: Services) -> bool:
         """Return whether this store and all earlier ones are known to be idle.
@@ -106,9 +120,14 @@ class Applications:
         now, before = time.monotonic(), store.count
         is_settled = before is None or now < self._seen_at + _QUIET_SECONDS
         watch_seconds = max(_WATCH_SECONDS, len(self._stores) / _MOST_READS_PER_SECOND)
-        due_at = store.read_at + max(watch_seconds, _QUIET_SECONDS * is_settled)
+        due_at = store.read_at + max(watch_seconds, _QUIET_SECONDS * is_settled, store.pause)
         if now >= due_at and (before is None or now >= store.unknown_until):
-            store.count = _application_requests(_metrics_of(store.services))
+            metrics = _metrics_of(store.services)
+            longer = min(max(_FIRST_PAUSE, 2 * store.pause), _LONGEST_PAUSE)
+            store.pause = longer if metrics is None else 0.0
+            store.count = _application_requests(metrics or "")
+            if metrics:
+                store.cores = _cores_in(metrics)
             if store.count is None:
                 store.unknown_until = math.inf
             elif before is None:
@@ -122,9 +141,7 @@ class StorePace:
     """Hands out the slots of one store that has `cores`; it is thread-safe."""
 
     def __init__(self, pacing: Pacing, cores: float) -> None:
-        self._pacing, self._budget = pacing, pacing.core_share * cores
-        most = max(pacing.idle_share * cores, min(1.0, cores / 2)) if pacing.idle_share else 0.0
-        self._idle_budget = max(self._budget, most)
+        self._pacing, self.cores = pacing, cores
         self.is_idle = self._has_waited = False
         self._news, self._rests_until = threading.Condition(), [0.0] * MOST_SLOTS
         self._taken: set[int] = set()
@@ -136,7 +153,11 @@ class StorePace:
 
     @property
     def _cores(self) -> float:
-        return self._idle_budget if self.is_idle and not self._has_waited else self._budget
+        pacing, cores = self._pacing, self.cores
+        budget = pacing.core_share * cores
+        if pacing.idle_share and self.is_idle and not self._has_waited:
+            return max(budget, pacing.idle_share * cores, min(1.0, cores / 2))
+        return budget
 
     @contextmanager
     def turn(self, wait: Callable[[float], None]) -> Iterator[Work]:
@@ -146,7 +167,7 @@ class StorePace:
         they are over. It may return early, or raise to give up.
         """
         with self._news:
-            while len(self._taken) >= (slots := self.slots):  # `is_idle` changes without the lock.
+            while len(self._taken) >= (slots := self.slots):  # It changes without the lock.
                 self._news.wait()
             free = set(range(slots)) - self._taken
             self._taken.add(slot := min(free, key=self._rests_until.__getitem__))
@@ -184,9 +205,8 @@ def _has_waited(took: float, work: Work) -> bool:
     return work.seconds is not None and took > _BUSY_RATIO * work.seconds + _NETWORK_SECONDS
 
 
-def cores_of(services: Services) -> float:
-    """Return the number of cores that a store may use; assume few if it does not tell."""
-    found = _CORES.search(_metrics_of(services))
+def _cores_in(metrics: str) -> float:
+    found = _CORES.search(metrics)
     return max(1.0, float(found[1])) if found else _FEWEST_CORES
 
 
@@ -198,11 +218,13 @@ def _application_requests(metrics: str) -> float | None:
     return sum(map(float, own + _BULK_WORK.findall(metrics)))
 
 
-def _metrics_of(services: Services) -> str:
+def _metrics_of(services: Services) -> str | None:
+    """Return a store's metrics, None if the request has timed out, or "" after another error."""
     import grpc
 
     try:
         metrics = services.debug.GetMetrics(GetMetricsRequest(), timeout=_METRICS_SECONDS)
-    except grpc.RpcError:
-        return ""
+    except grpc.RpcError as e:
+        is_late = isinstance(e, grpc.Call) and e.code() == grpc.StatusCode.DEADLINE_EXCEEDED
+        return None if is_late else ""
     return str(metrics.prometheus)

@@ -21,7 +21,8 @@ from msgspec import Struct
 from bkctl.clients import routes
 from bkctl.clients.channels import Channels
 from bkctl.clients.messages import read_region
-from bkctl.codec.proto import debug_service_pb2, metapb_pb2, pdpb_pb2
+from bkctl.clients.store_probe import other_store
+from bkctl.codec.proto import metapb_pb2, pdpb_pb2
 from bkctl.codec.tso import compose
 from bkctl.errors import ClusterError, UsageError
 from bkctl.process import progress
@@ -113,7 +114,6 @@ class PdClient:
         self._members: tuple[str, ...] = ()
         # The leader's advertised address, and the address that its requests are sent to.
         self._leader = self._route = ""
-        self._wrong_stores: dict[tuple[int, str], str] = {}
         self._cluster_id = 0
         try:
             self._find_leader(self.deadline(min(seconds, FIRST_CONTACT_SECONDS)))
@@ -171,7 +171,7 @@ class PdClient:
         for route in routes.open_routes_to(address):
             if self._wrong_store(store, route) == "":
                 return self._channels.to(address, route)
-        if other := self._wrong_stores.get((store.id, address)):
+        if other := routes.identity_at(address, self._cluster_id, store.id).other:
             raise ClusterError(f"cannot connect to store {store.id} at {address}: {other}")
         return self._channels.to(address, address)
 
@@ -188,29 +188,16 @@ class PdClient:
             return ""
         problems = []
         for route in candidates:
-            why = self._wrong_stores.get((store.id, route)) or routes.connection_problem(route)
-            if not why:
+            other = routes.identity_at(route, self._cluster_id, store.id).other
+            if not (why := other or routes.connection_problem(route)):
                 return ""
             problems.append(f"{route} ({why})")
         return " or ".join(problems)
 
     def _wrong_store(self, store: StoreInfo, route: str) -> str | None:
         """Describe the other store at `route`. Return "" if it is `store`, and None if unknown."""
-        import grpc
-
-        from bkctl.codec.proto.debug_service_pb2_grpc import DebugStub
-
-        if (store.id, route) not in self._wrong_stores:
-            stub = DebugStub(self._channels.to(store.address, route))
-            try:
-                found = stub.GetStoreInfo(debug_service_pb2.GetStoreInfoRequest(), _TRY_SECONDS)
-                owner = stub.GetClusterInfo(debug_service_pb2.GetClusterInfoRequest(), _TRY_SECONDS)
-            except grpc.RpcError:
-                return None
-            is_own = (found.store_id, owner.cluster_id) == (store.id, self._cluster_id)
-            other = f"store {found.store_id} of cluster {owner.cluster_id} answers there"
-            self._wrong_stores[store.id, route] = "" if is_own else other
-        return self._wrong_stores[store.id, route]
+        channel = self._channels.to(store.address, route)
+        return other_store(channel, route, self._cluster_id, store.id, self.scan_regions(b"", b""))
 
     def deadline(self, seconds: float | None = None) -> Deadline:
         """Return a retry deadline for one request, which expires early if this client shuts down.

@@ -3,6 +3,9 @@
 `Debug.RegionInfo` makes three point reads. It does not pass through Raft, so it sends no Raft
 message and wakes no hibernated Region. Source: `region_info` in TiKV's src/server/debug.rs.
 
+During a manual compaction, a store answers no such request. Its replicas are then proved by the
+other voters, or read with its Raft log.
+
 Never use follower reads for this purpose: a lost one can crash TiKV (tikv#20000).
 """
 

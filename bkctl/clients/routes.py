@@ -17,6 +17,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from urllib.parse import urlsplit
 
+from msgspec import Struct
+
 CONNECT_SECONDS = 2.0
 """The time limit for a test connection, in which a lost packet is sent again."""
 
@@ -29,7 +31,16 @@ _SILENT_SECONDS = 300.0
 Alternatives = tuple[tuple[str, str], ...]
 """Pairs of an advertised target and another target of the same server."""
 
+
+class Identity(Struct):
+    """What is known of the server at a route; `other` is "" if it is the expected store."""
+
+    other: str | None = None
+    is_debug_busy: bool = False
+
+
 _alternatives: dict[str, str] = {}
+_identities: dict[tuple[str, int, int], Identity] = {}
 _open_routes: dict[str, tuple[str, ...]] = {}
 _next_test: dict[str, float] = {}
 _silent_until: dict[str, float] = {}
@@ -37,7 +48,7 @@ _silent_until: dict[str, float] = {}
 
 def use_alternatives(pairs: Alternatives) -> None:
     """Set the alternative addresses of this process, and forget all earlier findings."""
-    for known in (_alternatives, _open_routes, _next_test, _silent_until):
+    for known in (_alternatives, _identities, _open_routes, _next_test, _silent_until):
         known.clear()
     _alternatives.update(pairs)
 
@@ -74,6 +85,11 @@ def open_routes_to(target: str) -> tuple[str, ...]:
 def route_to(target: str) -> str:
     """Return the alternative of `target` if only that accepts connections, or else `target`."""
     return next(iter(open_routes_to(target)), target) if target in _alternatives else target
+
+
+def identity_at(route: str, cluster_id: int, store_id: int) -> Identity:
+    """Return this process's record of whether a store answers at `route`."""
+    return _identities.setdefault((route, cluster_id, store_id), Identity())
 
 
 def connection_problem(target: str) -> str:

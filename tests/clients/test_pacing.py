@@ -2,10 +2,11 @@
 
 from types import SimpleNamespace
 
+import grpc
 import pytest
 
 from bkctl.clients import pacing
-from bkctl.clients.pacing import Applications, Pacing, StorePace, Work, cores_of
+from bkctl.clients.pacing import Applications, Pacing, StorePace, Work
 
 
 @pytest.mark.parametrize("cores", [1, 2, 4, 8, 12, 16, 32, 128])
@@ -51,7 +52,30 @@ def test_a_slot_rests_after_a_failed_request_too():
 def test_the_cores_come_from_the_metrics(line, cores):
     text = f"# TYPE tikv_server_cpu_cores_quota gauge\ntikv_server_cpu_cores_quota{line}\n"
     debug = SimpleNamespace(GetMetrics=lambda *_, timeout: SimpleNamespace(prometheus=text))
-    assert cores_of(SimpleNamespace(debug=debug)) == cores
+    assert Applications().cores_of(1, SimpleNamespace(debug=debug)) == cores
+
+
+def test_a_compacting_store_is_asked_ever_more_rarely_until_it_answers(monkeypatch):
+    class Late(grpc.RpcError):
+        def code(self):
+            return grpc.StatusCode.DEADLINE_EXCEEDED
+
+    def get_metrics(*_, timeout):
+        if now < end:
+            queued.append(now)
+            raise Late
+        counts = 'tikv_grpc_request_source_counter_vec{source="a"} 1\n'
+        return SimpleNamespace(prometheus=f"tikv_server_cpu_cores_quota 16\n{counts}")
+
+    grpc.Call.register(Late)
+    monkeypatch.setattr(pacing, "time", SimpleNamespace(monotonic=lambda: now))
+    services = SimpleNamespace(debug=SimpleNamespace(GetMetrics=get_metrics))
+    applications, queued, found, end = Applications(), [], {}, 6000
+    for now in range(0, end + 1800, 10):
+        found[now] = applications.cores_of(1, services), applications.are_absent(1, services)
+    assert queued == [0, 60, 180, 420, 900, 1860, 3660, 5460]
+    assert {each for at, each in found.items() if at < end} == {(2, False)}
+    assert found[now] == (16, True)
 
 
 @pytest.mark.parametrize(("cores", "idle"), [(1, 0.5), (2, 1), (8, 2), (16, 4), (128, 4)])

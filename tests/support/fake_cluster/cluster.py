@@ -10,8 +10,9 @@ Run bkctl in a separate process if it must fork, which is unsafe with these thre
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -27,7 +28,7 @@ from bkctl.codec.proto.pdpb_pb2_grpc import add_PDServicer_to_server
 from bkctl.codec.proto.tikvpb_pb2_grpc import add_TikvServicer_to_server
 from tests.support.fake_cluster.backing_up import BackupService
 from tests.support.fake_cluster.data import Change, FileReader, StoreData
-from tests.support.fake_cluster.debugging import DebugService
+from tests.support.fake_cluster.debugging import DebugService, DebugThread
 from tests.support.fake_cluster.etcd import KeyService, LeaseService
 from tests.support.fake_cluster.faults import Faults
 from tests.support.fake_cluster.importing import ImportService
@@ -110,6 +111,7 @@ class Cluster:
         )
         self.placement = Placement(scheme="https" if tls else "http")
         self._pds = pds
+        self._debug_threads = {e.id: DebugThread(DebugService(self.state, e)) for e in made}
         self._servers: dict[int, grpc.Server] = {}
         self._others: list[grpc.Server] = []
         self._web: WebServer | None = None
@@ -188,6 +190,21 @@ class Cluster:
         """Return a store's RocksDB directory, which may be read while the store runs."""
         return self.state.stores[store_id].data.path
 
+    @contextmanager
+    def compaction(self, *store_ids: int) -> Iterator[dict[int, list[str]]]:
+        """Hold the debug threads of some stores, or of all, as `tikv-ctl compact` does.
+
+        Provide the names of the requests that have joined each store's queue.
+        """
+        queues: dict[int, list[str]] = {each: [] for each in store_ids or self.state.stores}
+        for store_id, queue in queues.items():
+            self._debug_threads[store_id].queue = queue
+        try:
+            yield queues
+        finally:
+            for store_id in queues:
+                self._debug_threads[store_id].queue = None
+
     def stop_store(self, store_id: int) -> None:
         """Break a store's connections; it can be reached again after `start_store`."""
         self.state.stores[store_id].is_running = False
@@ -200,7 +217,7 @@ class Cluster:
         add_TikvServicer_to_server(TikvService(self.state, store), server)
         add_BackupServicer_to_server(BackupService(self.state, store), server)
         if self.state.has_raft:
-            add_DebugServicer_to_server(DebugService(self.state, store), server)
+            add_DebugServicer_to_server(self._debug_threads[store_id], server)
         importing = ImportService(self.state, store, self._folder / f"import-{store_id}")
         add_ImportSSTServicer_to_server(importing, server)
         if store.is_tiflash:

@@ -1,4 +1,7 @@
-"""The fake debug service, which answers from a store's own Raft records."""
+"""The fake debug service, which answers from a store's own Raft records, on one thread."""
+
+import threading
+from functools import partial
 
 import grpc
 
@@ -7,6 +10,28 @@ from bkctl.codec.proto.debug_service_pb2_grpc import DebugServicer
 from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.placement import CLUSTER_ID
 from tests.support.fake_cluster.state import apply_key, state_key
+
+
+class DebugThread:
+    """Runs the requests to a debug `service` one at a time, as TiKV does.
+
+    While `queue` is a list, a compaction holds the thread. Each request then times out at once, and
+    its name is added to the list, because TiKV would keep it.
+    """
+
+    def __init__(self, service):
+        self._service, self._lock = service, threading.Lock()
+        self.queue = None
+
+    def __getattr__(self, method):
+        return partial(self._run, method)
+
+    def _run(self, method, request, context):
+        if (queue := self.queue) is not None:
+            queue.append(method)
+            context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+        with self._lock:
+            return getattr(self._service, method)(request, context)
 
 
 class DebugService(DebugServicer):

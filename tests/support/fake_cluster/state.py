@@ -18,6 +18,7 @@ from tests.support.fake_cluster.records import decode_key, encode_key
 from tests.support.fake_cluster.regions import Peer, Region, RegionMap
 
 LOGICAL_BITS = 18
+_TERM = 5
 
 
 class Refused(Exception):
@@ -112,17 +113,22 @@ class State:
         if region is None or peer is None:
             missing = errorpb_pb2.RegionNotFound(region_id=context.region_id)
             raise Refused(f"region {context.region_id} not found", region_not_found=missing)
-        if region.leader.store_id != store.id:
-            leader = errorpb_pb2.NotLeader(region_id=region.id, leader=region.leader.message())
-            raise Refused("not leader", not_leader=leader)
         if context.peer.id != peer.id:
             other = errorpb_pb2.MismatchPeerId(
                 request_peer_id=context.peer.id, store_peer_id=peer.id
             )
             raise Refused("mismatch peer id", mismatch_peer_id=other)
+        if 0 < context.term < _TERM - 1 and self._is_initialized(region, store):
+            raise Refused("stale command", stale_command=errorpb_pb2.StaleCommand())
+        if region.leader.store_id != store.id:
+            leader = errorpb_pb2.NotLeader(region_id=region.id, leader=region.leader.message())
+            raise Refused("not leader", not_leader=leader)
         if context.region_epoch.version != region.version:
             raise self.stale(region)
         return region
+
+    def _is_initialized(self, region: Region, store: Store) -> bool:
+        return not self.has_raft or store.data.get("raft", state_key(region.id)) is not None
 
     def stale(self, region: Region) -> Refused:
         """Return an EpochNotMatch error that lists the Region and its left neighbour."""
