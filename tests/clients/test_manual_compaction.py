@@ -16,6 +16,8 @@ from tests.support.console import process
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.read_back import pairs_in
 from tests.support.fake_cluster.records import encode_key
+from tests.support.ssh_hosts import SshHosts
+from tests.support.subprocess_runs import beside
 
 
 @pytest.fixture
@@ -46,6 +48,30 @@ def test_a_backup_is_confirmed_and_restored(cluster, tmp_path):
         assert done.returncode == 0, done.stderr
         assert new.contents() == PAIRS
     assert all(len(each) <= 1 for each in queues.values()), queues
+
+
+@pytest.mark.thorough
+def test_the_hosts_read_their_raft_logs_if_no_quorum_answers(cluster, tmp_path):
+    cluster.state.cut_off = {1}
+    put(cluster, b"q", b"2")
+    with SshHosts(tmp_path / "home") as hosts, cluster.compaction(2, 3):
+        hosts.add([*map(cluster.store_path, cluster.state.stores)])
+        how = "--topology", hosts.cluster_dir / "meta.yaml", "--ssh-accept-new", "--warnings-only"
+        done = back_up(cluster, *how, "--ssh-known-hosts", tmp_path / "known_hosts", stores=())
+    assert (done.returncode, done.stderr) == (0, "")
+    assert pairs_in(tmp_path / "r") == PAIRS | {b"q": b"2"}
+
+
+@pytest.mark.thorough
+def test_a_compaction_may_start_between_the_parts_of_a_backup(cluster, tmp_path):
+    cluster.commit(b"r", 10, 11, b"old")
+    how = "--part", "--name", "n", "--end-ts", cluster.now() - (600_000 << 18)
+    back_up(cluster, *how, stores=[1])
+    with cluster.compaction():
+        for store_id in (2, 3):
+            back_up(cluster, *how, stores=[store_id])
+        notes_of(beside("seal", "n", "--storage", tmp_path / "r", "--json"))
+    assert pairs_in(tmp_path / "r") == {b"r": b"old"}
 
 
 @pytest.mark.thorough
