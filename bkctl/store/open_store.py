@@ -50,6 +50,8 @@ from bkctl.store.snapshot.wal_replay import flush_logs
 if TYPE_CHECKING:
     from bkctl.store.datadir.proof import Proof
 
+_TTL_FILTER = "ttl_compaction_filter_factory"
+
 # A store's newest writes are only in its WAL, which must be replayed into the snapshot before
 # anything is read. Replay runs in a subprocess, as RocksDB may crash on a corrupt WAL.
 
@@ -347,14 +349,19 @@ class Source:
         """Set the store's TiKV API version in `ident`; the user's choice `given` has priority.
 
         The store's identity record does not distinguish V1 from V1TTL, so TiKV's configuration file
-        decides between them. `is_ttl_known` is false if that file is needed but missing.
+        decides between them. If it does not say, the TTL compaction filter in RocksDB's OPTIONS
+        file proves V1TTL. The filter's absence proves less, because tools such as tikv-ctl rewrite
+        that file, so `is_ttl_known` is then false.
         """
         self.is_ttl_known = True
         if given is None and self.ident.api_version == API_V1:
             repairs = self.damage.repairs if self.options.salvages else None
             config = read_tikv_config(self.path, repairs)
-            self.is_ttl_known = config is not None
-            given = API_V1TTL if config is not None and config.enable_ttl else API_V1
+            has_ttl = None if config is None else config.enable_ttl
+            if has_ttl is None and _TTL_FILTER in self._layout.options:
+                has_ttl = True
+            self.is_ttl_known = has_ttl is not None
+            given = API_V1TTL if has_ttl else API_V1
         if given is not None:
             self.ident = replace(self.ident, api_version=given)
 
@@ -374,6 +381,10 @@ class Source:
         self._inspector.close()
         self._view.close()
         _close_dictionaries(self._layout)
+
+    def has_rocksdb_options(self) -> bool:
+        """Return whether the store's OPTIONS file is intact as far as the default CF's options."""
+        return "compaction_filter_factory=" in self._layout.options
 
     @property
     def written_at(self) -> float:

@@ -13,11 +13,13 @@ from bkctl.process.phases import phase
 from bkctl.source.plan.pd_safe_point import record_safe_point
 from bkctl.source.plan.proof_scope import begin_proof, prover_of
 from bkctl.source.plan.store_kind import require_tikv_keys, wrong_mode_warnings
+from bkctl.store.open_store import Source
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
     from bkctl.keys import KeySet
+    from bkctl.raft.open_store import OpenStore
     from bkctl.raft.stores import Stores
     from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest
@@ -163,7 +165,18 @@ def _check(stores: Stores, request: SourceRequest, notify: Callable[[str], None]
         for warning in (*source.warnings, *wrong_mode_warnings(source, scope)):
             notify(warning)
         if scope.is_raw and not source.is_ttl_known:
-            notify(
-                f"{source.path}: last_tikv.toml is missing, so it is unknown whether RawKV values "
-                "end in a TTL; assuming API V1 without TTL (use --api-version to override)"
-            )
+            _require_no_sign_of_ttl(source, notify)
+
+
+def _require_no_sign_of_ttl(source: OpenStore, notify: Callable[[str], None]) -> None:
+    """Raise SourceError unless RocksDB's options stand in for TiKV's missing TTL setting."""
+    problem = f"{source.path}: last_tikv.toml is missing or incomplete"
+    if not source.run_on_host(Source.has_rocksdb_options):
+        raise SourceError(
+            f"{problem}, and so is RocksDB's OPTIONS file, so it is unknown whether RawKV values "
+            "end in a TTL; specify --api-version"
+        )
+    notify(
+        f"{problem}, and RocksDB's options show no TTL; assuming API V1 without TTL (use "
+        "--api-version to override)"
+    )

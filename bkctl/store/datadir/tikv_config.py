@@ -1,6 +1,6 @@
 """Read the settings that affect how a store is read from TiKV's `last_tikv.toml`.
 
-TiKV writes this file to its data directory at each start. Under API V1, only `storage.enable-ttl`
+TiKV writes this file to its data directory at each start. Under API V1, `storage.enable-ttl`
 shows whether values end with an expiry time; the StoreIdent record does not. For an encrypted
 store, `security.encryption` locates the current and the previous master key.
 """
@@ -31,7 +31,8 @@ class TikvConfig(Struct, frozen=True):
     """The settings that bkctl uses from a TiKV configuration file.
 
     - `path`: the configuration file.
-    - `enable_ttl`: whether RawKV values end with an expiry time (`storage.enable-ttl`).
+    - `enable_ttl`: whether RawKV values end with an expiry time (`storage.enable-ttl`), or None if
+      the file does not say, as a truncated one may not.
     - `data_dir`: the path under which TiKV used its data directory.
     - `master_keys`: the master key files for encryption at rest, the current one first.
     - `kms_vendor`, `kms_key`: the vendor and key ID of a master key that is held in a KMS.
@@ -48,7 +49,7 @@ class TikvConfig(Struct, frozen=True):
     """
 
     path: Path
-    enable_ttl: bool = False
+    enable_ttl: bool | None = None
     data_dir: str = ""
     master_keys: tuple[Path, ...] = ()
     kms_vendor: str = ""
@@ -86,8 +87,9 @@ class TikvConfig(Struct, frozen=True):
 def read_tikv_config(db_dir: Path, repairs: list[str] | None = None) -> TikvConfig | None:
     """Read `last_tikv.toml` from `db_dir` or its parent; return None if neither has it.
 
-    Raise an error if the file is invalid or unreadable. If the list `repairs` is given, add a
-    message to it instead, and return None.
+    A file without any of the settings, as a full disk leaves it, counts as missing. Raise an error
+    if the file is invalid or unreadable. If the list `repairs` is given, add a message to it
+    instead, and return None.
     """
     return read_config_in(db_dir.parent, repairs) or read_config_in(db_dir, repairs)
 
@@ -96,7 +98,8 @@ def read_config_in(folder: Path, repairs: list[str] | None = None) -> TikvConfig
     """Read `last_tikv.toml` like `read_tikv_config`, but only from `folder`."""
     path = folder / NAME
     try:
-        return _parse(path) if exists(path) else None
+        config = _parse(path) if exists(path) else None
+        return None if config == TikvConfig(path) else config
     except (SourceError, StoreReadError):
         if repairs is None:
             raise
@@ -136,10 +139,11 @@ def _parse(path: Path) -> TikvConfig:
     files = [_text(key, "path") for key in keys if key.get("type") == "file"]
     kms = next((key for key in keys if key.get("type") == "kms"), {})
     level0_limit = _table(storage, "flow-control").get("l0-files-threshold")
+    enable_ttl = storage.get("enable-ttl")
     titan = _table(_table(document, "rocksdb"), "titan")
     return TikvConfig(
         path,
-        storage.get("enable-ttl") is True,
+        enable_ttl if isinstance(enable_ttl, bool) else None,
         _text(storage, "data-dir"),
         tuple(Path(name) for name in files if os.path.isabs(name)),
         _text(kms, "vendor"),
