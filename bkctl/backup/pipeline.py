@@ -21,6 +21,7 @@ from msgspec import Struct, structs
 from bkctl.backup.confirmation import Confirmer
 from bkctl.backup.findings import follow_replica_findings, record_base_damage
 from bkctl.backup.incremental.base_selection import find_unfinished, with_reached
+from bkctl.backup.incremental.recent_base import waited_for_base
 from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.publish.br_schemas import find_schemas, with_schemas
 from bkctl.backup.publish.cache_update import update_cache
@@ -39,9 +40,10 @@ from bkctl.backup.publish.unknown_features import with_unknown_features
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.second_scan import SecondScan
 from bkctl.backup.state import BackupSetup, Claimed
-from bkctl.errors import RepositoryLockedError, StorageError
+from bkctl.codec.tso import format_ts
+from bkctl.errors import GcPassedError, RepositoryLockedError, StorageError
 from bkctl.keys import KeyRange
-from bkctl.process.events import Listener, Listeners
+from bkctl.process.events import Listener, Listeners, Routine
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.process.watchdog import WATCHDOG
 from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
@@ -51,7 +53,8 @@ from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import key_selector, keys_to_back_up
 from bkctl.repository.retention.base_locks import retain_bases_of
-from bkctl.source.gc_check import check_gc
+from bkctl.source.gc_check import GcCheck, check_gc, has_accepted_gc
+from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import is_refused, later_commit_notes
@@ -162,6 +165,8 @@ def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> 
                 request = structs.replace(request, outvoted=outvoted)
                 continue  # The replicas have differed before, so they are compared first.
             regions = check_regions(request, source)
+            if waited_for_base(request, regions.scope.end_ts, source, repository.storage):
+                continue
             setup = select_base(regions, source, repository)
             plan = plan_ranges(setup, regions, source)
             if is_refused(plan.setup, plan.read):
@@ -222,6 +227,7 @@ def check_regions(request: BackupRequest, source: StoreSource) -> CheckedRegions
     request = request.for_stores(source.stores).with_replicas(source.request.replicas)
     if source.request.ends_now:  # A comparison of the replicas moves the end timestamp.
         request = structs.replace(request, scope=source.request.scope)
+    request = source.with_consistent_end(request)
     source.refresh()  # The wait for the repository lock can be long.
     scope = _with_named_keys(request, source)
     scope = scope.checked_of(source.stores.ident.api_version, source.stores.path)
@@ -248,14 +254,15 @@ def select_base(
             "store's current data directory"
         )
     scope = structs.replace(scope, start_ts=base.start_ts)
-    name, resumes = request.name, request.resume
+    name, resumes, gc = request.name, request.resume, None
     if request.resume_newest:
         unfinished = find_unfinished(storage, subject, scope.start_ts, name)
         if unfinished and (name or BackupDir(storage, unfinished.name).can_be_published()):
-            name = unfinished.name
-            scope = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
+            earlier = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
+            if gc := _check_resumed(request, earlier, source, base, unfinished.name):
+                name, scope = unfinished.name, earlier
         resumes = bool(name)
-    gc = check_gc(request, scope, stores, base)
+    gc = gc or check_gc(request, scope, stores, base)
     name = name or default_backup_name(scope.end_ts, scope.kind)
     return BackupSetup(
         request=gc.request,
@@ -271,6 +278,31 @@ def select_base(
         knows_gc=gc.is_known,
         gc_safe_point=gc.safe_point,
     )
+
+
+def _check_resumed(
+    request: BackupRequest, scope: Scope, source: StoreSource, base: BaseBackup, name: str
+) -> GcCheck[BackupRequest] | None:
+    """Check the interrupted backup `name` against GC; return None if a new one must replace it.
+
+    Raise GcPassedError instead if the user has named that backup.
+    """
+    with contextlib.suppress(GcPassedError):
+        gc = check_gc(request, scope, source.stores, base)
+        # --skip-damaged accepts uncertain keys, but a new backup may not have any.
+        is_avoidable = (gc.safe_point or 0) <= request.scope.end_ts and not request.name
+        if not (has_accepted_gc(gc.request) and is_avoidable):
+            return gc
+    problem = (
+        f"the interrupted backup {name} cannot be resumed, because GC has passed its end "
+        f"timestamp ({format_ts(scope.end_ts)})"
+    )
+    if request.name:
+        raise GcPassedError(
+            f"{problem}; for a new backup, remove --resume and specify a different --name"
+        )
+    source.context.notify(Routine(f"{problem}, so a new backup is taken"))
+    return None
 
 
 def plan_ranges(setup: BackupSetup, regions: CheckedRegions, source: StoreSource) -> PlannedBackup:

@@ -207,6 +207,7 @@ def _read(
     """
     _note_regions(trial, source.stores)
     may_have_tables = scans and _note_tables(trial, source.stores)
+    source.request = source.with_consistent_end(source.request)
     scope = source.request.scope.checked_of(source.stores.ident.api_version, source.stores.path)
     found = source.check(scope)
     gc = check_gc(source.request, scope, source.stores)

@@ -11,7 +11,7 @@ from bkctl.errors import GcPassedError
 from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.request import SourceRequest
-from bkctl.source.plan.gc_passed import accept_gc_passed
+from bkctl.source.plan.gc_passed import accept_gc_passed, has_accepted_gc
 from bkctl.source.plan.restored_stores import (
     MAX_RECORD_HEAD,
     RECORD_NAME,
@@ -38,6 +38,7 @@ __all__ = [
     "check_has_history",
     "check_restore_finished",
     "check_snapshot_safe_point",
+    "has_accepted_gc",
     "latest_pairs",
     "parse_time",
     "protect_from_gc",

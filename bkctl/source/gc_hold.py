@@ -184,9 +184,11 @@ class GcHold:
             self._hold_from(start_ts, end_ts)
             self._is_from_start = True
         except UsageError:
+            self._has_begun = False  # If this fails, the caller may try a later time range.
             if not (start_ts and may_compare):
                 raise
             self._hold_from(0, end_ts)
+            self._has_begun = True
         except ClusterError as e:
             self._notify(
                 f"{_CANNOT_SET_SAFE_POINT_WARNING}: {e}. Check that PD is reachable at --pd"

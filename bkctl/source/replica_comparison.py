@@ -24,6 +24,7 @@ from bkctl.errors import LowSpaceError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.process.events import DoneRange, Listener, Routine
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
+from bkctl.source.consistent_end import limit_of
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
 from bkctl.source.model.context import Reading, RunContext
 from bkctl.source.model.output import ScanOutput
@@ -221,6 +222,8 @@ def _timestamp(request: SourceRequest, stores: Stores, started_at: float) -> int
     end_ts = request.scope.end_ts
     if request.scope.is_raw:  # Compaction has dropped the pairs that were expired by the snapshot.
         return max(end_ts, compose(int(time.time() * 1000)))
+    if request.ends_now:
+        end_ts = min(end_ts, limit_of(request, stores, started_at))
     point = stored_safe_point(stores)
     is_held = request.gc_hold is not None and request.gc_hold.protects(end_ts)
     is_live = any(source.is_live for source in stores.sources)

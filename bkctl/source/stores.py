@@ -17,7 +17,10 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError, ReaderLostError
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.raft.salvaged_stores import SalvagedStores, open_salvaged_stores
+from bkctl.source.cluster_time import check_cluster_time
+from bkctl.source.consistent_end import ending_by, limit_of
 from bkctl.source.dispatch.local_executor import check_store
 from bkctl.source.dispatch.lost_readers import LostReaders
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
@@ -84,6 +87,26 @@ class StoreSource:
         That can happen during a long wait.
         """
         self._is_renewed |= have_released(self.stores) and self._opened.renew()
+
+    @property
+    def latest_end(self) -> int:
+        """The latest timestamp as of which the snapshots have only whole transactions."""
+        return limit_of(self.request, self.stores, self.start_time)
+
+    def consistent(self, scope: Scope, *, may_move: bool) -> Scope:
+        """Return `scope` with an end of at most `latest_end`; this may take new snapshots.
+
+        Raise UsageError if the end is later and may not move, or if the clock is far ahead.
+        """
+        limit, cluster = self.latest_end, self.request.cluster
+        scope = ending_by(scope, limit, self.context.notify, may_move=may_move)
+        if limit != MAX_TS and (cluster is None or cluster.settled is None):
+            check_cluster_time(self._opened, scope.end_ts, self.start_time)
+        return scope
+
+    def with_consistent_end(self, request: _Request) -> _Request:
+        """Return `request` with the scope that `consistent` makes of its own."""
+        return replace(request, scope=self.consistent(request.scope, may_move=request.ends_now))
 
     def check(self, scope: Scope) -> CheckedPlan:
         """Return the key ranges to read for `scope`, checked against the stores' Region metadata.

@@ -267,6 +267,7 @@ class Source:
                     if file.number not in left or left[file.number].size < file.size
                 )
                 self._note_lost_ident()
+            self._own_numbers = frozenset(file.number for file in snapshot.live_files())
             self._replayer.pinned(snapshot)
             if not self._replayer.is_led:
                 if self._replayer.has_work(snapshot):
@@ -415,6 +416,10 @@ class Source:
     def live_files(self) -> tuple[LiveFile, ...]:
         """Return the snapshot's SST files, including those created by replaying the logs."""
         return self._view.state.live_files
+
+    def is_replayed(self, file: LiveFile) -> bool:
+        """Return whether an SST file was made by replaying the logs, and so is not the store's."""
+        return file.number not in self._own_numbers
 
     def add_untracked(self, path: Path, file: LiveFile) -> bool:
         """Copy a valid SST file that the MANIFEST does not list into the store snapshot.

@@ -23,6 +23,7 @@ from bkctl.raft.replica_selection import CandidateStore
 from bkctl.raft.stores import open_stores
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.locking.lock import of_store, repository_lock
+from bkctl.source.consistent_end import ending_by, latest_consistent_ts
 from bkctl.storage.base import Storage, map_concurrently
 from bkctl.store.datadir.store_ident import StoreIdent
 
@@ -47,7 +48,11 @@ class _Identified(Exception):
 
 
 def open_round(
-    request: BackupRequest, storage: Storage, wait: float, is_cancelled: Callable[[], bool]
+    request: BackupRequest,
+    storage: Storage,
+    wait: float,
+    is_cancelled: Callable[[], bool],
+    notify: Callable[[str], None] = lambda message: None,
 ) -> Round:
     """Join the `--part` backup (round) that another store has just started, or start one.
 
@@ -71,6 +76,11 @@ def open_round(
                     scope = replace(scope, start_ts=settings.start_ts)
                 request = replace(request, name=folder.name, scope=scope)
                 break
+        else:
+            if is_live and request.ends_now:
+                limit = latest_consistent_ts(request, now_ms / 1000)
+                scope = ending_by(request.scope, limit, notify, may_move=True)
+                request = replace(request, scope=scope)
         folder = reserve_backup(request, storage, ident, now_ms + round(wait * 1000)).folder
         folder.announce(ident.store_id)
     return Round(replace(request, name=folder.name), folder, ident, is_live)

@@ -30,6 +30,7 @@ from bkctl.raft.replica_selection import CandidateStore
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
 from bkctl.source.checkpoints import claim_info
+from bkctl.source.consistent_end import latest_consistent_ts, too_recent_error
 from bkctl.source.gc_check import protect_from_gc
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope
@@ -146,6 +147,9 @@ class Joining:
                 f"ago, and {source.path} is in use, so commits up to that time may still be in "
                 "flight; run bkctl backup --part later, or specify an earlier --end-ts"
             )
+        limit = latest_consistent_ts(self._request, self._started_at)
+        if source.is_live and end_ts > limit:
+            raise too_recent_error(end_ts, limit)
 
     def _join(self, ident: StoreIdent) -> tuple[Scope, BaseBackup, _StateFiles]:
         request = self._request

@@ -27,7 +27,7 @@ from bkctl.backup.parts.register import CLOCK_SKEW_MS
 from bkctl.backup.parts.seal import SealOutcome, StoreJoinedError, seal
 from bkctl.backup.parts.settings import find_round_settings
 from bkctl.backup.request import BackupRequest
-from bkctl.codec.tso import physical_ms
+from bkctl.codec.tso import IN_FLIGHT, physical_ms
 from bkctl.errors import (
     BkctlError,
     CancelledError,
@@ -89,7 +89,7 @@ def take_round(
     check_request(request, in_round=True)
     request = replace(request, wait_lock=max(request.wait_lock, _LOCK_SECONDS))
     with open_shared(request, listener) as storage:
-        joined = open_round(request, storage, timeout.seconds, is_cancelled)
+        joined = open_round(request, storage, timeout.seconds, is_cancelled, notify)
         joined = replace(joined, request=_settled(joined.request, notify))
         member = _Member(joined, listener, timeout, is_cancelled, notify)
         outcome = member.run()
@@ -133,7 +133,10 @@ class _Member:
         """Back up the store's share, and wait until the backup is published or cannot be."""
         # The extra second is for storage services, which report times in whole seconds.
         margin_ms = 1000 + (CLOCK_SKEW_MS if self._round.is_live else 0)
-        self._pause((physical_ms(self._request.scope.end_ts) + margin_ms) / 1000 - time.time())
+        request, cluster = self._request, self._request.cluster
+        if self._round.is_live and not (request.scope.is_raw or (cluster and cluster.settled)):
+            margin_ms = physical_ms(IN_FLIGHT) + 1
+        self._pause((physical_ms(request.scope.end_ts) + margin_ms) / 1000 - time.time())
         try:
             return self._finish(self._timeout.clock() + self._timeout.seconds)
         except CancelledError:

@@ -410,7 +410,7 @@ class BackupOptions(OptionGroup, frozen=True):
             cluster.pd, cluster.tls, notify, not_before=window.end_ts or 0, may_be_past=True
         )
         if settled is None:
-            return request
+            return replace(request, ends_now=window.end_ts is None)
         end_ts = settled.ts if window.end_ts is None else window.end
         window.check(end_ts)
         return replace(

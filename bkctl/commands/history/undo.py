@@ -256,6 +256,8 @@ def _plan_exactly(
         # The writes after the selected ones are needed too, but backups do not have them.
         history = stack.enter_context(open_history(sources, start_ts, None, selection.tables))
         selection.check_source(is_net=history.is_net)
+        if isinstance(history, StoreHistory):
+            history.require_whole(selection.end_ts or 0)
         if history.is_net:
             history = stack.enter_context(
                 open_history(sources, start_ts, selection.end_ts, selection.tables)

@@ -57,6 +57,7 @@ def plan_remains(
         "remove more. For an exact result, read a log backup with --storage and --log",
     )
     with open_remains(sources, selection.checked_start(), safe_point) as history:
+        history.require_whole(selection.end_ts or 0)
         title, wanted = fill(plan, history), table_filter(selection.tables)
         tables = [each for each in physical_tables(history, wanted) if each.matches(wanted)]
         request = UndoRequest(selection.txns, selection.end_ts or history.end_ts)

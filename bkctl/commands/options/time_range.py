@@ -43,8 +43,9 @@ class Window(OptionGroup, frozen=True, dict=True):
             metavar="TS",
             parser=parse_point,
             help=(
-                "Back up the data as of this time (default: now, by PD's clock with --pd). Accepts "
-                "a TSO, an RFC 3339 time, now, or a relative time such as -15m."
+                "Back up the data as of this time (default: now, by PD's clock with --pd; two "
+                "minutes ago for a running cluster without it). Accepts a TSO, an RFC 3339 time, "
+                "now, or a relative time such as -15m."
             ),
         ),
     ] = None

@@ -186,10 +186,9 @@ def _open_stores(
     )
     if options.compare_replicas:
         check_comparable((stores.source, *stores.others))
-        ends_now = request.is_now and not request.resume and options.pd is None
-        stores = replace(stores, compares_replicas=True, ends_now=ends_now)
+        stores = replace(stores, compares_replicas=True)
     tls = options.tls.make() if options.pd else None
-    stores = options.access.proving(with_running_cluster(stores, request, options.pd, tls))
+    stores = options.access.proving(with_running_cluster(stores, options.pd, tls))
     return open_store_contents(stores, request, executor, stop.is_asked)
 
 

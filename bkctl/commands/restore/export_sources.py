@@ -167,10 +167,12 @@ def stores_to_read(
     stores = access.openings(
         paths, api_version=raw.api_number, salvages=request.skips_damaged, store_id=store_id
     )
+    ends_now = False
     if at is None:
         check_clock(store.path for store in stores)
         original_ts = destination.saved_settings().get("end_ts") if request.resume else None
         at = original_ts if isinstance(original_ts, int) else parse_timestamp("now")
+        ends_now = not isinstance(original_ts, int)
     return structs.replace(
         access.request(stores, Scope(int(at), is_raw=raw.raw, family=raw.family()), store_id),
         jobs=request.jobs,
@@ -178,12 +180,11 @@ def stores_to_read(
         resolve_locks=not any_in_use([each.path for each in stores]) and not raw.raw,
         resolves_if_stopped=not raw.raw,
         allow_gaps=request.allow_gaps,
+        ends_now=ends_now,
     )
 
 
-def with_running_cluster(
-    stores: SourceRequest, request: ExportRequest, pd: str | None, tls: Tls | None
-) -> SourceRequest:
+def with_running_cluster(stores: SourceRequest, pd: str | None, tls: Tls | None) -> SourceRequest:
     """Return the settings for reading stores, extended to use the PD of their cluster, if any.
 
     The cluster then resolves transaction locks, holds back GC during the export, and supplies the
@@ -195,7 +196,7 @@ def with_running_cluster(
     from bkctl.source.gc_hold import GcHold
     from bkctl.source.locks import DEFAULT_LOCK_WAIT_SECONDS, OnlineCluster, Timeout
 
-    scope, is_now = stores.scope, request.is_now and not request.resume
+    scope, is_now = stores.scope, stores.ends_now
     settled = take_settled_tso(pd, tls, notify, not_before=0 if is_now else scope.end_ts)
     if settled is not None and is_now:
         scope = structs.replace(scope, end_ts=settled.ts)
@@ -203,6 +204,7 @@ def with_running_cluster(
     return structs.replace(
         stores,
         scope=scope,
+        ends_now=is_now and settled is None,
         cluster=cluster,
         gc_hold=None if settled is None else GcHold(cluster, 0, notify),
         resolve_locks=True,

@@ -58,7 +58,7 @@ class StoreContents(Contents):
 
         Raise RangesFailedError if the stores are missing key ranges and gaps are not allowed.
         """
-        request, stores = source.request, source.stores
+        request, stores = source.with_consistent_end(source.request), source.stores
         scope = request.scope.checked_of(stores.ident.api_version, stores.path)
         self.notes = list(check_mode(stores, scope))
         check_has_history(stores, scope, needs_start=False)
@@ -67,6 +67,11 @@ class StoreContents(Contents):
             check_has_versions(stores, scope)
             _hold_gc(request, stores)
         except GcPassedError as e:
+            if export.resume and export.is_now and not request.skips_damaged:
+                raise GcPassedError(
+                    f"cannot resume the export as of {format_ts(scope.end_ts)}, because GC has "
+                    "passed that time; remove --resume, and specify another --to"
+                ) from None
             request = source.request = accept_gc_passed(request, e)
         found = source.check(scope)
         stores, peek = source.stores, partial(source.schemas, found, scope.end_ts)

@@ -35,6 +35,7 @@ from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
 from bkctl.restore.cluster.table_id_guard import TIDB_KEYS
+from bkctl.source.consistent_end import too_recent_error
 from bkctl.source.gc_check import check_has_history, latest_pairs, stored_safe_point
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import DEFAULT_LOCK_WAIT_SECONDS, Timeout
@@ -168,13 +169,18 @@ class StoreHistory:
         self.notes: list[str] = []
         self._request, self._context, self._output = request, context, output
         self._now = parse_timestamp("now") if settled is None else settled.ts
-        self._wanted_end = end_ts
+        self._wanted_end, self._limit = end_ts, 0
         self._range: tuple[Scope, list[str]] | None = None
         self._wants_all = self._is_stale = self._has_released = False
         self._expected: list[KeyRange] = []
         self._portions, self._stack = RecentPortions(), contextlib.ExitStack()
         self._snapshots = self._open()
         self.end_ts = self._snapshots.reading.scope.end_ts
+
+    def require_whole(self, end_ts: int) -> None:
+        """Raise UsageError if running stores may have only part of a commit up to `end_ts`."""
+        if not self.has_pd and end_ts > self._limit:
+            raise too_recent_error(end_ts, self._limit)
 
     def close(self) -> None:
         """Release the store snapshots and the temporary files."""
@@ -289,8 +295,8 @@ class StoreHistory:
         if self._output.cipher is None and any(each.is_encrypted for each in stores.sources):
             self._output = replace(self._output, cipher=random_cipher())
         is_live = any(each.is_live for each in stores.sources)
-        self._range = self._range or self._time_range(is_live=is_live)
-        scope, notes = self._range
+        self._range = self._range or self._time_range(source, is_live=is_live)
+        (scope, notes), stores = self._range, source.stores
         seconds = DEFAULT_LOCK_WAIT_SECONDS if self.has_pd else _LOCK_SECONDS_WITHOUT_PD
         timeout = Timeout(seconds) if is_live else None
         source.request = replace(source.request, scope=scope, wait_locks=timeout)
@@ -308,7 +314,7 @@ class StoreHistory:
         self._note(*notes)
         return snapshots
 
-    def _time_range(self, *, is_live: bool) -> tuple[Scope, list[str]]:
+    def _time_range(self, source: StoreSource, *, is_live: bool) -> tuple[Scope, list[str]]:
         """Return the time range to read, and warnings if it may lack requested commits.
 
         `is_live` means that TiKV is running on at least one of the stores.
@@ -322,9 +328,11 @@ class StoreHistory:
             notes.append(
                 f"{format_ts(end_ts)} is in the future; the changes end at the stores' last commit"
             )
-        if is_live and not self.has_pd and self._now - end_ts < IN_FLIGHT:
+        self._limit = source.latest_end
+        scope = source.consistent(Scope(end_ts, self.start_ts), may_move=self._wanted_end is None)
+        if is_live and not self.has_pd and self._now - IN_FLIGHT < scope.end_ts < self._limit:
             notes.append("without --pd, the last commits of a running cluster may be missing")
-        return Scope(end_ts, self.start_ts), notes
+        return scope, notes
 
     def _check_gc(self, stores: Stores) -> None:
         """Raise GcPassedError if the snapshots may lack versions of the time range."""

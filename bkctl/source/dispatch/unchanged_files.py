@@ -126,6 +126,12 @@ class _Properties(Struct, frozen=True):
         )
 
 
+def recorded_max_ts(source: Source, file: LiveFile) -> int:
+    """Return the newest timestamp that TiKV has recorded for an SST file, or 0 if it is unknown."""
+    properties = _read_properties(source, file)
+    return 0 if properties is None else properties.max_ts
+
+
 def _read_properties(source: Source, file: LiveFile) -> _Properties | None:
     """Read an SST file's MVCC properties; return None if any is missing or invalid."""
     # Imported here, because only incremental backups need it.

@@ -52,7 +52,7 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
     - `outvoted`: the findings of earlier comparisons, whose keys are compared in any case.
     - `replicas`: the result of that comparison, once it is known.
     - `select_keys`: returns the keys of the selected tables, to which a proof can be limited.
-    - `ends_now`: the end timestamp is merely this machine's time, and may be moved to a later one.
+    - `ends_now`: the end timestamp is merely this machine's time, and may be moved to another.
 
     GC:
 

@@ -62,5 +62,7 @@ def test_a_reserved_safe_point_keeps_the_comparison_at_the_end_timestamp(pd_safe
     ):
         client.return_value.hold_gc.return_value = pd_safe_point
         hold.reserve([100])
-        request = SimpleNamespace(scope=Scope(100), gc_hold=hold, gc_safe_point=pd_safe_point)
+        request = SimpleNamespace(
+            scope=Scope(100), gc_hold=hold, gc_safe_point=pd_safe_point, ends_now=False
+        )
         assert (compare._timestamp(request, stores, time.time()) == 100) == is_own
