@@ -79,6 +79,12 @@ class DeniedError(UnavailableError):
     modified = 0.0
 
 
+class MissingTargetError(ReadError):
+    """Raised if a backup was replaced with a link at the Unix time `modified`, and is not there."""
+
+    modified = 0.0
+
+
 class UnreadableFileError(ReadError):
     """Raised if the disk or the file system fails each time that a data file is read.
 
@@ -545,6 +551,10 @@ class Storage(ABC):
     @abstractmethod
     def delete(self, name: str) -> None:
         """Delete an object; do nothing if it does not exist."""
+
+    def link_target(self, name: str) -> str:
+        """Return the path that the top-level directory `name` is a symbolic link to, or ""."""
+        return ""
 
     def remove_folder(self, name: str) -> None:  # noqa: B027 - most storages have no directories
         """Remove a directory tree that contains no objects, if the service has real directories.

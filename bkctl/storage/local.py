@@ -6,7 +6,8 @@
       <backup>/.bkctl-staging/       private: files that save_file will rename into place
 
 Every path is opened one component at a time without following symbolic links. No name or link under
-the root can therefore lead outside it, even if the link is created during a call.
+the root can therefore lead outside it, even if the link is created during a call. The exception is
+a link to a backup that was moved; see `bkctl.process.files.moved_folders`.
 
 Files are named in UTF-8 in every locale. Directories have the names that the user typed.
 """
@@ -25,9 +26,10 @@ from pathlib import Path
 from bkctl.errors import ReadError, StorageError
 from bkctl.process import progress
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.moved_folders import DanglingLinkError, is_moved, open_moved
 from bkctl.process.files.ownership import UntrustedError, resolve_links
 from bkctl.process.files.page_cache import drop_synced
-from bkctl.process.files.reads import DISK_ERRNOS, IO_ERRNOS, retried, retried_pread
+from bkctl.process.files.reads import DISK_ERRNOS, IO_ERRNOS, is_symlink, retried, retried_pread
 from bkctl.process.files.sync import fsync_directory
 from bkctl.process.files.trees import remove_reserved
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
@@ -35,6 +37,7 @@ from bkctl.process.temp_space import work_dir_of
 from bkctl.storage.base import (
     STAGING_FOLDER,
     DeniedError,
+    MissingTargetError,
     NoSpaceError,
     NotFoundError,
     ObjectInfo,
@@ -80,6 +83,8 @@ _LOOKING_UP, _LISTING = "cannot be looked up", "cannot be listed"
 
 # It belongs to a file system, which can be mounted at any depth, and only root may look into it.
 _LOST_AND_FOUND = "lost+found"
+
+_BACKUP_FILES = "backupmeta", "backup.lock"
 
 _DAY = 86400.0
 _TRIES = 10
@@ -164,7 +169,12 @@ class LocalStorage(Storage):
 
     def _subfolders(self, folder: tuple[str, ...]) -> Sequence[str]:
         with self._folder(folder) as fd, os.scandir(fd) as entries:
-            return [each.name for each in entries if each.is_dir(follow_symlinks=False)]
+            return [
+                each.name
+                for each in entries
+                if each.is_dir(follow_symlinks=False)
+                or (not folder and is_moved(self._root, each.name, _BACKUP_FILES))
+            ]
 
     def _names(self, folder: tuple[str, ...]) -> Sequence[str]:
         with self._folder(folder) as fd, os.scandir(fd) as entries:
@@ -326,6 +336,8 @@ class LocalStorage(Storage):
     def discard_staging(self, backup_name: str) -> None:
         parts = folder_parts(backup_name)
         with self._reporting("its temporary files cannot be removed", backup_name):
+            if len(parts) == 1 and is_moved(self._root, parts[0], _BACKUP_FILES):
+                return  # They may be those of a run in another repository.
             try:
                 with self._folder(parts) as fd:
                     for leaf in os.listdir(fd):
@@ -363,6 +375,17 @@ class LocalStorage(Storage):
                 if is_changed:
                     self._remove_empty(parts)
 
+    def link_target(self, name: str) -> str:
+        with self._reporting(_LOOKING_UP, name):
+            path = self._root.joinpath(*folder_parts(name)[:1])
+            return os.path.realpath(path) if name and is_symlink(path) else ""
+
+    def remove_folder(self, name: str) -> None:
+        """Remove the link `name`, but not its target. Empty directories are already gone."""
+        if self.link_target(name):
+            with self._reporting("cannot be deleted", name), self._folder(()) as fd:
+                remove_files(fd, [name])
+
     def _remove_empty(self, folder: Sequence[str]) -> None:
         while folder:
             *folder, leaf = folder
@@ -381,7 +404,7 @@ class LocalStorage(Storage):
             raise failure(self.url, "", str(e.strerror), "specify the real path") from None
         except OSError as e:
             error = os_failure(self.url, name, what, e)
-            if isinstance(error, DeniedError):
+            if isinstance(error, DeniedError | MissingTargetError):
                 with suppress(OSError):
                     error.modified = (self._root / name.partition("/")[0]).lstat().st_mtime
             raise error from e
@@ -403,8 +426,8 @@ class LocalStorage(Storage):
     def _folder(self, parts: Sequence[str], create: bool = False) -> Iterator[int]:
         """Open the directory at the path `parts` under the storage root, and yield its descriptor.
 
-        Symbolic links are not followed. A missing directory raises FileNotFoundError unless
-        `create` is true.
+        Only a link to a moved backup is followed. A missing directory raises FileNotFoundError
+        unless `create` is true.
         """
         if create:
             if not self._has_checked_links:
@@ -413,11 +436,16 @@ class LocalStorage(Storage):
             make_directories(self._root)
         fd = retried(os.open, self._root, OPEN_DIRECTORY)
         try:
-            for part in parts:
-                if create:
-                    child = self._maker.open_child(fd, part, is_shared=_is_shared(parts[0]))
-                else:
-                    child = open_child(fd, part)
+            for depth, part in enumerate(parts):
+                try:
+                    if create:
+                        child = self._maker.open_child(fd, part, is_shared=_is_shared(parts[0]))
+                    else:
+                        child = open_child(fd, part)
+                except NotADirectoryError:
+                    if depth or (linked := open_moved(self._root, part, _BACKUP_FILES)) is None:
+                        raise
+                    child = linked
                 close_descriptor(fd)
                 fd = child
             yield fd
@@ -495,6 +523,9 @@ def _is_backup_data(url: str, name: str) -> bool:
 
 def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     """Convert an OSError into a StorageError that names the object, the cause and a remedy."""
+    if isinstance(error, DanglingLinkError):
+        remedy = "mount its file system, or remove the link"
+        return MissingTargetError(str(failure(url, "", str(error.strerror), remedy)))
     code = error.errno or 0
     check = _CHECKS.get(code, "check the path and the file system")
     storage_error = failure(url, name, f"{what} ({os.strerror(code) if code else error})", check)

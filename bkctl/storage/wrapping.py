@@ -112,6 +112,9 @@ class WrappedStorage(Storage):
     def delete(self, name: str) -> None:
         self.call("delete", lambda: self._inner.delete(name))
 
+    def link_target(self, name: str) -> str:
+        return self._inner.link_target(name)
+
     def remove_folder(self, name: str) -> None:
         self.call("delete", lambda: self._inner.remove_folder(name))
 

@@ -193,15 +193,7 @@ def _first_of_chain(
     if unfit := [each for each in own if not _is_of_other_store(each, subject)]:
         raise _no_base_error(storage, unfit, subject)
     if others and not own:
-        warning = (
-            f"{storage.url} has backups of cluster {others[-1].facts.cluster_id}, but this is "
-            f"cluster {subject.cluster_id}, so a new chain starts. If the cluster was replaced, "
-            "remove the old backups with bkctl delete when you no longer need them; otherwise "
-            "check --storage"
-        )
-        return _with_warnings(
-            BaseBackup(0, "", "a full backup, because the cluster is new"), warning
-        )
+        return BaseBackup(0, "", "a full backup, because the cluster is new")
     kind = _describe_missing_kind(catalog, subject)
     return BaseBackup(0, "", f"a full backup, because there is no earlier backup{kind} to build on")
 
@@ -471,7 +463,7 @@ def _is_related(catalog: Catalog, backup: BackupSummary, subject: BackupIdentity
     """Return whether `backup` has the table filter and the encryption key of `subject`."""
     facts = backup.facts
     has_same_settings = (facts.tables, facts.key_check) == (subject.tables, subject.key_check)
-    return has_same_settings and _fits_key(catalog, backup, subject)
+    return has_same_settings and not backup.is_clone and _fits_key(catalog, backup, subject)
 
 
 def _fits_key(catalog: Catalog, backup: BackupSummary, subject: BackupIdentity) -> bool:
@@ -509,6 +501,8 @@ def _find_difference(backup: BackupSummary, subject: BackupIdentity) -> str | No
     cannot be the base of the incremental backup.
     """
     facts = backup.facts
+    if backup.is_clone:
+        return "is of a clone"
     if facts.mode != subject.mode:
         return "holds raw data" if facts.mode == "raw" else "holds transactional data"
     if (facts.store_id or 0) != subject.store_id or (facts.cluster_id or 0) != subject.cluster_id:

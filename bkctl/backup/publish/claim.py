@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from bkctl.backup.incremental.admission import sites_of
 from bkctl.backup.publish.report import capture_lineages
 from bkctl.backup.publish.resume import (
     BY_TABLE,
@@ -34,7 +35,9 @@ def claim_directory(setup: BackupSetup, read: ReadPlan, notify: Callable[[str], 
         settings |= lost_settings((*read.lost, *read.uncertain))
     if not setup.resumes:
         lineages = capture_lineages(setup)
-        backup_dir.claim(claim_info("backup", settings, lineages, store=str(setup.stores.path)))
+        sites = {each.store_id: each.site for each in sites_of(setup.stores)}
+        path = str(setup.stores.path)
+        backup_dir.claim(claim_info("backup", settings, lineages, store=path, sites=sites))
         return Claimed(backup_dir, [], lineages)
     check_same_settings(backup_dir, settings)
     was_reverted = was_any_store_reverted(backup_dir.read_claim(), setup.stores)

@@ -44,11 +44,18 @@ Example:
 \b
 Exit codes: 0 the newest backups can be restored; 1 failure; 2 invalid option;
 5 the newest backup of a chain or the log is corrupt, is incomplete or has an
-open finding, or the key is wrong; 9 there is no backup, one is not known to be
-within --max-age, or the log has stopped or continues no backup;
-129/130/143 interrupted.
+open finding, the key is wrong, or latest is ambiguous; 9 there is no backup, one
+is not known to be within --max-age, or the log has stopped or continues no
+backup; 129/130/143 interrupted.
 """
-_EXIT_CODES = {"damaged": 5, "wrong_key": 5, "incomplete": 5, "inconsistent": 5, "stale": 9}
+_EXIT_CODES = {
+    "damaged": 5,
+    "wrong_key": 5,
+    "incomplete": 5,
+    "inconsistent": 5,
+    "ambiguous": 5,
+    "stale": 9,
+}
 
 MaxAge = Annotated[
     str | None,

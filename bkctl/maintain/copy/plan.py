@@ -192,10 +192,15 @@ def _all(
     """Return (finished backups that can be copied, (name, reason) for each backup that cannot)."""
     if request.store_id is not None:
         catalog = catalog.of_store(request.store_id)
+    # The target would not know a clone's backups, so they are copied only as bases.
+    has_clones = any(each.is_clone for each in catalog.backups)
+    own = (each for each in catalog.backups if has_clones and not each.is_clone)
+    needed = {base.name for each in own for base in catalog.chains.ancestry(each) if base.is_clone}
     finished = [
         backup
         for backup in catalog.chains.oldest_first
         if backup.state is not BackupState.UNFINISHED
+        and (not backup.is_clone or backup.name in needed)
     ]
     if not finished:
         of_requested_store = (

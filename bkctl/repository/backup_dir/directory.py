@@ -529,8 +529,12 @@ class BackupDir:
 
         An interrupted deletion leaves an unfinished backup instead of a corrupt one. backup.lock is
         marked first and deleted last, so that no other run reuses the name or resumes the backup.
-        Files that are not part of the backup are kept.
+        Files that are not part of the backup are kept. Of a link, only the link is removed, because
+        its target may belong to another repository.
         """
+        if self._storage.link_target(self.name):
+            self._storage.remove_folder(self.name)
+            return
         lock, files = self.object_name(LOCK_NAME), self.list_deletable_files()
         with suppress(NoSpaceError):  # If it is interrupted then, the rest is pruned as a leftover.
             self._mark_deleted(lock)

@@ -21,6 +21,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import DamagedBackupError, ReadError, StorageError, UsageError
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.latest import (
+    AmbiguousChoiceError,
     check_unambiguous,
     has_tables,
     replaced_clusters,
@@ -450,6 +451,7 @@ class Chains:
         return found
 
     def _newest(self, backups: list[BackupSummary], tables: TableFilter | None) -> BackupSummary:
+        backups = [each for each in backups if not each.is_clone] or backups
         backups = without_br_subsets([e for e in backups if has_tables(e, tables)] or backups)
         replaced = replaced_clusters(backups)
         backups = [each for each in backups if each.facts.cluster_id not in replaced]
@@ -462,7 +464,7 @@ class Chains:
             store_id_option = (
                 "with --store-id, or " if len({store for _, store in known}) > 1 else ""
             )
-            raise UsageError(
+            raise AmbiguousChoiceError(
                 f"{self._where}: cannot choose the latest backup: the repository has backups of "
                 f"several stores ({store_list}); choose one {store_id_option}by its name"
             )

@@ -3,6 +3,8 @@
     .bkctl-checks/SUBJECT.findings    the open findings; exists only while there are some
     .bkctl-checks/SUBJECT.verified    when each level of verification last passed
     .bkctl-checks/clusters-A-B        an empty file, if two clusters were backed up side by side
+    .bkctl-checks/newcomer-B          an empty file, if B was the later one of them
+    .bkctl-checks/clone-MARKER        an empty file; see `bkctl.repository.catalog.clones`
 
 A subject is a backup, a log backup or the replicas of a cluster. The records are outside the
 backups' directories, which can be immutable, and br and earlier releases ignore them. A repository
@@ -39,6 +41,8 @@ from bkctl.storage.stored import open_stored
 
 NOT_RECORDED = "the result cannot be recorded, so backup, prune and status will not know of it"
 _FINDINGS, _VERIFIED = ".findings", ".verified"
+_CLONE = "clone-"
+_NEWCOMER = re.compile(r"newcomer-([0-9]+)")
 _CLUSTERS = re.compile(r"clusters-([0-9]+)-([0-9]+)")
 _MAX_BYTES = 4 << 20
 _MAX_OF_A_KIND = 32
@@ -203,6 +207,29 @@ class CheckRecords:
         """Record that neither cluster of a pair replaced the other, before the proof is deleted."""
         for one, other in set(pairs) - self.concurrent_clusters() if pairs else ():
             self._storage.write(f"{CHECKS_FOLDER}/clusters-{one}-{other}", b"")
+
+    def clones(self) -> frozenset[str]:
+        """Return the markers that `add_clones` has recorded."""
+        return frozenset(e.removeprefix(_CLONE) for e in self._names() if e.startswith(_CLONE))
+
+    def newcomers(self, pairs: Collection[tuple[int, int]]) -> set[int]:
+        """Return the recorded newcomers, and those of the (original, newcomer) cluster IDs.
+
+        After a removal, the backups no longer show which of two concurrent clusters came first.
+        """
+        known = self.concurrent_clusters() if pairs else set()
+        recorded = {int(each[1]) for each in map(_NEWCOMER.fullmatch, self._names()) if each}
+        return recorded | {pair[1] for pair in pairs if (min(pair), max(pair)) not in known}
+
+    def add_newcomers(self, pairs: Collection[tuple[int, int]]) -> None:
+        """Record the second cluster of each pair, before `add_concurrent_clusters` is called."""
+        for cluster_id in self.newcomers(pairs) - self.newcomers(()) if pairs else ():
+            self._storage.write(f"{CHECKS_FOLDER}/newcomer-{cluster_id}", b"")
+
+    def add_clones(self, markers: Iterable[str]) -> None:
+        """Record the cluster ID of a clone, or the sites of its stores."""
+        for marker in markers:
+            self._storage.write(f"{CHECKS_FOLDER}/{_CLONE}{marker}", b"")
 
     def remove_obsolete(self, backup_names: Collection[str]) -> None:
         """Delete the stored verification results of all backups except `backup_names`."""

@@ -17,7 +17,7 @@ from bkctl.repository.backup_dir.report_confirmation import describe_unsampled
 from bkctl.repository.backupmeta.names import PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, replicas_subject
-from bkctl.repository.catalog.latest import replaced_clusters, series_key
+from bkctl.repository.catalog.latest import AmbiguousChoiceError, replaced_clusters, series_key
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.catalog.missing_files import find_unreadable_file
@@ -47,10 +47,12 @@ class Condition(str, Enum):
     """The newest backup, or the end of the log, lacks keys or writes."""
     INCONSISTENT = "inconsistent"
     """The files are valid, but a check has found wrong data."""
+    AMBIGUOUS = "ambiguous"
+    """`latest` is refused, because it can mean backups of different data."""
     STALE = "stale"
     """The newest data is too old, or its age is unknown."""
     ARCHIVED = "archived"
-    """No further backups are expected, because the cluster was replaced or the backup is pinned."""
+    """No further backups are expected, as of a replaced cluster, a clone or a pinned backup."""
 
 
 class Verified(Struct, frozen=True):
@@ -168,9 +170,13 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         replaced = replaced_clusters(catalog.backups, records.concurrent_clusters())
     series = chains.series(request.store_id)
     series.sort(key=lambda own: (not own[-1].facts.scope.is_unlimited, -own[-1].as_of))
-    with suppress(BkctlError):  # There is no such backup, or one for each store.
-        latest = series_key(catalog.chains.select(store_id=request.store_id))
-        series.sort(key=lambda own: series_key(own[-1]) != latest)
+    ambiguity = ""
+    with suppress(BkctlError):  # There is no such backup, which the series themselves show.
+        try:
+            latest = series_key(catalog.chains.select(store_id=request.store_id))
+            series.sort(key=lambda own: series_key(own[-1]) != latest)
+        except AmbiguousChoiceError as e:
+            ambiguity = str(e).removeprefix(f"{catalog.url}: ")
     found: list[ChainHealth] = []
     for backups in series:
         newest = chains.expected_of(backups)
@@ -178,7 +184,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         best = chains.latest_of(restorable)
         chain = tuple(chains.chain_of(best)) if best else ()
         problems = list(_problems(chains, backups, newest, records))
-        is_replaced = newest.facts.cluster_id in replaced
+        is_replaced = newest.facts.cluster_id in replaced or bool(found and newest.is_clone)
         is_retired = is_replaced or bool(found and newest.marks.is_pinned)
         if is_retired or request.is_archive:
             problems = [each for each in problems if each.finding.kind is not FindingKind.ACCESS]
@@ -199,11 +205,13 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             Condition.WRONG_KEY: (key_refusal or forgery) if request.cipher else "",
             Condition.INCOMPLETE: incompleteness,
             Condition.INCONSISTENT: any(each.is_current for each in problems),
+            Condition.AMBIGUOUS: not found and ambiguity,
             Condition.STALE: request.max_age is not None and staleness,
         }
         condition = next((each for each, why in reasons.items() if why), Condition.OK)
         warnings = (
             key_refusal and f"a restore with these settings would fail: {key_refusal}",
+            "" if found else ambiguity,
             incompleteness,
             *newest.clock_warnings,
             staleness,
@@ -213,7 +221,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         )
         if chains.problem(newest) or best is None or any(map(_prevents_access, problems)):
             condition = Condition.DAMAGED
-        elif is_retired:
+        elif is_retired and (found or not ambiguity):
             condition = Condition.ARCHIVED
         found.append(
             ChainHealth(

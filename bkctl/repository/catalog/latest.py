@@ -14,6 +14,10 @@ if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
 
 
+class AmbiguousChoiceError(UsageError):
+    """Raised if `latest` or `--at` can mean several backups of different data."""
+
+
 def series_key(backup: BackupSummary) -> tuple[object, ...]:
     """Return a grouping key that is equal for backups of the same data, as from one cron job."""
     facts, selected = backup.facts, None
@@ -22,7 +26,16 @@ def series_key(backup: BackupSummary) -> tuple[object, ...]:
     window = facts.window if facts.scope.has_key_limits else None
     store_id = facts.store_id if tables is None else None
     cf = (facts.cf or "default") if facts.mode == "raw" else ""
-    return facts.cluster_id, store_id, facts.mode, cf, window, facts.tables, selected
+    return (
+        facts.cluster_id,
+        store_id,
+        facts.mode,
+        cf,
+        window,
+        facts.tables,
+        selected,
+        backup.is_clone,
+    )
 
 
 def replaced_clusters(
@@ -52,7 +65,7 @@ def _cluster_times(backups: Iterable[BackupSummary]) -> list[tuple[int, tuple[in
     """Return each cluster's ID with the times of its first and last backup, ordered by ID."""
     times: dict[int, list[int]] = {}
     for backup in backups:
-        if backup.is_whole and backup.facts.cluster_id:
+        if backup.is_whole and backup.facts.cluster_id and not backup.is_clone:
             times.setdefault(backup.facts.cluster_id, []).append(backup.as_of)
     return sorted((cluster_id, (min(own), max(own))) for cluster_id, own in times.items())
 
@@ -101,7 +114,7 @@ def without_br_subsets(backups: list[BackupSummary]) -> list[BackupSummary]:
 
 
 def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[BackupSummary]) -> None:
-    """Raise UsageError if the backup name `latest` is ambiguous among backups taken by br.
+    """Raise AmbiguousChoiceError if `latest` is ambiguous among backups taken by br.
 
     That is the case if the newest backup has no database in common with one of the `others`.
     """
@@ -113,7 +126,7 @@ def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[Backup
         if theirs is None or not theirs.databases:
             continue
         if tables.database_keys.isdisjoint(theirs.database_keys):
-            raise UsageError(
+            raise AmbiguousChoiceError(
                 f"{where}: cannot choose the latest backup, because the backups are of different "
                 f"databases: {newest.name} has {tables.describe()}, and {other.name} has "
                 f"{theirs.describe()}. Specify the backup by name; bkctl list shows them"

@@ -33,6 +33,7 @@ from bkctl.repository.backupmeta.names import (
 from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords, OpenFinding, same_backupmeta
+from bkctl.repository.catalog.clones import is_marked
 from bkctl.repository.catalog.latest import (
     cluster_warnings,
     has_tables,
@@ -77,7 +78,7 @@ class Catalog(Struct, frozen=True):
 
     `url` is the repository URL, in a form that is safe to display. `checks_error`, unless empty,
     says why the stored verification results cannot be read, and `suspects` then names the backups
-    that may have findings.
+    that may have findings. `clones` are the markers of `bkctl.repository.catalog.clones`.
     """
 
     url: str
@@ -85,6 +86,7 @@ class Catalog(Struct, frozen=True):
     chains: Chains
     checks_error: str = ""
     suspects: frozenset[str] = frozenset()
+    clones: frozenset[str] = frozenset()
 
     @classmethod
     def of(cls, url: str, backups: Iterable[BackupSummary]) -> Catalog:
@@ -131,6 +133,7 @@ class Catalog(Struct, frozen=True):
             Catalog.of(self.url, by_name.values()),
             checks_error=self.checks_error,
             suspects=self.suspects,
+            clones=self.clones,
         )
 
     def without_suspects(self) -> Catalog:
@@ -195,13 +198,15 @@ class Catalog(Struct, frozen=True):
                 f"backup {chosen.name} may have wrong data: the later backup {later.name} has "
                 "found that their chain differed from TiKV, and no import explains that",
             )
-        own = *wrong, *chosen.clock_warnings, *self.report_warnings(chosen)
+        clone = (f"backup {chosen.name} is of a clone",) if chosen.is_clone else ()
+        own = *wrong, *clone, *chosen.clock_warnings, *self.report_warnings(chosen)
         if name not in (None, LATEST):
             return *own, *self.access_warnings
         candidates = [
             backup
             for backup in self.chains.oldest_first
             if backup.is_whole
+            and backup.is_clone == chosen.is_clone
             and backup.facts.mode == chosen.facts.mode
             and (store_id is None or backup.is_of(store_id))
             and (backup.facts.end_ts or 0) <= (at or MAX_TS)
@@ -320,12 +325,19 @@ def read_catalog(
     skipped = summaries.failures.keys()
     try:
         findings = CheckRecords(storage).all_findings(skipped) if CHECKS_FOLDER in names else {}
+        clones = CheckRecords(storage).clones() if CHECKS_FOLDER in names else frozenset()
     except (UnavailableError, ReadError) as e:
         if isinstance(e, OutageError) and not to_show:
             raise
         suspects = _suspects(storage, [each for each in backups if each.is_complete])
         return replace(Catalog.of(storage.url, backups), checks_error=str(e), suspects=suspects)
-    return Catalog.of(storage.url, _with_findings(backups, findings))
+    if all(is_marked(clones, e.facts.cluster_id, e.sites) for e in backups if e.is_whole):
+        clones = frozenset()  # The original's backups are gone, so the repository is the clone's.
+    marked = (
+        replace(each, is_clone=is_marked(clones, each.facts.cluster_id, each.sites))
+        for each in _with_findings(backups, findings)
+    )
+    return replace(Catalog.of(storage.url, marked), clones=clones)
 
 
 def read_catalog_for(
@@ -340,7 +352,8 @@ def read_catalog_for(
 
     def in_full(brief: BackupSummary) -> BackupSummary:
         found = summaries.summarize_or_raise(BackupDir(storage, brief.name))
-        return replace(found, findings=brief.findings, former_subjects=brief.former_subjects)
+        found = replace(found, findings=brief.findings, former_subjects=brief.former_subjects)
+        return replace(found, is_clone=brief.is_clone)
 
     while briefs := {each.name: each for each in choose(catalog) if each.is_brief}:
         catalog = catalog.updated(read_many(in_full, briefs.values()))

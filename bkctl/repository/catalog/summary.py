@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from enum import Enum
@@ -55,7 +56,7 @@ from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_r
 from bkctl.repository.catalog.meta_totals import MetaTotals
 from bkctl.repository.catalog.scope import BackupScope
 from bkctl.repository.locking.liveness import is_running
-from bkctl.storage.base import DeniedError, ObjectInfo, Storage
+from bkctl.storage.base import DeniedError, MissingTargetError, ObjectInfo, Storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 
 MAX_CLOCK_SKEW = 3600
@@ -67,6 +68,8 @@ _reading_large = threading.Lock()
 # The longest strings in backup.lock are hexadecimal keys, and TiKV keys have at most 8 KiB.
 _MAX_TEXT = 32 << 10
 _USUAL_TEXTS = 256
+_MAX_STORES = 1000
+_SITE = re.compile("[0-9]{1,20} [0-9a-f]{24}")
 _TABLE_PREFIX = re.compile("74[0-9A-F]{16}")
 _BEFORE_0_11 = re.compile(r"0\.(\d|10)\.")
 
@@ -85,6 +88,13 @@ class BackupState(str, Enum):
     """br's log backup, which belongs to no chain."""
 
 
+class StoreSite(Struct, frozen=True):
+    """Where a store was. `site` is a hash of its cluster ID, host, address and directory."""
+
+    store_id: int
+    site: str
+
+
 class Claim(Struct, frozen=True):
     """The contents of backup.lock: who started the backup, when, and with which settings.
 
@@ -98,6 +108,7 @@ class Claim(Struct, frozen=True):
     - `merged`: for a backup created by merging a chain, the name of the chain's last backup.
     - `filter_rules`: the rules of the backup's `--filter`.
     - `key_check`: a fingerprint of the encryption key.
+    - `sites`: where the stores were.
     """
 
     host: str = ""
@@ -117,6 +128,7 @@ class Claim(Struct, frozen=True):
     merged: str = ""
     filter_rules: tuple[str, ...] = ()
     key_check: str = ""
+    sites: tuple[StoreSite, ...] = ()
 
     @property
     def tables(self) -> str:
@@ -250,6 +262,7 @@ class BackupSummary(Struct, frozen=True):
     - `is_brief`: whether backupmeta was not read, so that it may be corrupt, and `layout`,
       `least_br` and `api_version` are unknown.
     - `report_damage`: how the report of a complete backup is corrupt, or "".
+    - `is_clone`: whether it is of a clone of the cluster that owns the repository.
     """
 
     name: str
@@ -267,6 +280,12 @@ class BackupSummary(Struct, frozen=True):
     is_failing: bool = False
     is_brief: bool = False
     report_damage: str = ""
+    is_clone: bool = False
+
+    @property
+    def sites(self) -> tuple[StoreSite, ...]:
+        """Where the stores were, if that is recorded."""
+        return self.claim.sites if self.claim else ()
 
     @property
     def subject(self) -> str:
@@ -628,6 +647,17 @@ def parse_claim(data: bytes | None) -> Claim | None:
         merged=_text(settings, "merged_from"),
         filter_rules=_normalized(_rules(settings.get("filter"))),
         key_check=_text(settings, KEY_CHECK_SETTING),
+        sites=_sites(fields.get("sites")),
+    )
+
+
+def _sites(recorded: object) -> tuple[StoreSite, ...]:
+    """Parse an object of sites by store ID, without its invalid entries."""
+    pairs = islice(recorded.items(), _MAX_STORES) if isinstance(recorded, dict) else ()
+    return tuple(
+        StoreSite(int(store), sys.intern(site))
+        for store, site in pairs
+        if isinstance(site, str) and _SITE.fullmatch(f"{store} {site}")
     )
 
 
@@ -808,7 +838,8 @@ def summarize_unreadable(backup_dir: BackupDir, error: DeniedError | ReadError) 
     Its creation time is the storage's time of a write to it, or 0 if that is unknown.
     """
     unusable = contextlib.suppress(DeniedError, ReadError, CorruptionError, UsageError)
-    claim, report, created = None, None, error.modified if isinstance(error, DeniedError) else 0.0
+    claim, report = None, None
+    created = error.modified if isinstance(error, DeniedError | MissingTargetError) else 0.0
     with unusable:
         claim = parse_claim(backup_dir.read_claim())
     with unusable:

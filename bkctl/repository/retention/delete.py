@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from bkctl.errors import RepositoryLockedError, StorageError, UsageError
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.chain import Chains
+from bkctl.repository.catalog.clones import cloned_clusters
 from bkctl.repository.catalog.latest import concurrent_clusters
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
@@ -75,6 +76,7 @@ def plan_deletion(
         catalog.access_warnings,
         catalog.renamed,
         concurrent_clusters(catalog.backups),
+        cloned_clusters(catalog.backups),
     )
 
 

@@ -107,6 +107,7 @@ class RetentionGroup(Struct, frozen=True):
     is_lacking: bool
     br_scope: str = ""
     """`cluster` or `selected` for br's backups of tables."""
+    is_clone: bool = False
 
     @classmethod
     def of(cls, backup: BackupSummary) -> RetentionGroup:
@@ -126,6 +127,7 @@ class RetentionGroup(Struct, frozen=True):
             else "selected"
             if facts.scope.is_br_subset
             else "cluster",
+            backup.is_clone,
         )
 
 

@@ -32,6 +32,7 @@ from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.clones import cloned_clusters
 from bkctl.repository.catalog.latest import concurrent_clusters
 from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog
 from bkctl.repository.catalog.restore_checks import RestoreChecks
@@ -80,7 +81,8 @@ class PrunePlan(Struct, frozen=True):
 
     `decisions` lists finished backups first, oldest first. `url` is the repository URL, in a form
     that is safe to display. `renamed` are the backups with findings under an earlier name.
-    `clusters` are the pairs of clusters that were backed up side by side.
+    `clusters` are the pairs of clusters that were backed up side by side, and `clones` those
+    of which the second is the newcomer.
     """
 
     url: str
@@ -88,6 +90,7 @@ class PrunePlan(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     renamed: tuple[BackupSummary, ...] = ()
     clusters: Collection[tuple[int, int]] = ()
+    clones: Collection[tuple[int, int]] = ()
 
     @property
     def removals(self) -> tuple[PruneDecision, ...]:
@@ -211,6 +214,7 @@ def _plan(
         warnings,
         catalog.renamed,
         concurrent_clusters(catalog.backups),
+        cloned_clusters(catalog.backups),
     )
 
 
@@ -219,13 +223,21 @@ class BackupRemoval(Struct, frozen=True):
 
     - `own`: the backup's files, which will be deleted.
     - `present`: all files in the backup's directory, including those that the user put there.
+    - `target`: the directory that keeps the files, if the backup is a symbolic link.
     """
 
     own: tuple[ObjectInfo, ...]
     present: tuple[ObjectInfo, ...]
+    target: str = ""
 
     def decide(self, backup: BackupSummary, kind: DirectoryKind, why: str) -> PruneDecision:
         """Return the prune plan's entry for deleting `backup`, with `why` as the reason."""
+        if self.target:
+            warning = (
+                f"backup {backup.name} is a link, and removing it frees no space. Delete "
+                f"{self.target} yourself, unless another repository uses it"
+            )
+            return PruneDecision(backup, kind, False, (why,), 0, 0, warning=warning)
         size = sum(info.size for info in self.own)
         others = max(0, len(self.present) - len(self.own))
         return PruneDecision(backup, kind, False, (why,), len(self.own), size, others)
@@ -234,6 +246,8 @@ class BackupRemoval(Struct, frozen=True):
 def list_removal(storage: Storage, name: str) -> BackupRemoval:
     """List the files that deleting a backup would remove, and all files in its directory."""
     backup_dir = BackupDir(storage, name)
+    if target := storage.link_target(name):
+        return BackupRemoval((), backup_dir.list_files(), target)
     return BackupRemoval(backup_dir.list_deletable_files(), backup_dir.list_files())
 
 
@@ -360,6 +374,7 @@ def execute_plan(
     """
     records = CheckRecords(storage)
     with suppress(NoSpaceError):  # It is tried again after the deletions.
+        records.add_newcomers(plan.clones)
         records.add_concurrent_clusters(plan.clusters)
     for decision in plan.removals:
         check()
@@ -369,6 +384,7 @@ def execute_plan(
     interrupts.settle()
     check()
     storage.discard_staging("")
+    records.add_newcomers(plan.clones)
     records.add_concurrent_clusters(plan.clusters)
     with suppress(DeniedError, NoSpaceError):
         for backup in plan.renamed:

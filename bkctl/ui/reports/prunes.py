@@ -143,7 +143,9 @@ def _title(group: RetentionGroup) -> str:
         return f"br backups of {what} cluster {group.cluster_id or '?'}"
     if group.mode == "log":
         return f"br log backups of cluster {group.cluster_id or '?'}"
-    whose = f"store {group.store_id or '?'} of cluster {group.cluster_id or '?'}"
+    cluster = f"cluster {group.cluster_id}" if group.cluster_id else "an unknown cluster"
+    whose = f"store {group.store_id} of {cluster}" if group.store_id else cluster
+    whose = f"a clone of {whose}" if group.is_clone else whose
     window = group.window
     keys = ""
     if window is not None and (window.start_key or window.end_key):

@@ -23,6 +23,7 @@ _WORST_FIRST = (
     Condition.WRONG_KEY,
     Condition.INCOMPLETE,
     Condition.INCONSISTENT,
+    Condition.AMBIGUOUS,
     Condition.STALE,
 )
 
@@ -246,6 +247,8 @@ def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
         return "list the inconsistent tables", command("verify", name, "--level", "rows")
     if current:
         return "run the scheduled backup now, and repeat the check that failed", ""
+    if chain.condition is Condition.AMBIGUOUS:
+        return "give each backup job its own repository, or check each store with --store-id", ""
     if chain.condition is Condition.STALE:
         if chain.running_since:
             return "let the running backup finish, and find out why it is late", ""
@@ -262,6 +265,7 @@ def _title(chain: ChainHealth) -> str:
     facts = chain.newest.facts
     cluster = f"cluster {facts.cluster_id}" if facts.cluster_id else "an unknown cluster"
     source = f"store {facts.store_id} of {cluster}" if facts.store_id else cluster
+    source = f"a clone of {source}" if chain.newest.is_clone else source
     raw = ", RawKV" if facts.mode == "raw" else ""
     return redaction.text(f"{source}{raw}, {facts.scope.describe()}")
 

@@ -1,0 +1,57 @@
+"""Tell which backups are of a clone, which has run beside the cluster that owns the repository.
+
+A cluster that replaces another looks like a clone at first. They differ only in that the original
+of a clone goes on taking writes. Once a backup has seen that, it records a marker, because `prune`
+will remove the evidence. A marker is the ID of a cluster, or the site of one of its stores.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from itertools import permutations
+
+from bkctl.repository.catalog.latest import series_key
+from bkctl.repository.catalog.summary import BackupSummary, StoreSite
+
+_RUNS_OF_A_SUCCESSOR = 3
+
+
+def is_marked(markers: Collection[str], cluster_id: int | None, sites: Sequence[StoreSite]) -> bool:
+    """Return whether the markers name this cluster, or most of these sites."""
+    return str(cluster_id) in markers or 2 * sum(e.site in markers for e in sites) > len(sites)
+
+
+def has_taken_over(backups: Iterable[BackupSummary]) -> bool:
+    """Return whether so many backups of a newcomer came in a row that it may be the successor."""
+    runs = Counter(map(series_key, backups))
+    return max(runs.values(), default=0) >= _RUNS_OF_A_SUCCESSOR
+
+
+def cloned_clusters(backups: Iterable[BackupSummary]) -> set[tuple[int, int]]:
+    """Return (original, clone) for the cluster IDs of which the second has joined the first."""
+    jobs: dict[object, dict[int, list[BackupSummary]]] = {}
+    for each in sorted(backups, key=lambda backup: backup.as_of):
+        facts = each.facts
+        is_by_bkctl = each.claim and each.claim.mode
+        if each.is_whole and facts.cluster_id and is_by_bkctl and not each.is_clone:
+            job = jobs.setdefault((facts.mode, facts.window, facts.tables), {})
+            job.setdefault(facts.cluster_id, []).append(each)
+    return {
+        (one, other)
+        for job in jobs.values()
+        for one, other in permutations(job, 2)
+        if _has_outlived(job[one], job[other])
+    }
+
+
+def _has_outlived(original: Sequence[BackupSummary], newcomer: Sequence[BackupSummary]) -> bool:
+    """Return whether the first cluster has kept running after the newcomer's first backup."""
+    first = newcomer[0]
+    before = [each for each in original if each.as_of < first.as_of]
+    # The disks of a dead cluster can be backed up again, but its recovery point stays.
+    since = (e for e in original if e.facts.reach > first.as_of and e.created > first.created)
+    if not before or (returned := next((e for e in since if e.facts.through), None)) is None:
+        return False
+    was_revived = before[-1].facts.stopped and not returned.facts.stopped
+    return not (was_revived or has_taken_over(e for e in newcomer if e.as_of < returned.as_of))
