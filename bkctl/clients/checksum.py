@@ -151,7 +151,7 @@ class Checksums:
         self, client: StoreClient, keys: KeySet, limit: int
     ) -> tuple[Any, KeySet]:
         start = keys.ranges[0].start_key
-        deadline, failing = client.pd.deadline(_RETRY_SECONDS), 0
+        deadline, failing, was_locked = client.pd.deadline(_RETRY_SECONDS), 0, False
 
         def method(services: Services) -> Any:
             return partial(self._send_in_turn, services, deadline)
@@ -170,7 +170,12 @@ class Checksums:
             if (lock := _lock_in(answer)) is None:
                 return (_pairs_in if limit else _sums_in)(answer, region.id), own
             if self._resolves_locks:
-                LockResolver(client, client.bypassed).resolve(lock.key, own.span.end_key, self._ts)
+                resolver, asked_at = LockResolver(client, client.bypassed), time.monotonic()
+                resolver.resolve(
+                    lock.key, own.span.end_key, self._ts, may_stop_early=not was_locked
+                )
+                deadline.extend(time.monotonic() - asked_at)
+                was_locked = True
             deadline.wait(RetryCause.BUSY, f"region {region.id} has a transaction's lock")
 
     def _request(self, keys: KeySet, limit: int) -> Any:
