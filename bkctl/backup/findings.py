@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from bkctl.backup.incremental.admission import admit
 from bkctl.backup.request import BackupRequest
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS
@@ -37,10 +36,9 @@ def follow_replica_findings(
     """Save the result of this backup's replica comparison, or return the findings of earlier ones.
 
     If there are any, the replicas must be compared before this backup. A backup of a single store
-    only gets a warning. Raise UsageError if the replicas are a clone's, before anything is saved.
+    only gets a warning.
     """
     cluster_id, notify = source.stores.ident.cluster_id, source.context.notify
-    admit(source.stores, storage, notify)
     if (replicas := source.request.replicas) is not None:
         try:
             replicas.record(

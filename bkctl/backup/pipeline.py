@@ -20,6 +20,7 @@ from msgspec import Struct, structs
 
 from bkctl.backup.confirmation import Confirmer
 from bkctl.backup.findings import follow_replica_findings, record_base_damage
+from bkctl.backup.incremental.admission import admit
 from bkctl.backup.incremental.base_selection import find_unfinished, with_reached
 from bkctl.backup.incremental.recent_base import waited_for_base
 from bkctl.backup.incremental.start import build_backup_identity, find_start
@@ -161,6 +162,7 @@ def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> 
             attempts.open_stores(request, partial(_for_comparison, context=context)) as source,
             lock_repository(request, source) as repository,
         ):
+            admit(source.stores, repository.storage, context.notify)
             if outvoted := follow_replica_findings(request, source, repository.storage):
                 request = structs.replace(request, outvoted=outvoted)
                 continue  # The replicas have differed before, so they are compared first.
