@@ -44,6 +44,7 @@ from bkctl.commands.options.store_choice import overridden_options
 from bkctl.commands.parsing.scalars import enable_fast_parsing
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.commands.runtime.remedies import PARAMS, with_remedy
+from bkctl.commands.runtime.store_groups import naming_commands
 from bkctl.errors import BkctlError, UsageError
 from bkctl.process import interrupts, phases, streams
 from bkctl.process.bugs import WorkerBugError
@@ -325,10 +326,11 @@ class BkctlCommand(TyperCommand):
         if (at := ctx.params.get("at")) is not None:
             explain_point("--at", at)
             ctx.params["at"] = int(at)  # msgspec does not encode subclasses of int
-        if ctx.params.get("progress") == "none":
-            return super().invoke(ctx)
-        with phases.reporting(lambda message: log.info("phase", message), phases.PERIOD_SECONDS):
-            return super().invoke(ctx)
+        with naming_commands(ctx):
+            if ctx.params.get("progress") == "none":
+                return super().invoke(ctx)
+            with phases.reporting(partial(log.info, "phase"), phases.PERIOD_SECONDS):
+                return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments that follow the command name."""

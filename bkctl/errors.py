@@ -10,7 +10,10 @@ from __future__ import annotations
 
 import shlex
 import sys
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 class BkctlError(Exception):
@@ -62,6 +65,13 @@ class SourceError(UsageError):
 
 class UnsupportedStoreError(UsageError):
     """An intact store cannot be read with these settings, so there is nothing to salvage."""
+
+
+class StoreGroupsError(UsageError):
+    """The stores cannot be read together, but each of two groups of them can."""
+
+    paths: tuple[tuple[Path, ...], ...] = ()
+    """The directories of each group's stores."""
 
 
 class DamagedStoreError(SourceError):

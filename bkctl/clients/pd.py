@@ -288,6 +288,12 @@ class PdClient:
             _read_store(store) for store in answer.stores if store.state != metapb_pb2.Tombstone
         )
 
+    def tombstone_states(self) -> dict[int, bool]:
+        """Return, for the ID of each store that PD knows, whether it is in the Tombstone state."""
+        request = pdpb_pb2.GetAllStoresRequest(header=self._header())
+        answer = self._ask(lambda pd, timeout: pd.GetAllStores(request, timeout=timeout))
+        return {store.id: store.state == metapb_pb2.Tombstone for store in answer.stores}
+
     def region_of(self, key: bytes) -> Region:
         """Return the Region that contains `key`, with its leader if PD knows one."""
         request = pdpb_pb2.GetRegionRequest(header=self._header(), region_key=key)

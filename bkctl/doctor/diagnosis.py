@@ -11,7 +11,8 @@ a trial has it only if it is needed. Every trial of several stores compares thei
 `--compare-replicas` is dropped afterwards if they agree.
 
 A store that the user may not read is left out. It may be intact, so a backup without it is
-recommended only if that backup is complete.
+recommended only if that backup is complete. Disks from before an unsafe recovery are left out
+before any trial, because a trial without a damaged survivor would find them complete.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ from msgspec.structs import replace
 
 from bkctl.doctor.store_check import StoreCheck
 from bkctl.doctor.trial import Trial
+from bkctl.raft.histories import Disk, Histories
+from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class Rescue(Struct, frozen=True):
@@ -63,10 +66,15 @@ class Diagnosis(Struct, frozen=True):
     notes: tuple[str, ...] = ()
 
     @property
+    def current(self) -> tuple[StoreCheck, ...]:
+        """The stores that no unsafe recovery has removed from the cluster."""
+        return tuple(store for store in self.stores if not store.is_outdated)
+
+    @property
     def is_only_denied(self) -> bool:
         """Whether missing read permission on some stores is the only problem."""
         return any(store.is_denied for store in self.stores) and all(
-            store.is_denied or store.state == "ok" for store in self.stores
+            store.is_denied or store.state == "ok" for store in self.current
         )
 
     @property
@@ -87,13 +95,46 @@ class Diagnosis(Struct, frozen=True):
             and not self.rescue.skips_damaged
             and self.trial.is_complete
             and not self.trial.replicas_differ
-            and all(store.state == "ok" for store in self.stores)
+            and all(store.state == "ok" for store in self.current)
         )
 
 
 def diagnose(stores: Sequence[StoreCheck], try_out: Callable[[Rescue], Trial]) -> Diagnosis:
-    """Select the best backup of the checked `stores`; `try_out` runs a trial backup."""
-    checked = tuple(stores)
+    """Select the best backup of the checked `stores`; `try_out` runs a trial backup.
+
+    Raise RivalHistoriesError if the stores are of two histories, and either may be current.
+    """
+    outdated = _find_outdated(stores)
+    checked = [replace(each, statuses=(), is_outdated=each.ident in outdated) for each in stores]
+    found = _diagnose_allowed(tuple(each for each in checked if not each.is_outdated), try_out)
+    if not outdated:
+        return found
+    current = iter(found.stores)
+    return replace(found, stores=tuple(e if e.is_outdated else next(current) for e in checked))
+
+
+def _find_outdated(stores: Sequence[StoreCheck]) -> set[StoreIdent]:
+    """Return the identities of the stores that an unsafe recovery has removed."""
+    readable = [store for store in stores if not store.error]
+    outdated: set[StoreIdent] = set()
+    if _obstacle(stores, readable):
+        return outdated
+    while True:
+        disks = {
+            Disk(store.options.path, store.ident, store.is_running): store.statuses
+            for store in readable
+            if store.ident and store.ident.store_id and store.ident not in outdated
+        }
+        histories = Histories(list(disks), list(disks.values()))
+        if not histories.old:
+            histories.refuse_rivals()
+            return outdated
+        outdated |= {each.disk.ident for each in histories.old}
+
+
+def _diagnose_allowed(
+    checked: tuple[StoreCheck, ...], try_out: Callable[[Rescue], Trial]
+) -> Diagnosis:
     denied = [store for store in checked if store.is_denied]
     if not denied:
         return _diagnose(checked, try_out)

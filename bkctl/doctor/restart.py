@@ -91,7 +91,7 @@ def _pd_recovery(diagnosis: Diagnosis) -> PdRecovery | None:
     highest = max(store.cluster.highest_id for store in stores)
     if len(clusters) != 1 or not highest:
         return None
-    voters = {store_id for store in stores for store_id in store.cluster.voters}
+    voters = {store_id for store in diagnosis.current for store_id in store.cluster.voters}
     has_read_all = diagnosis.is_well and voters and voters <= set(map(_store_id, stores))
     alloc_id = highest + (_MARGIN if has_read_all else _MARGIN_FOR_UNREAD_STORES)
     newest_ts, reset_ts = diagnosis.trial.newest_ts, 0
@@ -101,8 +101,8 @@ def _pd_recovery(diagnosis: Diagnosis) -> PdRecovery | None:
 
 
 def _removal(diagnosis: Diagnosis, try_out: Callable[[Rescue], Trial]) -> StoreRemoval | None:
-    intact = tuple(store for store in diagnosis.stores if store.state == "ok")
-    others = [store for store in diagnosis.stores if store.state != "ok"]
+    intact = tuple(store for store in diagnosis.current if store.state == "ok")
+    others = [store for store in diagnosis.current if store.state != "ok"]
     rescue, trial = diagnosis.rescue, diagnosis.trial
     if len(others) != 1 or len(intact) < 2 or rescue is None or not trial.is_complete:
         return None

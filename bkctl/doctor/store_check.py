@@ -22,6 +22,7 @@ from bkctl.errors import (
 )
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
 from bkctl.process.host_errors import read_failure
+from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.regions.local_state import parse_region_record, parse_region_state_key
 from bkctl.source.model.scope import Scope
@@ -105,6 +106,8 @@ class StoreCheck(Struct, frozen=True):
     - `has_transactions`, `has_raw_pairs`: the kinds of data in the store.
     - `sizes`: how its data is spread over the keys.
     - `cluster`: what it knows about its cluster.
+    - `statuses`: its replicas, until the stores' histories have been compared.
+    - `is_outdated`: whether an unsafe recovery has removed it from the cluster.
     """
 
     options: SourceOptions
@@ -126,10 +129,14 @@ class StoreCheck(Struct, frozen=True):
     has_raw_pairs: bool = False
     sizes: SizeProfile = SizeProfile()
     cluster: ClusterFacts = ClusterFacts()
+    statuses: tuple[ReplicaStatus, ...] = ()
+    is_outdated: bool = False
 
     @property
     def state(self) -> str:
-        """One of `ok`, `damaged` and `unreadable`."""
+        """One of `ok`, `damaged`, `unreadable` and `outdated`."""
+        if self.is_outdated:
+            return "outdated"
         if self.error:
             return "unreadable"
         return "damaged" if self.damage or self.repairs or self.needs_rebuild else "ok"
@@ -187,6 +194,7 @@ def _inspect(
         has_raw_pairs=has_raw_pairs,
         sizes=size_profile(source, has_plain_keys=scope.has_plain_keys),
         cluster=cluster_facts(source, read_tikv_config(source.path, repairs=[])),
+        statuses=source.replica_statuses,
     )
 
 

@@ -23,6 +23,7 @@ from bkctl.errors import (
 )
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process.phases import phase
+from bkctl.raft.histories import RivalHistoriesError
 from bkctl.raft.stores import Stores
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.consumer import Consumer
@@ -50,7 +51,7 @@ from bkctl.tidb.schema.table_names import TableNames
 from bkctl.verify.rows.report import RowReport
 from bkctl.verify.rows.stores import FirstPass, lacks_schemas
 
-_NOT_FINDINGS = (CancelledError, ShortageError, AccessError, WorkerDiedError)
+_NOT_FINDINGS = (CancelledError, ShortageError, AccessError, WorkerDiedError, RivalHistoriesError)
 _NOWHERE = StorageSpec("noop")
 
 
@@ -155,8 +156,8 @@ class Trial(Struct):
 def run_trial(request: SourceRequest, context: RunContext, *, scans: bool = True) -> Trial:
     """Read the stores as a full backup does, and return the outcome, even if it is a failure.
 
-    Without `scans`, the outcome is that of the plan alone. Raise only the errors that say nothing
-    about the stores: CancelledError, ShortageError, AccessError and WorkerDiedError.
+    Without `scans`, the outcome is that of the plan alone. Raise only the errors that no other
+    trial can get around, which `_NOT_FINDINGS` lists.
     """
     trial = Trial(replicas=request.replicas)
     if request.compares_replicas and trial.replicas is None:

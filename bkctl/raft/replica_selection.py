@@ -1,15 +1,18 @@
 """Alternates replica selection and Raft log replay until the selection no longer changes.
 
-A selection is valid only up to the next membership change; the new voters decide the rest.
+A selection is valid only up to the next membership change; the new voters decide the rest. It is
+also valid only within one history, so the stores are searched for an earlier one before and after.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol
 
 from bkctl.errors import UsageError
+from bkctl.raft.histories import Disk, Histories
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replica_choice import Choice, choose, is_by_proof
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -42,6 +45,9 @@ Each = Callable[[Callable[[int], Any], Sequence[int]], list[Any]]
 Renew = Callable[[int], CandidateStore | None]
 """Replaces the snapshot of the store with an index; returns None if the store is stopped."""
 
+Place = tuple[Path, bool]
+"""A store's directory as in `Disk`, and whether its TiKV is running."""
+
 ATTEMPTS = 3
 """The most snapshots that are taken of a running store whose Raft log cannot be applied."""
 
@@ -55,6 +61,7 @@ class Election:
         *,
         allow_minority: bool,
         each: Each = lambda ask, numbers: list(map(ask, numbers)),
+        places: Sequence[Place] = (),
     ) -> None:
         """Prepare to select which store's replica of each Region is backed up.
 
@@ -62,8 +69,10 @@ class Election:
         - `allow_minority`: whether to use the newest available Raft log even without a quorum.
         - `each`: a replacement for `map`, which lets the caller query the stores in parallel. It is
           passed a function and indexes into `replayers`, and returns the results in order.
+        - `places`: where the stores are. By default, they are unnamed and stopped.
         """
         self._replayers, self._allow_minority, self._each = list(replayers), allow_minority, each
+        self._places = places or [(Path(), False)] * len(replayers)
         # Maps (store index, Region ID) to the conf_ver on which the last decision was based.
         self._decided: dict[tuple[int, int], int] = {}
 
@@ -78,11 +87,11 @@ class Election:
         A running store can change between the snapshots of its KV store and of its Raft log. If its
         log cannot be applied, `renew` is therefore asked for a new snapshot of that store alone.
         `each_renewal` replaces `each` for that.
+
+        Raise OldDisksError or RivalHistoriesError if the stores are not of one history.
         """
         numbers = range(len(self._replayers))
-        read = self._each(lambda number: self._replayers[number].read(), numbers)
-        idents, found = [ident for ident, _ in read], [statuses for _, statuses in read]
-        check_idents(idents)
+        idents, found = self.read()
         choices = self._select(found, idents)
         for _ in range(ATTEMPTS - 1):
             troubled = [n for n in numbers if any(status.trouble for status in found[n])]
@@ -97,6 +106,21 @@ class Election:
             choices = self._select(found, idents)
         self._each(lambda number: self._replayers[number].finish(), numbers)
         return choices
+
+    def read(self) -> tuple[list[StoreIdent], list[tuple[ReplicaStatus, ...]]]:
+        """Return each store's identity and replica statuses; raise OldDisksError if one is old."""
+        numbers = range(len(self._replayers))
+        read = self._each(lambda number: self._replayers[number].read(), numbers)
+        idents, found = [ident for ident, _ in read], [statuses for _, statuses in read]
+        check_idents(idents)
+        self._histories(idents, found).refuse_old()
+        return idents, found
+
+    def _histories(
+        self, idents: Sequence[StoreIdent], found: Sequence[Sequence[ReplicaStatus]]
+    ) -> Histories:
+        pairs = zip(idents, self._places, strict=True)
+        return Histories([Disk(path, ident, is_live) for ident, (path, is_live) in pairs], found)
 
     def _renew(
         self, renew: Renew, number: int
@@ -115,11 +139,13 @@ class Election:
         """
         ids, is_first = [ident.store_id for ident in idents], True
         choices = choose(found, ids, allow_minority=self._allow_minority)
-        if all(map(is_by_proof, found)):
-            return choices
-        while self._decide(choices) or is_first:
+        while not all(map(is_by_proof, found)) and (self._decide(choices) or is_first):
             found[:], is_first = self._each(self._apply, range(len(ids))), False
             choices = choose(found, ids, allow_minority=self._allow_minority)
+        # The logs can reveal a recovery that a store's KV RocksDB has yet to record.
+        histories = self._histories(idents, found)
+        histories.refuse_old()
+        histories.refuse_rivals()
         return choices
 
     def _apply(self, number: int) -> tuple[ReplicaStatus, ...]:

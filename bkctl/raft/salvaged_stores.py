@@ -18,13 +18,11 @@ from msgspec.structs import replace
 
 from bkctl.errors import AccessError, CorruptionError, SourceError, StoreReadError
 from bkctl.raft.open_store import OpenStore
-from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.replica_selection import check_idents
 from bkctl.raft.stores import Stores, combined_store_options, elect_replicas, open_stores
 from bkctl.store.datadir.damage import UncertainKeys
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
-from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
 from bkctl.store.snapshot.probe_process import StoreCrashError
 
@@ -75,11 +73,6 @@ class SalvagedStores(Stores):
         self.regions = chosen.regions
 
     @property
-    def paths(self) -> list[Path]:
-        """The directory of each open store, as the user knows it."""
-        return [each.options.path for each in self.own]
-
-    @property
     def prefixes(self) -> list[str]:
         """For each open store, a message prefix that names its machine; "" for a local store."""
         return [""] * len(self.sources)
@@ -90,19 +83,7 @@ class SalvagedStores(Stores):
 
     @property
     def is_several(self) -> bool:
-        """Whether several stores were specified, even if only one of them is open."""
-        return len(self.sources) + len(self.left_out) > 1
-
-    @property
-    def ident(self) -> StoreIdent:
-        """The store's identity; for several stores, the cluster ID with store ID 0."""
-        known = next((each for each in self.sources if each.ident.cluster_id), self.first)
-        return replace(known.ident, store_id=0) if self.is_several else known.ident
-
-    @property
-    def replica_statuses(self) -> tuple[ReplicaStatus, ...]:
-        """The status of each replica on the store, or an empty tuple for several stores."""
-        return () if self.is_several else self.first.replica_statuses
+        return super().is_several or bool(self.left_out)
 
 
 class NoStoreError(CorruptionError):
@@ -288,8 +269,9 @@ def _elect(
         replays = [opened.enter_context(ExitStack()) for _ in sources]
         replayers = each(lambda n: replays[n].enter_context(sources[n].replaying()), numbers)
         paths = [source.path for source in sources]
+        places = [(source.options.path, source.is_live) for source in sources]
         choices = elect_replicas(
-            replayers, paths, each, borrows=True, allow_minority=allow_minority
+            replayers, paths, places, each, borrows=True, allow_minority=allow_minority
         )
         for number, source in enumerate(sources):
             with _blaming(number):

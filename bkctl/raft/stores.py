@@ -18,13 +18,14 @@ from msgspec.structs import replace
 from bkctl.errors import DamagedStoreError, SourceError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.process.threads import Threads
+from bkctl.raft.histories import Disk, OldDisk, OldDisksError
 from bkctl.raft.lending import LogOwner, share_entries
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.regions import ClusterRegions, cluster_regions
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.replica_choice import Choice, accept_proved, is_by_proof
-from bkctl.raft.replica_selection import ATTEMPTS, CandidateStore, Each, Election, Renew
+from bkctl.raft.replica_selection import ATTEMPTS, CandidateStore, Each, Election, Place, Renew
 from bkctl.store.datadir.proof import Proof
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 _T = TypeVar("_T")
+_Stores = TypeVar("_Stores", bound="Stores")
 
 Elect = Callable[[CandidateStore, RaftSource], None]
 """Enters a store in a replica selection that runs elsewhere, which also applies its Raft log."""
@@ -46,7 +48,8 @@ class Stores:
     for a single store without a Raft log. `is_partial` means that the backup has further stores.
     `proof` is the running cluster's proof for these snapshots, and `pd_safe_point` is its GC safe
     point just after them; each is None if the cluster was not asked. `reported_absent` is the
-    number of stores that were left out with a warning of their own.
+    number of stores that were left out with a warning of their own. `old_disks` were specified too,
+    but are no longer part of the cluster.
     """
 
     def __init__(
@@ -65,6 +68,7 @@ class Stores:
         self.choices = choices
         self.is_partial = False
         self.reported_absent = 0
+        self.old_disks: tuple[OldDisk, ...] = ()
         self.proof: Proof | None = None
         self.pd_safe_point: int | None = None
         self.allow_minority = allow_minority
@@ -87,15 +91,31 @@ class Stores:
         return self.sources[0]
 
     @property
+    def paths(self) -> list[Path]:
+        """The directory of each open store, as in `Disk`."""
+        return [each.options.path for each in self.sources if isinstance(each, RaftSource)]
+
+    @property
+    def disks(self) -> list[Disk]:
+        """The open stores, as the user knows them."""
+        pairs = zip(self.paths, self.sources, strict=True)
+        return [Disk(path, each.ident, each.is_live) for path, each in pairs]
+
+    @property
+    def is_several(self) -> bool:
+        """Whether several stores were specified, even if only one of them is open."""
+        return len(self.sources) + len(self.old_disks) > 1
+
+    @property
     def ident(self) -> StoreIdent:
         """The store's identity; for several stores, the cluster ID with store ID 0."""
-        ident = self.first.ident
-        return ident if len(self.sources) == 1 else replace(ident, store_id=0)
+        known = next((each for each in self.sources if each.ident.cluster_id), self.first)
+        return replace(known.ident, store_id=0) if self.is_several else known.ident
 
     @property
     def replica_statuses(self) -> tuple[ReplicaStatus, ...]:
         """The status of each replica on the store, or an empty tuple for several stores."""
-        return self.first.replica_statuses if len(self.sources) == 1 else ()
+        return () if self.is_several else self.first.replica_statuses
 
     @property
     def is_troubled(self) -> bool:
@@ -254,6 +274,7 @@ class LocalStores(Stores):
                 self.choices = elect_replicas(
                     replayers,
                     [source.path for source in own],
+                    [(source.options.path, source.is_live) for source in own],
                     partial(_for_each_store, jobs),
                     borrows=own[0].options.borrows,
                     allow_minority=self.allow_minority,
@@ -272,6 +293,7 @@ class LoggedStore(CandidateStore, LogOwner, Protocol):
 def elect_replicas(
     stores: Sequence[LoggedStore | None],
     paths: Sequence[Path],
+    places: Sequence[Place],
     each: Each,
     *,
     borrows: bool,
@@ -294,9 +316,37 @@ def elect_replicas(
         return store
 
     logged = each(with_log, range(len(stores)))
+    election = Election(logged, allow_minority=allow_minority, each=each, places=places)
     if borrows:
+        election.read()  # Entries from another history would hide that a store is old.
         share_entries(logged, list(map(str, paths)), each)
-    return Election(logged, allow_minority=allow_minority, each=each).hold(renew, each_renewal)
+    return election.hold(renew, each_renewal)
+
+
+def without_old_disks(open_others: Callable[[Sequence[OldDisk]], _Stores]) -> _Stores:
+    """Open stores with `open_others`, which is told the old disks to leave out, until none is old.
+
+    Each time takes new snapshots, because an old disk may have decided what the others apply.
+    """
+    old: tuple[OldDisk, ...] = ()
+    while True:
+        try:
+            stores = open_others(old)
+        except OldDisksError as e:
+            if not set(old).isdisjoint(e.old):
+                raise  # Opening the stores again would not leave these out either.
+            old += e.old
+        else:
+            stores.old_disks = old
+            return stores
+
+
+def current_options(
+    options: Sequence[SourceOptions], old: Sequence[OldDisk]
+) -> Sequence[SourceOptions]:
+    """Return the `options` of the stores that are not `old`; a last one is read as one of many."""
+    paths = {each.disk.path for each in old}
+    return [e for e in combined_store_options(options) if e.path not in paths] if old else options
 
 
 def _for_each_store(jobs: int, ask: Callable[[int], _T], numbers: Sequence[int]) -> list[_T]:

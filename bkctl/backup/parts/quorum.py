@@ -10,13 +10,16 @@ writes that were acknowledged before the earliest one.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import cached_property
+from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.parts.state import PartState
+from bkctl.errors import UsageError
+from bkctl.raft.histories import Disk, Histories, OldDisk
 from bkctl.raft.regions import ClusterRegions, cluster_regions
 from bkctl.raft.replica_choice import Choice, choose
 from bkctl.raft.spread import spread_over_stores
@@ -29,21 +32,30 @@ class Quorum(Struct, frozen=True, dict=True):
 
     `states` are sorted by store ID. With `allow_minority`, the newest Raft log is used even if
     fewer than a majority of a Region's voters have recorded their states. `preferred` is the ID of
-    a store that is selected whenever its replica is among the best, or 0.
+    a store that is selected whenever its replica is among the best, or 0. `old_disks` have
+    recorded states too, but predate an unsafe recovery.
     """
 
     states: tuple[PartState, ...]
     allow_minority: bool
     preferred: int = 0
+    old_disks: tuple[OldDisk, ...] = ()
 
     @classmethod
     def of(cls, states: Iterable[PartState], *, allow_minority: bool) -> Quorum:
         """Combine the Raft states that the stores recorded, in order to select Region replicas.
 
-        If a store occurs twice in `states`, its last state is used.
+        If a store occurs twice in `states`, its last state is used. Raise RivalHistoriesError if
+        the stores are of two histories, and it is unknown which is current.
         """
-        by_store = {state.store_id: state for state in states}
-        return cls(tuple(by_store[store_id] for store_id in sorted(by_store)), allow_minority)
+        by_store = dict(sorted({state.store_id: state for state in states}.items()))
+        old: tuple[OldDisk, ...] = ()
+        while (histories := _histories(by_store.values())).old:
+            old += histories.old
+            for each in histories.old:
+                del by_store[each.disk.ident.store_id]
+        histories.refuse_rivals()
+        return cls(tuple(by_store.values()), allow_minority, old_disks=old)
 
     @cached_property
     def choices(self) -> dict[int, Choice]:
@@ -123,7 +135,12 @@ class Quorum(Struct, frozen=True, dict=True):
         return replace(self.regions, numbers=alike)
 
     def number_of(self, store_id: int) -> int:
-        """Return the position of a store among the participating stores, sorted by store ID."""
+        """Return the position of a store among the participating stores, sorted by store ID.
+
+        Raise UsageError if the store predates an unsafe recovery.
+        """
+        if old := [each for each in self.old_disks if each.disk.ident.store_id == store_id]:
+            raise UsageError(f"{old[0]}; run bkctl backup --part only for the other stores")
         return [state.store_id for state in self.states].index(store_id)
 
     def regions_to_apply(self, store_id: int) -> dict[int, int]:
@@ -200,6 +217,11 @@ class Quorum(Struct, frozen=True, dict=True):
                 }
             )
         )
+
+
+def _histories(states: Collection[PartState]) -> Histories:
+    disks = [Disk(Path(f"{e.host}:{e.db}"), e.ident, e.is_live) for e in states]
+    return Histories(disks, [each.replica_statuses for each in states])
 
 
 def earlier_quorums(quorum: Quorum) -> Iterator[Quorum]:

@@ -33,6 +33,7 @@ from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.command_reporting import record_result
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
+from bkctl.commands.runtime.store_groups import command_for_stores
 from bkctl.errors import AccessError, BkctlError, CancelledError, UsageError
 from bkctl.process.events import Routine
 from bkctl.process.phases import phase
@@ -211,6 +212,8 @@ def doctor(
         if diagnosis.trial.names is not None:
             export = export_arguments(backup, new_directory("rescued-tables", paths))
             commands = replace(commands, export=with_settings(ctx, export))
+    if outdated := [each.options.path for each in diagnosis.stores if each.is_outdated]:
+        commands = replace(commands, for_outdated=command_for_stores(ctx, outdated, paths))
     naming.use(diagnosis.trial.names)
     document = diagnosis_document(diagnosis, commands, restart)
     record_result(

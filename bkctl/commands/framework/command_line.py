@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import Enum
+from inspect import Parameter
 from pathlib import Path
 from typing import get_args
 
@@ -64,8 +65,26 @@ def arguments_for(
     `explicit` options, which may have to override a configuration file. The `unmasked` options keep
     their secrets.
     """
+    return arguments_of(
+        group.declarations(),
+        values,
+        explicit=explicit,
+        unmasked=unmasked,
+        absolute_paths=absolute_paths,
+    )
+
+
+def arguments_of(
+    declarations: Iterable[Parameter],
+    values: Mapping[str, object],
+    *,
+    explicit: Collection[str] = (),
+    unmasked: Collection[str] = (),
+    absolute_paths: bool = False,
+) -> list[str]:
+    """Return the arguments as `arguments_for` does, for the parameters of any command."""
     arguments: list[str] = []
-    for field in group.declarations():
+    for field in declarations:
         marks = {type(each): each for each in get_args(field.annotation)[1:]}
         value = values.get(field.name)
         if OptionInfo not in marks or (value == field.default and field.name not in explicit):

@@ -12,7 +12,7 @@ import typer
 from msgspec import structs
 
 from bkctl.commands.framework.config_file import is_typed
-from bkctl.commands.framework.declare import option
+from bkctl.commands.framework.declare import notify, option
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.region_map import RegionMapFrom, StoreId, load_region_map
 from bkctl.commands.options.store import Dbs, More, SourceAccess
@@ -23,6 +23,7 @@ from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
     from bkctl.raft.raft_apply.replica_status import ReplicaStatus
+    from bkctl.raft.stores import LocalStores
     from bkctl.regions.region import Region
     from bkctl.regions.region_map import RegionMap, SkippedRegion
     from bkctl.store.open_store import Source, SourceOptions
@@ -151,6 +152,24 @@ def _opened(opening: SourceOptions | None) -> Iterator[Source | None]:
         yield source
 
 
+def _open_current(
+    openings: list[SourceOptions], allow_minority: bool, *, selects_replicas: bool
+) -> LocalStores:
+    """Open the stores that a backup would read, and name the others."""
+    from bkctl.raft.stores import current_options, open_stores, without_old_disks
+
+    stores = without_old_disks(
+        lambda old: open_stores(
+            current_options(openings, old),
+            selects_replicas=selects_replicas,
+            allow_minority=allow_minority,
+        )
+    )
+    for each in stores.old_disks:
+        notify(f"{each}; to see its Regions, specify it alone")
+    return stores
+
+
 def _show_cluster(
     openings: list[SourceOptions],
     allow_minority: bool,
@@ -160,9 +179,8 @@ def _show_cluster(
     as_json: bool,
 ) -> None:
     from bkctl.commands.query.regions_cluster import collect_cluster_regions, show_cluster
-    from bkctl.raft.stores import open_stores
 
-    with open_stores(openings, selects_replicas=True, allow_minority=allow_minority) as stores:
+    with _open_current(openings, allow_minority, selects_replicas=True) as stores:
         cluster_regions = collect_cluster_regions(stores)
         chosen = stores.regions
     if is_check and chosen is not None:
@@ -208,13 +226,9 @@ def _replicas(
     Region from this replica. Raise SourceError if the stores have no readable Raft log.
     """
     from bkctl.commands.query.regions_cluster import list_replicas
-    from bkctl.raft.stores import open_stores
 
     # A single store is shown as it is, without replica selection.
-    is_several = len(openings) > 1
-    with open_stores(
-        openings, selects_replicas=is_several, allow_minority=allow_minority
-    ) as stores:
+    with _open_current(openings, allow_minority, selects_replicas=len(openings) > 1) as stores:
         replicas = list_replicas(stores)
         if not replicas:
             raise SourceError(

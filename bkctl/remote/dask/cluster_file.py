@@ -27,6 +27,7 @@ from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason
+from bkctl.raft.histories import Disk
 from bkctl.store.open_store import SourceOptions
 
 _MAX_BYTES = 1 << 20
@@ -83,6 +84,10 @@ class ClusterStore(Struct, frozen=True):
     def location(self) -> Path:
         """The store's location as HOST:DIRECTORY, or only the directory if the host is unknown."""
         return Path(f"{self.host}:{self.path}") if self.host else self.path
+
+    def is_disk(self, disk: Disk) -> bool:
+        """Return whether this store is `disk`; the stores of a cluster file can share a path."""
+        return disk.path == self.location if self.name else disk.ident.store_id == self.id
 
     def options_on(self, options: SourceOptions, *names: str) -> SourceOptions | None:
         """Return `options` with this store's paths on the Dask worker that has the given names.

@@ -20,6 +20,7 @@ from bkctl.errors import ReaderLostError, SourceError, WorkerDiedError
 from bkctl.keys import KeyRange
 from bkctl.process.bugs import WorkerBugError
 from bkctl.process.pool import Again, JobLost, PoolEvent
+from bkctl.raft.histories import OldDisk
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.salvaged_stores import LeftOut, salvage_stores
 from bkctl.raft.stores import Stores
@@ -226,6 +227,7 @@ class DaskExecutor:
         *,
         selects_replicas: bool,
         allow_minority: bool,
+        old: Sequence[OldDisk] = (),
     ) -> Stores:
         """Open the stores on their Dask workers, retrying if a worker is lost.
 
@@ -240,12 +242,12 @@ class DaskExecutor:
             while True:
                 attempts_left -= 1
                 try:
-                    stores = self._open(opener, options[0], unread, allow_minority)
+                    stores = self._open(opener, options[0], unread, old, allow_minority)
                     break
                 except StoreFailedError as e:
                     if isinstance(e.cause, WorkerLostError) and attempts_left:
                         continue  # retry with the remaining workers
-                    is_last = len(self._stores) - len(unread) == 1
+                    is_last = len(self._stores) - len(unread) - len(old) == 1
                     if is_cancelled() or is_last or not self._can_leave_out:
                         raise e.cause from None
                     attempts_left = _ATTEMPTS
@@ -272,11 +274,16 @@ class DaskExecutor:
         opener: RemoteOpener,
         options: SourceOptions,
         unread: dict[int, StoreFailedError],
+        old: Sequence[OldDisk],
         allow_minority: bool,
     ) -> Stores:
-        stores = [store for store in self._stores if store.id not in unread]
+        stores = [
+            store
+            for store in self._stores
+            if store.id not in unread and not any(store.is_disk(each.disk) for each in old)
+        ]
         if not options.salvages:
-            return opener.open(stores, options, allow_minority=allow_minority)
+            return opener.open(stores, options, allow_minority=allow_minority, is_several=bool(old))
         intact = [
             LeftOut(e.store.location, f"{e}; {_OR_EXCLUDE}", is_denied=True)
             for e in unread.values()

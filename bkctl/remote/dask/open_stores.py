@@ -121,6 +121,10 @@ class RemoteStores(Stores):
         super().__init__([own.first for own in readers], choices, allow_minority=allow_minority)
         self._scheduler, self.readers = scheduler, readers
 
+    @property
+    def paths(self) -> list[Path]:
+        return [own.store.location for own in self.readers]
+
     def close(self) -> None:
         """Stop all remote processes that read the stores, even those that are still starting."""
         agents: list[RemoteAgent] = []
@@ -198,11 +202,12 @@ class RemoteOpener:
             def each(ask: Callable[[int], _T], numbers: Sequence[int], /) -> list[_T]:
                 return list(threads.map(lambda n: self._ask(stores[n], partial(ask, n)), numbers))
 
-            sources = each(start, range(len(stores)))
+            sources = each(start, numbers := range(len(stores)))
             if is_several or sources[0].has_log:
                 elected = elect_replicas(
                     [source if source.has_log else None for source in sources],
                     list(map(_named_path, sources)),
+                    each(lambda n: (stores[n].location, sources[n].is_running()), numbers),
                     each,
                     borrows=borrows and is_several,
                     allow_minority=allow_minority,

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, SourceError, WorkerDiedError, missing_library
 from bkctl.process.threads import Threads
+from bkctl.raft.histories import OldDisk
 from bkctl.raft.stores import Stores
 from bkctl.remote.dask.cluster_file import ClusterStore, StoreLocation
 from bkctl.remote.dask.executor import DaskExecutor
@@ -97,9 +98,14 @@ class TopologyExecutor(DaskExecutor):
         *,
         selects_replicas: bool,
         allow_minority: bool,
+        old: Sequence[OldDisk] = (),
     ) -> Stores:
         stores = super().open_stores(
-            options, is_cancelled, selects_replicas=selects_replicas, allow_minority=allow_minority
+            options,
+            is_cancelled,
+            selects_replicas=selects_replicas,
+            allow_minority=allow_minority,
+            old=old,
         )
         stores.reported_absent = self._store_count - len(stores.sources)
         return stores

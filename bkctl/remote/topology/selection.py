@@ -79,5 +79,6 @@ def _excluded_names(topology: Topology, values: Sequence[str]) -> set[str]:
 def _names(host: Host, instance: Instance) -> set[str]:
     """Return the names under which an instance or its host appears in TiUP and in messages."""
     service_host = instance.address.rpartition(":")[0]
-    names = host.name, str(host), instance.address, service_host, service_host.strip("[]")
+    location = f"{host.name}:{instance.data_dir}"
+    names = host.name, str(host), instance.address, service_host, service_host.strip("[]"), location
     return {name.lower() for name in names}

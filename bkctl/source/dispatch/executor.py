@@ -16,6 +16,7 @@ from bkctl.errors import SourceError
 from bkctl.keys import KeyRange
 from bkctl.mvcc.scan.lock_watch import StoreLockWatch
 from bkctl.process.job_loop import Runner
+from bkctl.raft.histories import OldDisk
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange
@@ -88,8 +89,9 @@ class Executor(Workers, Protocol):
         *,
         selects_replicas: bool,
         allow_minority: bool,
+        old: Sequence[OldDisk] = (),
     ) -> Stores:
-        """Snapshot the stores of one cluster and apply their Raft logs.
+        """Snapshot the stores of one cluster, except the `old` ones, and apply their Raft logs.
 
         A store with data in SST files that its MANIFEST does not list is rejected.
         """

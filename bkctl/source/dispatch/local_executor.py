@@ -14,10 +14,11 @@ from bkctl.mvcc.scan.lock_watch import LockWatch
 from bkctl.process.files.reads import IO_ERRNOS, names_if_any
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest
+from bkctl.raft.histories import OldDisk
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.salvaged_stores import open_salvaged_stores
-from bkctl.raft.stores import Elect, Stores, open_stores
+from bkctl.raft.stores import Elect, Stores, current_options, open_stores
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.source.worker.key_routes import NAME as ROUTES
@@ -118,7 +119,9 @@ class LocalExecutor:
         *,
         selects_replicas: bool,
         allow_minority: bool,
+        old: Sequence[OldDisk] = (),
     ) -> Stores:
+        options, selects_replicas = current_options(options, old), selects_replicas or bool(old)
         if options[0].salvages:
             return open_salvaged_stores(
                 options,

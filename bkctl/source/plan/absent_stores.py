@@ -64,7 +64,7 @@ def describe_hung_stores(
 
 def absent_store_notes(stores: Stores) -> tuple[str, ...]:
     """Return a note on the cluster's stores that were not opened; none for a single store."""
-    if stores.choices is None or len(stores.sources) == 1:
+    if stores.choices is None or len(stores.sources) + len(stores.old_disks) == 1:
         return ()
     return describe_absent_stores(stores.choices, {each.ident.store_id for each in stores.sources})
 

@@ -221,7 +221,7 @@ def plan_store_reads(plan: Plan, reading: Reading) -> tuple[Plan, tuple[StoreRea
             left_out = set(unread)
             files = [file for file in files if file not in left_out]
             db_dir = source.without(unread) if unread else db_dir
-        own_id = source.ident.store_id if len(stores.sources) > 1 else reading.store_id
+        own_id = source.ident.store_id if stores.is_several else reading.store_id
         parts.append(part)
         blobs = source.blob_files if BLOB_FAMILY in families else ()
         snapshot = structs.replace(snapshot_ref_of(source, own_id), db_dir=db_dir)

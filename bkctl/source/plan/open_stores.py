@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
     from bkctl.keys import KeySet
+    from bkctl.raft.histories import OldDisk
     from bkctl.raft.open_store import OpenStore
     from bkctl.raft.stores import Stores
     from bkctl.source.dispatch.executor import Executor
@@ -73,13 +75,15 @@ def open_request(
     lost, and any error of the executor.
     """
     from bkctl.raft.salvaged_stores import SalvagedStores
+    from bkctl.raft.stores import without_old_disks
     from bkctl.store.snapshot.probe_process import StoreCrashError
 
     begin_proof(request, only)
+    open_current = partial(_open_current, request, executor, is_cancelled)
     try:
-        stores = _open_or_repair(request, executor, is_cancelled)
+        stores = without_old_disks(open_current)
     except StoreCrashError:  # Libraries also crash if one allocation fails. A corrupt file repeats.
-        stores = _open_or_repair(request, executor, is_cancelled)
+        stores = without_old_disks(open_current)
     try:
         _check(stores, request, notify)
         record_safe_point(request, stores)
@@ -98,8 +102,32 @@ def can_repair(request: SourceRequest) -> bool:
 
 
 @phase("opening the stores")
+def _open_current(
+    request: SourceRequest,
+    executor: Executor,
+    is_cancelled: Callable[[], bool],
+    old: Sequence[OldDisk],
+) -> Stores:
+    """Open the stores that are not `old`; raise OldDisksError if more of them turn out to be."""
+    from bkctl.raft.histories import RivalHistoriesError
+    from bkctl.source.plan.removed_stores import refuse_removed, settle_by_pd
+
+    with ExitStack() as stack:
+        try:
+            stores = stack.enter_context(_open_or_repair(request, executor, is_cancelled, old))
+        except RivalHistoriesError as e:
+            settle_by_pd(e, request.cluster)
+            raise
+        refuse_removed(stores, request.cluster, has_old=bool(old))
+        stack.pop_all()
+    return stores
+
+
 def _open_or_repair(
-    request: SourceRequest, executor: Executor, is_cancelled: Callable[[], bool]
+    request: SourceRequest,
+    executor: Executor,
+    is_cancelled: Callable[[], bool],
+    old: Sequence[OldDisk],
 ) -> Stores:
     """Open the stores; if one of several cannot be read, open them again in salvage mode."""
     from bkctl.raft.salvaged_stores import NoStoreError
@@ -110,12 +138,15 @@ def _open_or_repair(
 
     def opened(*, repairs: bool) -> Stores:
         own = [replace(each, salvages=True) for each in options] if repairs else options
-        how = {
-            "selects_replicas": request.selects_replicas,
-            "allow_minority": request.allow_minority,
-        }
+        open_stores = partial(
+            executor.open_stores,
+            is_cancelled=is_cancelled,
+            selects_replicas=request.selects_replicas,
+            allow_minority=request.allow_minority,
+            old=old,
+        )
         with ExitStack() as stack:
-            stores = stack.enter_context(executor.open_stores(own, is_cancelled, **how))
+            stores = stack.enter_context(open_stores(own))
             prover = request.source.prover
             proof = stores.proof = None if prover is None else prover.proof
             if prover is None or proof is None or not stores.needs_raft_logs:
@@ -123,7 +154,7 @@ def _open_or_repair(
                 return stores
         del stores  # Their replica statuses would otherwise be in memory beside the new ones.
         prover.notes.append("all Raft logs were read, because some keys had no proved replica")
-        stores = executor.open_stores([replace(e, prover=None) for e in own], is_cancelled, **how)
+        stores = open_stores([replace(each, prover=None) for each in own])
         stores.keep_proof(proof)
         return stores
 
@@ -160,6 +191,8 @@ def _is_blocked_by_raft_logs(stores: Stores) -> bool:
 def _check(stores: Stores, request: SourceRequest, notify: Callable[[str], None]) -> None:
     scope = request.scope
     stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
+    for each in stores.old_disks:
+        notify(f"{each}; leave it out of the command")
     for source in stores.sources:
         require_tikv_keys(source, scope, is_damaged=request.skips_damaged or request.repairs)
         for warning in (*source.warnings, *wrong_mode_warnings(source, scope)):

@@ -61,7 +61,8 @@ class Commands(Struct, frozen=True):
 
     Each has the arguments after `bkctl`, or is None if that command is not recommended. With
     `stopping`, TiKV must be stopped first, for which `stop` is TiUP's command. `online` is the
-    backup for a user who stops nothing.
+    backup for a user who stops nothing. `for_outdated` is the command line that examines only the
+    stores from before an unsafe recovery.
     """
 
     backup: Sequence[str] | None = None
@@ -69,6 +70,7 @@ class Commands(Struct, frozen=True):
     stopping: Stopping | None = None
     stop: str | None = None
     online: Sequence[str] | None = None
+    for_outdated: str | None = None
 
 
 def _ranges(trial: Trial) -> dict[str, tuple[UncoveredKeys, ...]]:
@@ -114,6 +116,7 @@ def diagnosis_document(
         "stop_first": commands.stopping and str(commands.stopping),
         "stop_command": commands.stop,
         "online_command": commands.online and shell_command(commands.online),
+        "outdated_command": commands.for_outdated,
         "export_command": export and shell_command(export),
         "export_arguments": export,
         **restart_document(restart),
@@ -123,7 +126,7 @@ def diagnosis_document(
 def diagnosis_failures(diagnosis: Diagnosis) -> Iterator[Failure]:
     """Yield each problem that `bkctl doctor` found, for hook commands and metrics."""
     trial = diagnosis.trial
-    for store in diagnosis.stores:
+    for store in diagnosis.current:
         if store.error:
             yield Failure("corruption" if store.is_corrupt else "other", store.error)
         for message in (*store.damage, *store.repairs):
@@ -139,7 +142,7 @@ def diagnosis_finding_counts(diagnosis: Diagnosis) -> Iterator[tuple[str, int]]:
     """Yield (kind of check, number of problems) for each check that doctor ran, for metrics."""
     replicas = diagnosis.trial.replicas
     outvoted = set(() if replicas is None else replicas.damaged_stores.values())
-    for store in diagnosis.stores:
+    for store in diagnosis.current:
         messages = [each for each in (*store.damage, *store.repairs) if each not in outvoted]
         yield "files", len(messages) + bool(store.error and store.is_corrupt)
     if replicas is not None:
@@ -176,6 +179,8 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
     for store in diagnosis.stores:
         _print_store(page, store)
     page.line("")
+    if outdated := [each for each in diagnosis.stores if each.is_outdated]:
+        _print_recovery(page, outdated, commands)
     if trial.regions is not None:
         line = f"Regions: {trial.regions - len(trial.without_quorum):,} with a quorum, "
         line += f"{len(trial.without_quorum):,} without"
@@ -200,6 +205,17 @@ def print_diagnosis(page: Page, diagnosis: Diagnosis, commands: Commands, restar
         page.line(verdict)
     print_restart(page, restart)
     _print_commands(page, diagnosis, commands, commands.backup)
+
+
+def _print_recovery(page: Page, outdated: Sequence[StoreCheck], commands: Commands) -> None:
+    paths = format_names([str(each.options.path) for each in outdated], _MOST_NAMES)
+    page.line(f"There was an unsafe recovery, which removed these stores from the cluster: {paths}")
+    page.line(
+        "Their data is outdated, so the rest of this report is about the other stores. They may "
+        "still have writes that the recovery lost. To see what they have, run:"
+    )
+    page.line(f"  {commands.for_outdated}")
+    page.line("")
 
 
 def _print_commands(
