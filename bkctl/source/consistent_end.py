@@ -5,7 +5,9 @@ commits meanwhile can therefore be in one snapshot and not in another. The end t
 it if PD has settled that timestamp, or if it is `IN_FLIGHT` before the first snapshot.
 
 No limit applies to stopped stores, to RawKV, which has no transactions, or to one running store
-that has the only voter of each of its Regions, because that is a single snapshot.
+that has the only voter of each of its Regions, because that is a single snapshot. Nor does it apply
+if the running stores have lost every quorum. Nothing commits then, and no later backup would save
+the last writes.
 """
 
 from __future__ import annotations
@@ -41,7 +43,27 @@ def limit_of(request: SourceRequest, stores: Stores, started_at: float) -> int:
     replicas = (each for source in running for each in source.replica_statuses if each.has_data)
     if len(running) <= 1 and all(len(each.voters) <= 1 for each in replicas):
         return MAX_TS
-    return latest_consistent_ts(request, started_at)
+    return MAX_TS if _has_halted(stores) else latest_consistent_ts(request, started_at)
+
+
+def _has_halted(stores: Stores) -> bool:
+    """Return whether the stopped stores leave no Region of the running ones a quorum.
+
+    They may be copies of stores that still run, so their logs must have all that is committed.
+    """
+    stopped = {each.ident.store_id: each for each in stores.sources if not each.is_live}
+    running = [source for source in stores.sources if source.is_live]
+    if not (stopped and all(source.replica_statuses for source in running)):
+        return False
+    committed: dict[int, int] = {}
+    for each in (e for source in running for e in source.replica_statuses if e.has_data):
+        if 2 * sum(voter not in stopped for voter in each.voters) > len(each.voters):
+            return False
+        committed[each.region_id] = max(committed.get(each.region_id, 0), each.applied, each.commit)
+    for each in (e for source in stopped.values() for e in source.replica_statuses):
+        if max(each.last_index, each.applied_to) >= committed.get(each.region_id, 0):
+            committed.pop(each.region_id, None)
+    return not committed
 
 
 def ending_by(scope: Scope, limit: int, notify: Callable[[str], None], *, may_move: bool) -> Scope:

@@ -30,9 +30,9 @@ cluster_time._newest_commit = lambda *given: newest(*given) + more.pop()
 """
 
 
-def filled(folder, stores):
+def filled(folder, stores, replicas=1):
     """Yield a cluster whose keys were written ten minutes ago, and again just now."""
-    with Cluster(folder, stores=stores, replicas=1, bounds=[b"m"], has_raft=True) as cluster:
+    with Cluster(folder, stores=stores, replicas=replicas, bounds=[b"m"], has_raft=True) as cluster:
         for ts, value in (cluster.now() - compose(600_000), b"old"), (cluster.now(), b"new"):
             for key in KEYS:
                 cluster.commit(key, ts - 1, ts, value)
@@ -48,6 +48,11 @@ def cluster(tmp_path):
 @pytest.fixture
 def alone(tmp_path):
     yield from filled(tmp_path, 1)
+
+
+@pytest.fixture
+def replicated(tmp_path):
+    yield from filled(tmp_path, 3, replicas=3)
 
 
 def run(cluster, *words, patch="", stores=()):
@@ -86,6 +91,24 @@ def test_stopped_stores_keep_their_newest_writes(cluster, tmp_path):
     ]
     done = beside("backup", *copies, "--storage", repository(cluster), "--warnings-only")
     assert saved(cluster, done) == {b"new"}
+
+
+@pytest.mark.parametrize(
+    ("stopped", "commits_later", "expected"),
+    [((2, 3), False, b"new"), ((3,), False, b"old"), ((2, 3), True, b"old")],
+    ids=["no quorum runs", "a quorum runs", "the stopped stores are only copies"],
+)
+def test_a_halted_cluster_keeps_its_newest_writes(
+    replicated, tmp_path, stopped, commits_later, expected
+):
+    paths = {each: replicated.store_path(each) for each in (1, 2, 3)}
+    paths |= {each: shutil.copytree(paths[each], tmp_path / f"copy-{each}") for each in stopped}
+    if commits_later:
+        replicated.commit(KEYS[0], (ts := replicated.now()) - 1, ts, b"later")
+        write_raft_logs(replicated)
+    done = beside("backup", *paths.values(), "--storage", repository(replicated), "--jobs", 1)
+    assert done.returncode == 0, done.stderr
+    assert set(pairs_in(repository(replicated)).values()) == {expected}
 
 
 def test_an_incremental_backup_waits_until_it_can_follow_one_with_pd(cluster):
