@@ -65,6 +65,16 @@ def judge(cluster: Cluster, lefts: Sequence[Left], taken: Sequence[Taken]) -> Ve
     return verdict
 
 
+def wrong_keys(cluster: Cluster, lefts: Sequence[Left], taken: Sequence[Taken]) -> list[bytes]:
+    """Return the keys read with other writes than the committed ones and those in `lefts`' logs."""
+    tails = _tails(cluster, lefts)
+    return [
+        key
+        for key in KEYS
+        if any(each.has(key) and _differences(cluster, key, each, tails) for each in taken)
+    ]
+
+
 def _tails(cluster: Cluster, lefts: Sequence[Left]) -> dict[tuple[str, bytes], set[bytes | None]]:
     """Return the values of the uncommitted writes in the surviving Raft logs, by CF and key."""
     found: dict[tuple[str, bytes], set[bytes | None]] = {}

@@ -38,6 +38,8 @@ class Lead:
 class Cluster:
     """A simulated cluster of three to five stores. The first Region starts on the first three."""
 
+    most_regions = 8
+
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(seed)
         self.next_id, self.ts = 100, 1000
@@ -118,7 +120,10 @@ class Cluster:
 
     def elect(self, region_id: int) -> None:
         """Let a random peer of the Region run a Raft election."""
-        store = self.rng.choice(list(self.stores.values()))
+        self.campaign(self.rng.choice(list(self.stores.values())), region_id, loss=0.25)
+
+    def campaign(self, store: Store, region_id: int, *, loss: float) -> None:
+        """Let a store's peer run a Raft election, in which a share `loss` of messages is lost."""
         replica = store.replicas.get(region_id)
         if not store.is_up or replica is None or not replica.has_data:
             return
@@ -132,7 +137,7 @@ class Cluster:
         granted = {store.id}
         for peer in replica.region.peers:
             other = self.stores[peer.store]
-            if other is store or not other.is_up or self.rng.random() < 0.25:
+            if other is store or not other.is_up or self.rng.random() < loss:
                 continue
             if self._grants(region_id, peer, replica):
                 granted.add(other.id)
@@ -266,8 +271,7 @@ class Cluster:
             target = None if each.merge is None else each.merge[1].id
             if not region.overlaps(each.region) and target != region.id:
                 continue
-            is_merged = self.truth.replicas[each.region.id].state == "tombstone"
-            if not (is_merged and region.covers(each.region)):
+            if not (self._is_merged(each.region.id) and region.covers(each.region)):
                 return
             replaced.append(each)
         for each in replaced:
@@ -281,6 +285,9 @@ class Cluster:
         found.term = max(found.term, leader.term)
         found.incoming = store.in_region(region)
         other.put_record(found)
+
+    def _is_merged(self, region_id: int) -> bool:
+        return not self.truth.replicas[region_id].is_there
 
     def install(self, region_id: int) -> None:
         """Apply the Region's pending Raft snapshots on all running stores."""
@@ -305,7 +312,7 @@ class Cluster:
 
     def split(self, region_id: int) -> None:
         led = self.leader(region_id)
-        if led is None or led[1].state != "normal" or len(self.truth.replicas) > 7:
+        if led is None or led[1].state != "normal" or len(self.truth.replicas) >= self.most_regions:
             return
         region = led[1].region
         keys = [key for key in KEYS if region.has(key) and key != region.start]
@@ -355,6 +362,10 @@ class Cluster:
 
     def merge(self, region_id: int) -> None:
         """Advance a merge of the Region by one step."""
+        self._conclude_merge(region_id)
+        self._prepare(region_id)
+
+    def _conclude_merge(self, region_id: int) -> None:
         for store in self.stores.values():
             source = store.replicas.get(region_id)
             if not store.is_up or source is None or source.state != "merging":
@@ -375,7 +386,6 @@ class Cluster:
                 and not source.pending(Rollback)
             ):
                 self.propose(store, source, Rollback(commit))
-        self._prepare(region_id)
 
     def _prepare(self, region_id: int) -> None:
         led = self.leader(region_id)
