@@ -12,12 +12,12 @@ epoch, the newer log and a quorum. Source: PD's pkg/unsaferecovery, TiKV's src/s
     3. The other record's stores are old, provided that the remaining stores can do without them.
 
 Step 3 tells a recovery from snapshots that were taken at different times while replicas moved.
-Tombstones show nothing here, because a survivor keeps those of the old history.
+Tombstones show no store to be old, because a survivor keeps those of the old history.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from operator import attrgetter
 from pathlib import Path
@@ -95,16 +95,6 @@ class _Record(Struct, eq=False, gc=False):
     def is_proved(self) -> bool:
         return any(each.is_proved for each in self.replicas.values())
 
-    @property
-    def unaware(self) -> set[int]:
-        """The IDs of the stores whose Raft logs are known to have no later state of the Region."""
-        return {
-            store_id
-            for store_id, each in self.replicas.items()
-            if each.has_data and each.last_term and not each.trouble
-            if not each.above or each.through
-        }
-
     def has_quorum_in(self, store_ids: Collection[int]) -> bool:
         return all(
             2 * sum(voter in store_ids for voter in voters) > len(voters)
@@ -147,6 +137,12 @@ class Histories:
     def old(self) -> tuple[OldDisk, ...]:
         """The stores that an unsafe recovery has removed, as far as the records prove it."""
         known = [each.readings[0] for each in self._conflicts if len(each.readings) == 1]
+        removed = {store_id for each in known for store_id in each.failed}
+        current = {store_id for each in known for store_id in each.current.replicas} - removed
+        for conflict in (each for each in self._conflicts if len(each.readings) > 1):
+            fitting = [e for e in conflict.readings if not current.isdisjoint(e.current.replicas)]
+            known += fitting if len(fitting) == 1 else ()
+        known = [each for each in known if each.failed]
         pairs = {(a, b) for each in known for a in each.current.replicas for b in each.failed}
         if any((b, a) in pairs for a, b in pairs) or not self._can_do_without(known):
             return ()
@@ -161,7 +157,7 @@ class Histories:
 
     def refuse_rivals(self) -> None:
         """Raise RivalHistoriesError if the stores are of two histories; `old` must be empty."""
-        readings = [each for conflict in self._conflicts for each in conflict.readings]
+        readings = [each for own in self._conflicts for each in own.readings if each.failed]
         by_current: dict[frozenset[int], list[_Succession]] = {}
         for each in readings:
             by_current.setdefault(frozenset(each.current.replicas), []).append(each)
@@ -200,27 +196,52 @@ class Histories:
         """Return the readings of a recovery, if `lower` cannot have led to the `higher` epoch."""
         if self._has_running(lower) and self._has_running(higher):
             return []  # The Region has changed between the snapshots.
-        is_same = lower.status.region_id == higher.status.region_id
-        # A change needs a quorum. It leaves its IDs behind, and raises the applied index.
-        is_dead_end = lower.has_quorum_in(lower.unaware)
-        has_diverged = (
-            is_dead_end
-            or lower.is_proved
-            or _highest_id(lower.status) > self._highest_id_on(higher)
-            or (is_same and _applied(lower) >= _applied(higher))
+        if lower.is_proved:
+            return _replacing(lower, higher)
+        stranded, highest = self._stranded(lower, higher), self._highest_id_on(higher)
+        # A later record has an ID that is at least as high, unless it has lost peers.
+        has_later_id = len(lower.voters) <= len(higher.voters) and (
+            _highest_id(lower.status) > highest
         )
         readings = []
-        if has_diverged and (lower.is_proved or not higher.has_quorum_in(lower.voters)):
+        if (stranded is not None or has_later_id) and not higher.has_quorum_in(lower.voters):
             readings += _replacing(lower, higher)
-        # Only a recovery demotes a majority without adding a voter.
-        demoted = higher.learners & lower.voters
-        if not (is_same and lower.has_quorum_in(demoted) and higher.voters < lower.voters):
-            demoted = set()
-        failed = (lower.unaware - higher.voters if has_diverged else set()) | demoted
-        failed &= lower.replicas.keys()
-        if failed and not (lower.is_proved or lower.has_quorum_in(higher.voters)):
-            readings.append(_Succession(higher, lower, failed))
+        is_created_anew = lower.status.region_id > highest
+        if stranded is not None and not (is_created_anew or lower.has_quorum_in(higher.voters)):
+            readings.append(_Succession(higher, lower, stranded - higher.voters))
         return readings
+
+    def _stranded(self, lower: _Record, higher: _Record) -> set[int] | None:
+        """Return the stores with `lower` that no Raft election can have led to `higher`.
+
+        Return None if `higher` may be an ordinary successor. Otherwise, the stores that are left
+        out may still be survivors that lag.
+        """
+        signs = []
+        if lower.has_quorum_in(unaware := self._unaware(lower)):  # Every change needs a quorum.
+            signs.append(unaware)
+        if lower.status.region_id == higher.status.region_id:
+            reached = min(each.applied_to for each in higher.replicas.values())
+            if ahead := {n for n, each in lower.replicas.items() if each.applied_to >= reached}:
+                signs.append(ahead)
+            # Only a recovery demotes a majority without adding a voter.
+            if lower.has_quorum_in(higher.learners) and higher.voters < lower.voters:
+                signs.append(higher.learners)
+        return lower.replicas.keys() & set().union(*signs) if signs else None
+
+    def _unaware(self, record: _Record) -> set[int]:
+        """Return the voters that are known to have accepted no later state of the Region."""
+        found = {n for n, each in record.replicas.items() if each.is_last_state}
+        for store_id in (record.voters & self._disks.keys()) - record.replicas.keys():
+            own = self._by_region[store_id].get(record.status.region_id)
+            lags = own is None or (own.is_last_state and _epoch_of(own) < _epoch(record))
+            if lags and self._surveys[store_id] and not self._disks[store_id].is_live:
+                found.add(store_id)
+        return found
+
+    @cached_property
+    def _by_region(self) -> dict[int, dict[int, ReplicaStatus]]:
+        return {n: {each.region_id: each for each in own} for n, own in self._surveys.items()}
 
     def _is_later(self, reading: _Succession) -> bool:
         """Return whether a reading is the right one of a conflict that has two."""
@@ -258,10 +279,30 @@ class Histories:
         return {n: max(map(_highest_id, own), default=0) for n, own in self._surveys.items()}
 
 
+def without_old_tombstones(replicas: Mapping[int, ReplicaStatus]) -> Collection[int]:
+    """Return the stores whose `replicas` of one Region are not tombstones of an earlier history.
+
+    Such a tombstone can have a higher epoch than the replicas that a recovery has put in charge.
+    Those have a quorum that knows of no later state, and either fewer voters or a higher ID.
+    """
+    records = _distinct_records({store_id: [each] for store_id, each in replicas.items()})
+    if not records:
+        return replicas
+    newest = max(records, key=_epoch)
+    if not newest.has_quorum_in({n for n, each in newest.replicas.items() if each.is_last_state}):
+        return replicas
+
+    def is_old(status: ReplicaStatus) -> bool:
+        has_more_voters = len(status.voters) > len(newest.status.voters)
+        return has_more_voters or _highest_id(status) < _highest_id(newest.status)
+
+    return [n for n, each in replicas.items() if not (each.is_gone and is_old(each))]
+
+
 _state_of = attrgetter("region_id", "version", "conf_ver", "voters", "outgoing", "peer_ids")
 
 
-def _distinct_records(surveys: dict[int, Sequence[ReplicaStatus]]) -> list[_Record]:
+def _distinct_records(surveys: Mapping[int, Sequence[ReplicaStatus]]) -> list[_Record]:
     """Return the distinct states of the Regions on the stores, sorted by start key."""
     found: dict[object, _Record] = {}
     for store_id, survey in surveys.items():
@@ -301,15 +342,12 @@ def _replacing(current: _Record, old: _Record) -> list[_Succession]:
 
 
 _keys = attrgetter("start_key", "end_key")
+_epoch_of = attrgetter("version", "conf_ver")
 _epoch = attrgetter("status.version", "status.conf_ver")
 
 
 def _members(status: ReplicaStatus) -> tuple[object, ...]:
     return set(status.peer_ids), set(status.voters), set(status.outgoing)
-
-
-def _applied(record: _Record) -> int:
-    return max(each.applied_to for each in record.replicas.values())
 
 
 def _highest_id(status: ReplicaStatus) -> int:

@@ -26,6 +26,7 @@ from functools import cache
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.raft.histories import without_old_tombstones
 from bkctl.raft.raft_apply.proved import ProvedKeys, mark_proved
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.store.datadir.proof import Proof
@@ -123,6 +124,10 @@ def choose(
         if not known:
             continue  # an unapplied split creates the Region, or it no longer exists
         config = max(known, key=_newness).replica_status
+        if config.is_gone:
+            kept = without_old_tombstones({store_ids[e.number]: e.replica_status for e in known})
+            known = [each for each in known if store_ids[each.number] in kept]
+            config = max(known, key=_newness).replica_status
         if config.is_merged:
             continue
         if len(numbers) < len(surveys):

@@ -29,7 +29,7 @@ from bkctl.raft.raft_apply.log_position import (
 )
 from bkctl.raft.raft_apply.replica import ContradictionError, RejectedError, Replica
 from bkctl.raft.raft_apply.stored_replicas import Replicas
-from bkctl.raft.raft_apply.unapplied import complete_through, highest_new_id
+from bkctl.raft.raft_apply.unapplied import complete_through, has_only_writes, highest_new_id
 from bkctl.raft.raft_apply.write_commands import FindSst, Writer
 from bkctl.raft.raft_log.log import RaftLog, parse_command
 from bkctl.raft.raft_log.unsupported import UnsupportedLogError, unknown_number
@@ -51,6 +51,7 @@ class ApplyProgress(Struct):
     - `through`: a timestamp such that the entries left unapplied write only later versions. It is
       0 if unknown, and None if those entries contain no writes.
     - `unapplied_id`: the highest Region, peer or store ID that those entries add, or 0.
+    - `has_only_writes`: whether there are such entries, and they are known to change no Region.
     - `needs_compacted`: whether a rescue uses entries that TiKV has discarded.
     """
 
@@ -62,6 +63,7 @@ class ApplyProgress(Struct):
     merge_index: int = 0
     through: int | None = None
     unapplied_id: int = 0
+    has_only_writes: bool = False
     needs_compacted: bool = False
 
     def took(self, entry: eraftpb_pb2.Entry) -> None:
@@ -156,7 +158,11 @@ class Applier:
         region_id = progress.replica.region.id
         first, last = progress.replica.applied + 1, progress.log_position.last_index
         progress.through = complete_through(self._log, region_id, first, last)
-        if progress.through == 0:  # Otherwise, none of the entries changes the Region.
+        # Any entry that changes the Region makes the timestamp unknown.
+        progress.has_only_writes = progress.through != 0 or has_only_writes(
+            self._log, region_id, first, last
+        )
+        if not progress.has_only_writes:
             progress.unapplied_id = highest_new_id(self._log, region_id, first, last)
 
     def _apply_split_regions(self) -> None:

@@ -59,6 +59,7 @@ class ReplicaStatus(Struct, frozen=True, gc=False):
     - `through` is the TSO up to which the unapplied entries contain no writes. It is 0 if unknown,
       and None if they contain no writes at all.
     - `unapplied_id` is the highest Region, peer or store ID that those entries add, or 0.
+    - `has_only_writes` is whether there are such entries, and they are known to change no Region.
     - `needs_compacted` is whether a rescue has used entries that TiKV has discarded.
     - `is_proved` is None if the store's Raft log was read. Otherwise, it is whether the running
       cluster has proved that the replica has every acknowledged write.
@@ -91,6 +92,7 @@ class ReplicaStatus(Struct, frozen=True, gc=False):
     needs_compacted: bool = False
     is_proved: bool | None = None
     is_asked: bool = True
+    has_only_writes: bool = False
 
     @property
     def lacks_proof(self) -> bool:
@@ -101,6 +103,12 @@ class ReplicaStatus(Struct, frozen=True, gc=False):
     def above(self) -> int:
         """The number of entries at the end of the replica's Raft log that bkctl left unapplied."""
         return max(0, self.last_index - self.applied_to)
+
+    @property
+    def is_last_state(self) -> bool:
+        """Whether the replica's Raft log is known to have no later epoch of its Region."""
+        is_logged = self.has_data and bool(self.last_term) and not self.trouble
+        return is_logged and (self.has_only_writes or not self.above)
 
     @property
     def has_data(self) -> bool:
@@ -152,6 +160,7 @@ def status_of_replica(progress: ApplyProgress) -> ReplicaStatus:
         through=progress.through,
         unapplied_id=progress.unapplied_id,
         needs_compacted=progress.needs_compacted,
+        has_only_writes=progress.has_only_writes,
     )
 
 

@@ -69,6 +69,19 @@ def highest_new_id(log: RaftLog, region_id: int, first: int, last: int) -> int:
     return highest
 
 
+def has_only_writes(log: RaftLog, region_id: int, first: int, last: int) -> bool:
+    """Return whether the Raft entries `first` to `last` are known to change no Region record."""
+    commands = filter(None, map(parse_command, log.entries(region_id, first, last + 1)))
+    try:
+        return all(
+            each.admin_request.cmd_type in HARMLESS
+            for each in commands
+            if each.HasField("admin_request")
+        )
+    except (CorruptionError, UnsupportedLogError):
+        return False
+
+
 def _new_ids(request: raft_cmdpb_pb2.AdminRequest) -> Iterator[int]:
     for split in (request.split, *request.splits.requests):
         yield split.new_region_id

@@ -28,6 +28,19 @@ def test_backups_have_the_current_history_and_are_rarely_refused(tmp_path: Path)
     assert len(refused) <= len(seeds) // 20, refused
 
 
+RARE_SHAPES = {
+    "the old logs end in uncommitted writes": (347, 434, 634),
+    "an old voter has not created the Region": (166,),
+    "a removed peer had the highest ID": (180, 358, 776),
+    "an old tombstone has the highest epoch": (129, 135, 470, 734),
+}
+
+
+@pytest.mark.parametrize("shape", RARE_SHAPES)
+def test_rare_shapes_have_no_fault(tmp_path: Path, shape: str) -> None:
+    assert all(_judged(seed, tmp_path, commands=False) for seed in RARE_SHAPES[shape])
+
+
 @pytest.mark.parametrize("seed", [21, 22])
 def test_the_backup_command_saves_what_was_judged_in_memory(tmp_path: Path, seed: int) -> None:
     assert any(each.outcome == SAVED for each in _judged(seed, tmp_path, commands=True))
