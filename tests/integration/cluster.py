@@ -11,7 +11,7 @@ import signal
 import ssl
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -174,13 +174,19 @@ class Cluster:
     def sql(self) -> Session:
         return Session(self._ports["tidb"])
 
-    def start(self, *, tidb: bool = True, replicated: bool = True) -> None:
-        """Start the servers that are not running, and wait until they answer."""
+    def start(
+        self, *, tidb: bool = True, replicated: bool = True, without: Collection[str] = ()
+    ) -> None:
+        """Start the servers that are not running, and wait until they answer.
+
+        The stores in `without` stay down.
+        """
         self.start_pd()
-        for name in self.store_names:
+        stores = [name for name in self.store_names if name not in without]
+        for name in stores:
             if name not in self._processes:
                 self._spawn(name, "tikv-server", self._tikv_config(name))
-        for name in self.store_names:
+        for name in stores:
             self.wait_for(
                 name, lambda name=name: self._get(self._second_ports[name], "/status") == b""
             )
