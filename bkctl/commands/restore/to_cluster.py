@@ -90,12 +90,12 @@ class IntoCluster(OptionGroup, frozen=True):
         ),
     ] = None
     verify: Annotated[
-        bool,
+        bool | None,
         option(
             "--verify",
             help="With --pd or --tidb, compare the restored data with the backup.",
         ),
-    ] = False
+    ] = None
     disable_ttl: Annotated[
         bool,
         option(

@@ -30,7 +30,8 @@ class ClusterRequest(Struct, frozen=True):
     - `into_nonempty`: restore even if the cluster already has data in the key ranges.
     - `resume`: continue an interrupted restore.
     - `checkpoint_storage`: where its progress is recorded, or None for the default directory.
-    - `read_back`: afterwards, compare the cluster's data with the backup.
+    - `read_back`: afterwards, compare the cluster's data with the backup. If it is None, that is
+      done wherever no client can have written.
     - `region_size`: the approximate size in bytes to which Regions are split.
     - `deadline`: how many seconds to retry a Region that rejects data.
     - `disable_ttl`: restore TiDB's tables with TTL_ENABLE='OFF'.
@@ -45,7 +46,7 @@ class ClusterRequest(Struct, frozen=True):
     into_nonempty: bool = False
     resume: bool = False
     checkpoint_storage: StorageSpec | None = None
-    read_back: bool = False
+    read_back: bool | None = None
     region_size: int = DEFAULT_REGION_SIZE
     deadline: float = TIMEOUT_SECONDS
     disable_ttl: bool = False
