@@ -8,7 +8,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
@@ -23,6 +23,7 @@ from bkctl.repository.catalog.listing import read_catalog_for
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.restore_checks import gap_refusal, partial_refusal
 from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.overrules import Overrules
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_damage import ChainDamage, chain_damage, keys_to_take
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
@@ -51,6 +52,7 @@ class RestoreRequest(Struct, frozen=True):
     - `partial`: permit a backup of a corrupt store, in which keys are missing.
     - `skips_damaged`: restore what survives in corrupt files.
     - `replay_seconds`: how long it took to apply a log backup.
+    - `overrules`: raises or records the refusals that `--overrule` can overrule.
     """
 
     backup: BackupChoice
@@ -63,6 +65,7 @@ class RestoreRequest(Struct, frozen=True):
     partial: bool = False
     skips_damaged: bool = False
     replay_seconds: float = 0.0
+    overrules: Overrules = field(default_factory=Overrules)
 
     def started_at(self) -> float:
         """Return the monotonic time that counts as the start, if the restore starts now."""
@@ -88,6 +91,7 @@ class RestorePlan(Struct, frozen=True):
     - `losses`: all known damage of the chain, also outside those keys.
     - `loaded`, `repairs`: the chain as it is read, and what replaces its damaged files.
     - `schemas`: the same chain, without TiDB's meta keys if backupmeta has better schemas.
+    - `overrules`: those of the request.
     """
 
     chain: tuple[BackupSummary, ...]
@@ -107,6 +111,7 @@ class RestorePlan(Struct, frozen=True):
     requested: KeySet = ALL_KEYS
     losses: ChainDamage = ChainDamage()
     repairs: Repairs | None = None
+    overrules: Overrules = field(default_factory=Overrules)
 
     @property
     def listed_damage(self) -> ChainDamage:
@@ -233,6 +238,7 @@ def make_restore_plan(
         requested=requested,
         losses=chain_damage(loaded, unreadable),
         repairs=None if salvage is None else salvage.repairs,
+        overrules=request.overrules,
     )
 
 

@@ -29,7 +29,7 @@ from tests.sst.mutations import mutated, sound_files
 from tests.sst.table_builder import BytesReader
 
 _NOT_VERIFIED = 5
-"""Every so manieth restore is one with --no-verify."""
+"""Every so manieth restore is one with --skip-file-check."""
 
 
 def make_backup(repository: Path, files: dict[str, bytes]) -> None:

@@ -137,7 +137,7 @@ def test_a_region_in_a_flashback_is_locked_from_its_start_on(tmp_path):
     assert back_up(db, tmp_path / "repo", 6).document["total_kvs"] == 2
 
 
-@pytest.mark.parametrize("options", [(), ("--no-verify",)])
+@pytest.mark.parametrize("options", [(), ("--skip-file-check",)])
 def test_a_later_gc_fence_hides_no_restored_row(tmp_path, monkeypatch, options):
     db, rows = make(tmp_path / "db"), {b"old": b"%0300d" % 11, b"row": b"%0300d" % 10}
     with TikvStore(db) as store:

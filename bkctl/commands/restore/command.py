@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.fill import filled, locate_older
+from bkctl.commands.options.overrule import with_overruled
 from bkctl.commands.options.topology import host_workers, with_tiup_certificates
 from bkctl.commands.restore.options import RestoreOptions
 from bkctl.commands.restore.other_backups import naming_other_backup, typed_options
@@ -99,7 +100,8 @@ Exit codes: 0 restored, or dry run completed; 1 failure; 2 no such backup,
 invalid option, or --to is not empty or was modified; 5 the backup is corrupt,
 or --verify found different data; 8 --tidb skipped tables that it cannot
 restore, keys are lost (--skip-damaged) or older (--fill-from), damaged
-tables need repair, or the backup lacks TiDB's accounts; 129/130/143 interrupted.
+tables need repair, the backup lacks TiDB's accounts, or a refusal was
+overruled; 129/130/143 interrupted.
 """
 
 
@@ -146,9 +148,10 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
         into, storage = into_pd(pd, request), request.backup.storage
         with nullcontext() if remote is None else host_workers(remote, storage) as pool:
             code = _into_running_cluster(options, replace(into, hosts=pool), server, empty_indexes)
-        raise typer.Exit(code)
-    as_json = options.output.json
-    if code := into_directory(request, options.progress, as_json, dry_run=options.dry_run):
+    else:
+        as_json = options.output.json
+        code = into_directory(request, options.progress, as_json, dry_run=options.dry_run)
+    if code := with_overruled(code, request.overrules):
         raise typer.Exit(code)
 
 

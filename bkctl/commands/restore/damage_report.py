@@ -73,9 +73,9 @@ def report_corruption(request: RestoreRequest, findings: tuple[Finding, ...]) ->
 
 
 def ranges_document(plan: RestorePlan) -> dict[str, object]:
-    """Return a restore's non-empty JSON fields `lost`, `uncertain` and `older`.
+    """Return a restore's non-empty JSON fields `lost`, `uncertain`, `older` and `overruled`.
 
-    They list the key ranges that are missing, possibly outdated, and filled in from an older
+    Three list the key ranges that are missing, possibly outdated, and filled in from an older
     backup. Keys whose changes a damaged log backup may lack are in both `lost` and `uncertain`.
     """
     from bkctl.repository.read.chain_damage import keys_of
@@ -84,7 +84,7 @@ def ranges_document(plan: RestorePlan) -> dict[str, object]:
     lost = keys_of(plan.losses.lost)
     if of_log := [each for each in plan.lost if not lost.has(each.keys)]:
         listed["lost"] = (*listed.get("lost", ()), *of_log)
-    return {
+    return plan.overrules.fields() | {
         kind: [{**tables.document(each.keys), "reason": each.reason} for each in losses]
         for kind, losses in listed.items()
     }

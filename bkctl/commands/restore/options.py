@@ -26,6 +26,7 @@ from bkctl.commands.options.key_range import KeysOfKeyspace
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
+from bkctl.commands.options.overrule import OverruleOption, overrules_of
 from bkctl.commands.options.table_filter import Filter, Partition, partition_filter
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
@@ -86,8 +87,9 @@ class Fetching(OptionGroup, frozen=True):
     The options that control how a restore downloads and verifies the backup's files.
     """
 
-    no_verify: Annotated[
-        bool, option("--no-verify", help="Do not verify backup files before restoring them.")
+    skip_file_check: Annotated[
+        bool,
+        option("--skip-file-check", help="Do not check the backup's files before restoring them."),
     ] = False
     jobs: Annotated[
         int | None,
@@ -118,7 +120,8 @@ class Fetching(OptionGroup, frozen=True):
         from bkctl.maintain.fetch.download import DEFAULT_JOBS, FetchSettings
 
         jobs, rate_limit = bounded_jobs(self.jobs, DEFAULT_JOBS), parse_rate_limit(self.rate_limit)
-        return FetchSettings(not self.no_verify, jobs, rate_limit, self.work_dir, self.jobs is None)
+        checks = not self.skip_file_check
+        return FetchSettings(checks, jobs, rate_limit, self.work_dir, self.jobs is None)
 
 
 class RestoreOptions(OptionGroup, frozen=True):
@@ -142,6 +145,7 @@ class RestoreOptions(OptionGroup, frozen=True):
     keys: KeysOfKeyspace = KeysOfKeyspace()
     allow_gaps: AllowGaps = False
     damage: DamageOptions = DamageOptions()
+    overrule: OverruleOption = None
     dry_run: DryRun = False
     fetching: Fetching = Fetching()
     encryption: Encryption = Encryption()
@@ -207,6 +211,7 @@ class RestoreOptions(OptionGroup, frozen=True):
             allow_gaps=self.allow_gaps,
             partial=damage.partial,
             skips_damaged=skips_damaged,
+            overrules=overrules_of(self.overrule),
         )
         _check_target_options(self.cluster, self.tidb, pd)
         self._warn_of_unused(ctx, pd)

@@ -97,6 +97,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
         "seconds": result.seconds,
         "analyze": result.analyze or None,
         **keyspace_fields(result.keyspaces),
+        **request.what.overrules.fields(),
     }
 
 

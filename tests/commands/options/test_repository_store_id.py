@@ -33,7 +33,7 @@ def test_the_store_of_each_backup_is_listed_where_there_are_several(repository: 
 
 
 def test_latest_selects_the_newest_backup_of_the_store(repository: Path, tmp_path: Path) -> None:
-    to = ("--storage", repository, "--to", tmp_path / "restored", "--dry-run", "--no-verify")
+    to = ("--storage", repository, "--to", tmp_path / "restored", "--dry-run", "--skip-file-check")
     refused = bkctl("restore", "latest", *to)
     assert (refused.code, "choose one with --store-id" in refused.stderr) == (2, True)
     planned = bkctl("restore", "latest", *to, "--store-id", 1, "--json")

@@ -35,7 +35,7 @@ def repository(tmp_path: Path) -> Path:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("options", [(), ("--no-verify",)])
+@pytest.mark.parametrize("options", [(), ("--skip-file-check",)])
 def test_a_file_on_which_rocksdb_crashes_is_named(
     repository: Path, tmp_path: Path, options: tuple[str, ...]
 ) -> None:

@@ -21,6 +21,8 @@ COMMANDS = [(release, command) for release in PROMISED for command in PROMISED[r
 
 # What is decided by itself since: of a store that no process uses, locks are.
 NO_DEFAULT = {"--resolve-locks"}
+# The changelog has the upgrade steps.
+RENAMED = {("restore", "--no-verify"): "--skip-file-check"}
 # These numbers were null unless the Region map had them, and are now estimated from the store.
 ESTIMATED = {".ranges[].approximate_size", ".ranges[].approximate_bytes"}
 
@@ -30,6 +32,9 @@ def test_options_of_earlier_releases_are_unchanged(release, command):
     today = {name: told for names, told in options()[command].items() for name in names.split()}
     for names, then in PROMISED[release]["options"][command].items():
         for name in names.split():
+            if (command, name) in RENAMED:
+                assert RENAMED[command, name] in today
+                continue
             now = today[name]
             if name in NO_DEFAULT and release == "a50a00a":
                 del then["default"]
