@@ -4,7 +4,7 @@ name in the manual          replacement in the tests
 /var/lib/tikv               a small store in which a TiDB has written the table shop.orders
 regions.json                its region map, in the folder that commands run in
 demo/store                  the store that `make demo` creates
-/mnt/tikv1, 2, 3            the stores of an offline cluster of three
+/mnt/tikv1, 2, 3            the stores of a real TiDB cluster that was killed
 --topology prod             a TiUP cluster with these stores, on one SSH host
 /backups                    a repository with the backup of last night
 /backups, /var, /srv ...    folders below the machine's own
@@ -29,15 +29,13 @@ from typing_extensions import Self
 
 from examples.make_shop import make_shop
 from examples.tikv_store import TikvStore
-from tests.cluster.stores import write_rocksdb
-from tests.cluster.writes import KEYS, a_write
 from tests.docs.blocks import plain_commands
-from tests.raft.test_replica_selection import VOTERS, left_of, region_of
 from tests.storage.servers import gcs_server
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
 from tests.support.oracles import ROOT
+from tests.support.real_stores import unpack
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import MadeTidb, number, row_key, table_info
@@ -47,6 +45,7 @@ from tests.tidb.stores import opened
 _START_TS = 439_000_000_000_000_000
 _PLACES = re.compile(r"(?<=local://)(?=/)|(?<![\w./-])(?=/(?:backups|etc|mnt|srv|var)\b)")
 _BUCKET = re.compile(r"(gcs://bucket/[\w/-]+)")
+_WARNING = re.compile(r"^bkctl: warning: .*", re.M)
 _PDS = ("10.0.0.1:2379", "127.0.0.1:2379")
 _IN_USE, _TIDB = "10.0.0.2:2379", "10.0.0.2:4000"
 
@@ -54,7 +53,7 @@ _IN_USE, _TIDB = "10.0.0.2:2379", "10.0.0.2:4000"
 class Host:
     """The manual's simulated machine, which starts each server when a command first names it.
 
-    The servers stop together with the machine.
+    The servers stop together with the machine. `warnings` has those that commands have printed.
     """
 
     def __init__(self, root: Path) -> None:
@@ -63,12 +62,14 @@ class Host:
         self._home.mkdir()
         self._stack = ExitStack()
         self._servers: dict[str, str] = {}
+        self.warnings: list[str] = []
         (self._home / "examples").symlink_to(ROOT / "examples")
         (root / "bin").mkdir()
         for name, start in (("python", ""), ("bkctl", "-m bkctl")):
             program = root / "bin" / name
             program.write_text(f'#!/bin/sh\nexec {sys.executable} {start} "$@"\n')
             program.chmod(0o755)
+        (root / "srv").mkdir()
         (root / "var" / "lib").mkdir(parents=True)
         _make_store(root / "var" / "lib" / "tikv", self._home / "regions.json")
 
@@ -95,6 +96,7 @@ class Host:
             text=True,
             timeout=300,
         )
+        self.warnings += _WARNING.findall(shell.stderr)
         return f"{shell.stdout}\n{shell.stderr}" if shell.returncode else ""
 
     def _run_here(self, commands: Iterable[Sequence[str]]) -> str:
@@ -105,6 +107,7 @@ class Host:
             for command in commands:
                 own = {"TMPDIR": str(self._root), "XDG_STATE_HOME": str(self._home / "state")}
                 done = bkctl(*command, env=own)
+                self.warnings += _WARNING.findall(done.stderr)
                 if done.code:
                     return f"{shlex.join(command)}:\n{done.stdout}\n{done.stderr}"
         finally:
@@ -118,10 +121,10 @@ class Host:
         """
         is_of_cluster = "--topology" in text
         if ("/mnt/tikv" in text or is_of_cluster) and not (self._root / "mnt").exists():
-            make_dead_cluster(self._root / "mnt")
+            unpack("shop", self._root / "mnt")
         if is_of_cluster and not (self._home / ".tiup").exists():
             hosts = self._stack.enter_context(SshHosts(self._home))
-            hosts.add(sorted((self._root / "mnt").iterdir()))
+            hosts.add(sorted((self._root / "mnt").glob("tikv*")))
         if "demo/store" in text and not (self._home / "demo").exists():
             make_shop(self._home / "demo" / "store")
         if "local:///backups" in text and not (self._root / "backups").exists():
@@ -133,7 +136,8 @@ class Host:
             text = _BUCKET.sub(rf"\1?endpoint={endpoint}", text)
         for place, pd in enumerate(_PDS):
             if pd in text and pd not in self._servers:
-                cluster = self._stack.enter_context(Cluster(self._root / f"cluster-{place}"))
+                empty = Cluster(self._root / f"cluster-{place}", version="8.5.7")
+                cluster = self._stack.enter_context(empty)
                 self._servers[pd] = cluster.pd_address
         if _TIDB in text and _TIDB not in self._servers:
             self._start_tidb()
@@ -184,17 +188,3 @@ def _take_backup(root: Path) -> None:
         "backup", f"--db={store}", "--region-map=store", f"--storage={storage}", "--end-ts=-1d"
     )
     assert done.code == 0, done.stderr
-
-
-def make_dead_cluster(folder: Path) -> None:
-    """Create three stopped stores that replicate one Region; the last has the longest Raft log."""
-    import random
-
-    rng = random.Random(1)
-    writes = [(6, a_write(rng, key, 100 + place)) for place, key in enumerate(KEYS)]
-    for place in (1, 2, 3):
-        entries = [(6, None), *writes[: 8 * place]]
-        left = left_of(folder.with_name("left"), place, region_of(*VOTERS), entries)
-        write_rocksdb(left)
-        folder.mkdir(exist_ok=True)
-        left.folder.rename(folder / f"tikv{place}")

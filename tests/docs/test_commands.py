@@ -63,7 +63,7 @@ def test_no_shell_block_is_overlooked(page: Path) -> None:
 @pytest.mark.thorough
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize("page", RUN, ids=lambda page: page.name)
-def test_the_commands_on_a_page_work(page: Path, tmp_path: Path) -> None:
+def test_the_commands_on_a_page_work_and_warn_only_as_it_shows(page: Path, tmp_path: Path) -> None:
     with Host(tmp_path) as host:
         for block in blocks_of(page):
             if not block.why_not:
@@ -71,3 +71,11 @@ def test_the_commands_on_a_page_work(page: Path, tmp_path: Path) -> None:
         if page.name == "README.md":
             (nightly,) = re.findall(r"^\d+ \d+ \* \* \* (.*)$", page.read_text("utf-8"), re.M)
             assert host.run(nightly) == ""
+    shown = {_first_words(each) for each in page.read_text("utf-8").splitlines()}
+    unshown = [each for each in host.warnings if _first_words(each) not in shown]
+    assert not unshown, "\n".join(unshown)
+
+
+def _first_words(line: str) -> tuple[str, ...]:
+    """Return how a line begins, without the names and numbers that differ from run to run."""
+    return tuple(word for word in line.split() if re.fullmatch(r"[a-zA-Z]+[:,;]?", word))[:8]

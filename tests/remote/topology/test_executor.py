@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import signal
 import socket
 import ssl
@@ -10,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 from functools import partial
+from pathlib import Path
 
 import asyncssh
 import psutil
@@ -20,7 +22,9 @@ from bkctl.commands.options import topology
 from bkctl.remote.dask import open_stores
 from bkctl.remote.dask.remote import RemoteAgent
 from bkctl.remote.topology import executor
-from tests.docs.host import make_dead_cluster
+from tests.cluster import writes
+from tests.cluster.stores import write_rocksdb
+from tests.raft.test_replica_selection import VOTERS, left_of, region_of
 from tests.remote.dask.machines import await_that
 from tests.remote.dask.stores import figures, window_options
 from tests.source.plan.test_assignment import END_TS, KEYS, make_stores
@@ -207,6 +211,18 @@ def test_workers_need_credentials_and_end_with_a_killed_coordinator(hosts, store
             coordinator.kill()
     await_that(lambda: not any(map(is_running, on_host)))
     assert not list((tmp_path / "to").rglob("backupmeta"))
+
+
+def make_dead_cluster(folder: Path) -> None:
+    """Create three stopped stores that replicate one Region; the last has the longest Raft log."""
+    rng = random.Random(1)
+    log = [(6, writes.a_write(rng, key, 100 + place)) for place, key in enumerate(writes.KEYS)]
+    for place in (1, 2, 3):
+        entries = [(6, None), *log[: 8 * place]]
+        left = left_of(folder.with_name("left"), place, region_of(*VOTERS), entries)
+        write_rocksdb(left)
+        folder.mkdir(exist_ok=True)
+        left.folder.rename(folder / f"tikv{place}")
 
 
 def test_ranges_of_a_host_that_dies_are_read_from_the_others(hosts, tmp_path, monkeypatch):
