@@ -116,9 +116,7 @@ def ranges(
     access: SourceAccess,
     raw: RawOfVersion,
     read_all: ReadAll = False,
-    csv: Annotated[
-        bool, typer.Option("--csv", help="Print the key ranges as CSV on stdout.")
-    ] = False,
+    csv: Annotated[bool, option("--csv", help="Print the key ranges as CSV on stdout.")] = False,
     output: Output,
 ) -> None:
     """Run `bkctl ranges`: print the key ranges that a backup with these options would read, without

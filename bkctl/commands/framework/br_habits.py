@@ -69,6 +69,8 @@ def with_br_hint(message: str, words: Sequence[str], option: str = "") -> str:
         hints.append(f"Instead of br's {option}, use {_OPTIONS[option]}")
     if command == "backup" and is_unknown and option == "--dry-run":
         hints.append("For a dry run, use bkctl ranges with the same stores and time range")
+    if command == "verify" and is_unknown and option == "--db":
+        message, hints = "verify has no --db", ["Name each store with --against DIR"]
     if command == "backup" and not hints and (name := _missing_name(message, words)):
         hints.append(f"If {name} is a TiUP cluster, run bkctl backup --topology {name}")
     return ". ".join([message.rstrip("."), *hints]) if hints else message

@@ -171,7 +171,7 @@ ReadAll = Annotated[
     ),
 ]
 DryRun = Annotated[
-    bool, typer.Option("--dry-run", help="Show what would be done, without changing anything.")
+    bool, option("--dry-run", help="Show what would be done, without changing anything.")
 ]
 
 _EXAMPLES = {

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from bkctl.clients.sql import SqlClient, SqlError
 from bkctl.codec.tso import fit_end, format_ts, parse_timestamp
 from bkctl.commands.framework.config_file import is_typed
-from bkctl.commands.framework.declare import FromClock, only_if_given
+from bkctl.commands.framework.declare import FromClock, only_if_given, option
 from bkctl.commands.history.selection import Selection
 from bkctl.commands.history.sources import HistorySources, open_history, reads_stores
 from bkctl.commands.history.undo_hold import UndoHold
@@ -98,7 +98,7 @@ IgnoreLocks = Annotated[
 ]
 AllOrNothing = Annotated[
     bool,
-    typer.Option(
+    option(
         "--all-or-nothing",
         help="Revert everything in one transaction, and write nothing if there is any conflict.",
     ),
@@ -224,8 +224,8 @@ def _check_options(
 ) -> None:
     for name in ("apply", "overwrite", "same_keys", "ignore_locks"):
         if ctx.params[name] and not is_typed(ctx, name):
-            option = name.replace("_", "-")
-            raise UsageError(f"{option} is accepted only on the command line, as --{option}")
+            flag = name.replace("_", "-")
+            raise UsageError(f"{flag} is accepted only on the command line, as --{flag}")
     if apply and tidb is None:
         raise UsageError("--apply requires --tidb HOST:PORT, the server that runs the statements")
     if not selection.txns and selection.end_ts is None:

@@ -93,7 +93,7 @@ def regions(
     store_id: StoreId = None,
     check: Annotated[
         bool,
-        typer.Option(
+        option(
             "--check",
             help=(
                 "Check the Region map (or the store's own Regions) for overlaps, gaps and "
@@ -102,7 +102,7 @@ def regions(
         ),
     ] = False,
     show_raft: Annotated[
-        bool, typer.Option("--raft", help="Show the Raft status of each Region replica.")
+        bool, option("--raft", help="Show the Raft status of each Region replica.")
     ] = False,
     raw: Raw = False,
     access: SourceAccess,

@@ -57,7 +57,7 @@ Names = Annotated[
 ]
 DryRun = Annotated[
     bool,
-    typer.Option("--dry-run", help="Show which backups would be copied, without copying them."),
+    options.option("--dry-run", help="Show which backups would be copied, without copying them."),
 ]
 RateLimit = Annotated[
     str | None,

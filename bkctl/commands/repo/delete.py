@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.commands.framework.declare import option
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Repository, WaitLock
@@ -42,7 +43,7 @@ Names = Annotated[
 ]
 WithDependents = Annotated[
     bool,
-    typer.Option(
+    option(
         "--with-dependents",
         help="Also delete the incremental backups that depend on the named backups.",
     ),

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
 from msgspec.structs import replace
 
+from bkctl.commands.framework.declare import option
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Backups, WaitLock
 from bkctl.commands.repo.pin_tag_common import Names, mark
@@ -29,17 +29,15 @@ invalid option, nothing was changed; 6 another run holds the repository lock;
 
 Add = Annotated[
     list[str] | None,
-    typer.Option("--add", metavar="TAG", help="Add this tag to the backups (repeatable)."),
+    option("--add", metavar="TAG", help="Add this tag to the backups (repeatable)."),
 ]
 Remove = Annotated[
     list[str] | None,
-    typer.Option("--remove", metavar="TAG", help="Remove this tag from the backups (repeatable)."),
+    option("--remove", metavar="TAG", help="Remove this tag from the backups (repeatable)."),
 ]
 Set = Annotated[
     list[str] | None,
-    typer.Option(
-        "--set", metavar="TAG", help="Replace all existing tags with this tag (repeatable)."
-    ),
+    option("--set", metavar="TAG", help="Replace all existing tags with this tag (repeatable)."),
 ]
 
 

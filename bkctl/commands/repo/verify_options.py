@@ -42,7 +42,7 @@ LevelOption = Annotated[
         ),
     ),
 ]
-All = Annotated[bool, typer.Option("--all", help="Verify every complete backup.")]
+All = Annotated[bool, option("--all", help="Verify every complete backup.")]
 SubsetOption = Annotated[
     str | None,
     option(
