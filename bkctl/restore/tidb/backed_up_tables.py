@@ -13,6 +13,7 @@ from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.br_compat import is_own
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_key_ranges import databases_named_in
@@ -110,6 +111,10 @@ class BackedUpTables:
                 "supports only TiDB tables in API V1; remove --tidb"
             )
         self._schemas = SchemaReader(ChainReader(plan.schemas, what.backup.cipher).pairs)
+        # br reads a counter from one database only, and a log's replay starts with those values.
+        self._has_counters_of_br = not self._schemas.databases or not all(
+            is_own(each.meta.br_version) for each in plan.loaded.backups
+        )
         chains = [self.reader]
         if what.backup.storage.overlay and len(plan.chain) > 1:
             # A log is applied only to the selected tables, so its base backup has the statistics.
@@ -203,7 +208,8 @@ class BackedUpTables:
     def has_doubted_counters(self, each: ChosenTable) -> bool:
         """Return whether a table's ID counters in the backup may be too low."""
         damage = self._damage.get(each.new_name)
-        return bool(each.unfinished) or (damage is not None and damage.has_doubted_counters)
+        is_damaged = damage is not None and damage.has_doubted_counters
+        return self._has_counters_of_br or bool(each.unfinished) or is_damaged
 
     def loaded_parts(self, each: ChosenTable, created: Table) -> list[MovedPart]:
         """Return the old and new key prefixes of a table's rows and of each index to load.

@@ -290,15 +290,13 @@ class TableCompleter:
         If the backup's counters are `doubted`, all are raised above the IDs in the rows.
         """
         name = self._name(each)
-        own = with_ids_in_use(self._sql, name, each.table)
+        own = with_ids_in_use(self._sql, name, each.table, is_doubted=doubted)
         wanted = self.counters[each.new_name] = above_children(self._sql, own, children)
         if wanted != own:
             tables = ", ".join(sorted({".".join(one.child) for one in children}))
             note = f"its ID counter was raised above the IDs that rows of {tables} still have"
             self._tables.notes[each.new_name].append(note)
         raise_counters(self._sql, name, wanted, found)
-        if doubted:
-            self._run(repair.raise_counter_statements(each.table, name))
 
 
 def analyze(sql: RestoreSession, name: str, size: int, deadline: float) -> str:

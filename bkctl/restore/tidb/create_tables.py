@@ -21,6 +21,7 @@ from bkctl.restore.tidb.select_tables import SYSTEM_DATABASES, ChosenTable, data
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.rewrite.write_rules import WriteRules
+from bkctl.tidb.schema.allocators import overflows_shard_bits
 from bkctl.tidb.schema.ddl import create_database, create_statement, default_statements, quoted
 from bkctl.tidb.schema.meta_reader import Document, Needed, SchemaReader
 from bkctl.tidb.schema.sequences import restart_statements
@@ -36,6 +37,9 @@ _ALLOWED = (
     "tidb_enable_table_partition = 1",
     "tidb_enable_global_temporary_table = 1",
     "sql_require_primary_key = 0",
+    # These would add options that the original table did not have.
+    "tidb_shard_row_id_bits = 0",
+    "tidb_pre_split_regions = 0",
 )
 
 
@@ -56,7 +60,7 @@ class NewTables:
         self._sql, self.chosen = sql, chosen
         self._made_databases: list[str] = []
         self._made: dict[TableName, str] = {}
-        self._finished: list[ChosenTable] = []
+        self._complete: set[TableName] = set()
         self._temporary = {
             each.new_name: _temporary_name(each.new_name, stamp % _IDS, number)
             for number, each in enumerate(chosen)
@@ -167,6 +171,8 @@ class NewTables:
             try:
                 if each.table.sequence is not None:
                     self._create_sequence(each)
+                elif overflows_shard_bits(each.table):
+                    self._create_with_default_shard_bits(each)
                 else:
                     self._create_table(each)
             except StatementRejectedError as e:
@@ -183,15 +189,19 @@ class NewTables:
         if each.new_name in self._made:
             self._sql.rows(self._made[each.new_name])
             del self._made[each.new_name]
+        self._complete.discard(each.new_name)
 
     def _allow(self) -> None:
         own = {one for each in self.with_rows for one in WriteRules(each.table).create_settings}
         for setting in (*_ALLOWED, *own):
-            try:
-                self._sql.rows(f"SET SESSION {setting}")
-            except SqlError as e:
-                if e.code != _UNKNOWN_VARIABLE:
-                    raise
+            self._set(setting)
+
+    def _set(self, setting: str) -> None:
+        try:
+            self._sql.rows(f"SET SESSION {setting}")
+        except SqlError as e:
+            if e.code != _UNKNOWN_VARIABLE:
+                raise
 
     def _create_databases(self) -> None:
         existing = self._databases()
@@ -222,6 +232,13 @@ class NewTables:
         self.adopt(each)
         for statement in restart_statements(each.table, name):
             self._sql.rows(statement)
+
+    def _create_with_default_shard_bits(self, each: ChosenTable) -> None:
+        self._set(f"tidb_shard_row_id_bits = {each.table.shard_row_id_bits}")
+        try:
+            self._create_table(replace(each, table=replace(each.table, shard_row_id_bits=0)))
+        finally:
+            self._set("tidb_shard_row_id_bits = 0")
 
     def _create_table(self, each: ChosenTable) -> None:
         name = quoted(*self.temporary_name(each))
@@ -254,11 +271,14 @@ class NewTables:
         self.notes[each.new_name] += notes
         return table
 
-    def keep(self, finished: Iterable[ChosenTable]) -> None:
-        """Mark tables or sequences and their databases as finished, so that cleanup keeps them."""
-        for each in finished:
-            self._made.pop(each.new_name, None)
-            self._finished.append(each)
+    def keep(self, complete: Iterable[TableName]) -> None:
+        """Mark objects as complete, so that `removal` spares them and their databases."""
+        self._complete.update(complete)
+
+    @property
+    def has_complete(self) -> bool:
+        """Whether any object has passed its checks, and has or is about to get its final name."""
+        return bool(self._complete)
 
     def drop_unused_databases(self) -> None:
         """Drop the empty databases that this restore created but restored nothing into."""
@@ -272,10 +292,11 @@ class NewTables:
 
     @property
     def removal(self) -> tuple[str, ...]:
-        """The DROP statements for this restore's unfinished tables, sequences and databases."""
-        used = {each.new_name[0].lower() for each in self._finished}
+        """The DROP statements for this restore's incomplete tables, sequences and databases."""
+        used = {database.lower() for database, _ in self._complete}
         databases = (each for each in self._made_databases if each.lower() not in used)
-        return (*self._made.values(), *(f"DROP DATABASE {quoted(each)}" for each in databases))
+        drops = (drop for name, drop in self._made.items() if name not in self._complete)
+        return (*drops, *(f"DROP DATABASE {quoted(each)}" for each in databases))
 
     @property
     def has_unfinished(self) -> bool:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
+from bkctl.tidb.schema.allocators import auto_random_mask, row_id_mask
 from bkctl.tidb.schema.counters import MAX_SIGNED, MAX_UNSIGNED
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.partial_indexes import without_partial_indexes
@@ -26,28 +27,38 @@ def largest_id(table: Table) -> int:
     return MAX_UNSIGNED if column is not None and column.has(UNSIGNED) else MAX_SIGNED
 
 
-def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
-    """Return the table definition with its ID counters raised above the IDs in the restored rows.
+def with_ids_in_use(sql: SqlClient, name: str, table: Table, *, is_doubted: bool) -> Table:
+    """Return the table definition with its doubtful ID counters raised above the restored rows.
 
-    The counters are the next AUTO_INCREMENT value and the next row ID. The highest IDs in use are
-    queried from the restored table `name`. Row IDs with shard bits are ignored.
+    All are doubtful if the backup `is_doubted`. Otherwise only one that has allocated nothing is,
+    as during an import: any other is behind the rows only if the user has lowered it with FORCE.
+    The highest IDs in use are queried from the restored table `name`.
     """
-    column = table.auto_increment_column
-    limit = largest_id(table)
 
-    def next_after(expression: str, at_least: int) -> int:
-        found = sql.rows(f"SELECT MAX({expression}) FROM {name}{without_partial_indexes(table)}")
-        highest = found[0][0] if found else None
-        return at_least if highest is None else max(at_least, min(int(highest) + 1, limit))
+    def next_after(column: str, recorded: int, mask: int | None = None) -> int:
+        if recorded > 1 and not is_doubted:
+            return recorded
+        rows = f"{name}{without_partial_indexes(table)}"
+        query = f"SELECT MAX({column}) FROM {rows}"
+        if mask is not None:
+            query = f"SELECT MAX({column} & {mask}) FROM {rows} WHERE {column} > 0"
+        used = (int(each) + 1 for (each,) in sql.rows(query) if each is not None)
+        return max(recorded, min(next(used, 0), mask or largest_id(table)))
 
-    if column is not None:
+    wanted = table
+    if (column := table.auto_increment_column) is not None:
         next_id = next_after(quoted(column.name.text), table.auto_inc_id)
-        table = replace(table, auto_inc_id=next_id)
-    # With shard bits, the highest row ID says nothing about the counter.
-    if not table.is_clustered and not table.max_shard_row_id_bits:
+        wanted = replace(wanted, auto_inc_id=next_id)
+    if not table.is_clustered:
         field = "auto_inc_id_extra" if table.auto_inc_id_extra else "auto_inc_id"
-        table = replace(table, **{field: next_after("_tidb_rowid", getattr(table, field))})
-    return table
+        least = getattr(wanted, field)
+        next_id = next_after("_tidb_rowid", getattr(table, field), row_id_mask(table, least))
+        wanted = replace(wanted, **{field: max(least, next_id)})
+    if table.auto_random_bits:
+        key = quoted(table.primary_columns[0].name.text)
+        next_id = next_after(key, table.auto_rand_id, auto_random_mask(table))
+        wanted = replace(wanted, auto_rand_id=next_id)
+    return wanted
 
 
 def raise_counters(sql: SqlClient, name: str, wanted: Table, created: Table) -> None:

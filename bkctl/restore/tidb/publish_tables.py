@@ -13,6 +13,8 @@ from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
 
 # A missing privilege ends the restore, so that it can be granted before --resume.
 _DENIED = (1044, 1142, 1227, 8121)
+# TiDB stores the definitions of a statement's tables in one entry, of at most 6 MiB by default.
+_MOST_RENAMED, _MOST_RENAMED_BYTES = 200, 1 << 20
 
 
 def publish(
@@ -20,23 +22,34 @@ def publish(
 ) -> None:
     """Rename the `checked` tables, add the foreign keys, and create the views.
 
-    One statement renames all tables, unless one of them `is_replicated`: a changefeed fails at a
-    statement that renames tables with and without a unique key. An earlier run's work is skipped.
+    An earlier run's work is skipped. Foreign keys are added after the last RENAME, so that they
+    are independent of how the tables are divided into statements.
     """
-    renames = [
-        f"{quoted(*tables.temporary_name(each))} TO {quoted(*each.new_name)}"
-        for each in checked
-        if each.new_name not in tables.in_place
-    ]
-    for clause in renames if is_replicated or not renames else [", ".join(renames)]:
-        sql.rows(f"RENAME TABLE {clause}")
+    waiting = [each for each in checked if each.new_name not in tables.in_place]
+    # A changefeed fails at a statement that renames tables with and without a unique key.
+    for batch in _batches(waiting, 1 if is_replicated else _MOST_RENAMED):
+        renames = (f"{quoted(*tables.temporary_name(e))} TO {quoted(*e.new_name)}" for e in batch)
+        sql.rows(f"RENAME TABLE {', '.join(renames)}")
     names = {*tables.published, *(each.new_name for each in checked)}
     finished = [each for each in tables.remaining if each.new_name in names or not each.has_rows]
-    tables.keep(finished)
     for each, note in _add_foreign_keys(sql, tables, finished):
         tables.notes[each.new_name].append(note)
     _create_views(sql, tables)
     tables.drop_unused_databases()
+
+
+def _batches(tables: Sequence[ChosenTable], most: int) -> Iterator[list[ChosenTable]]:
+    """Divide tables into groups of up to `most` that fit into one DDL job."""
+    batch: list[ChosenTable] = []
+    size = 0
+    for each in tables:
+        if batch and (len(batch) == most or size + each.definition_size > _MOST_RENAMED_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(each)
+        size += each.definition_size
+    if batch:
+        yield batch
 
 
 def enforces_foreign_keys(sql: SqlClient) -> bool:

@@ -26,10 +26,10 @@ from bkctl.restore.tidb.next_ids import largest_id
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.allocators import auto_random_mask
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.schema.partial_indexes import ignoring
-from bkctl.tidb.schema.repair_statements import auto_random_counter
 from bkctl.tidb.schema.table_info import Column, ForeignKey, Name, Table, read_foreign_keys
 
 _UNKNOWN_COLUMN = 1054
@@ -149,12 +149,14 @@ def above_children(sql: SqlClient, table: Table, children: Collection[Reference]
         next_id = min(next_after(columns, table.auto_inc_id), largest_id(table))
         table = replace(table, auto_inc_id=next_id)
     if table.auto_random_bits:
+        mask = auto_random_mask(table)
         counters = (
-            (auto_random_counter(table, own), each)
+            (f"GREATEST({own}, 0) & {mask}", each)
             for each in children
             for own in each.columns_for(table.primary_columns[0])
         )
-        table = replace(table, auto_rand_id=next_after(counters, table.auto_rand_id))
+        next_id = min(next_after(counters, table.auto_rand_id), max(mask, table.auto_rand_id))
+        table = replace(table, auto_rand_id=next_id)
     return table
 
 

@@ -294,6 +294,10 @@ class _TableRestore:
             self._sql.wait_for_jobs({folded(name) for name in names}, self._warn)
         found = read_tables(self._pd, names)
         adopt_objects(tables, self._records, found)
+        complete = (e for e in tables.remaining if tables.has(e) or e.new_name in tables.published)
+        tables.keep(
+            e.new_name for e in complete if self._records[e.new_name].stage is Stage.PUBLISHED
+        )
         tables.adopt_databases([tables.chosen[at].new_name[0] for at in self._progress.databases])
         resumes = self._request.into.resume
         if not resumes and (
@@ -444,6 +448,11 @@ class _TableRestore:
             advice = [f"to continue, {how_to_resume(self._request.into.what, self._plan)}"]
         if removal := "; ".join(self._tables.removal):
             advice.append(f"To give it up, remove its incomplete objects with: {removal}")
+        elif self._tables.has_complete:
+            advice.append(
+                "The tables are complete, but some may still have a temporary name "
+                "(*_restoring_*) or lack their foreign keys"
+            )
         return ". ".join(advice)
 
     def _begin(self) -> None:
@@ -625,6 +634,8 @@ class _TableRestore:
         for each in finished:
             self._records[each.new_name].stage = Stage.PUBLISHED
         self._checkpoint.save()
+        # Even a RENAME that fails may have taken effect.
+        self._tables.keep(each.new_name for each in finished)
         checked = [each for each in finished if each.has_rows]
         is_replicated = any(map(self._methods.is_replicated, checked))
         publish(self._sql, self._tables, checked, is_replicated=is_replicated)

@@ -45,6 +45,7 @@ class ChosenTable(Struct, frozen=True):
     - `refusal`: the reason why the table cannot be restored, or empty if it can.
     - `partition_ids`: the only partitions to load, or none for all.
     - `unfinished`: a warning if the table was still being loaded at the backup's time.
+    - `definition_size`: the bytes of its definition as TiDB stores it.
     """
 
     old_name: TableName
@@ -57,6 +58,7 @@ class ChosenTable(Struct, frozen=True):
     partition_ids: tuple[int, ...] = ()
     is_cached: bool = False
     unfinished: str = ""
+    definition_size: int = 0
 
     @property
     def source_ids(self) -> tuple[int, ...]:
@@ -143,7 +145,7 @@ def choose_tables(
         own = ChosenTable(
             *about, kept, tuple(model.foreign_keys), tuple(notes), is_cached=is_cached
         )
-        own = replace(own, unfinished=table.unfinished)
+        own = replace(own, unfinished=table.unfinished, definition_size=len(table.stored))
         chosen.append(_with_only_partitions(own, table, wanted) if wanted.partitions else own)
     return tuple(chosen)
 

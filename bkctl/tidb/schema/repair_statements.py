@@ -14,12 +14,13 @@ from itertools import count
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.tidb.schema.allocators import UNSHARDED_BITS, auto_random_mask, row_id_mask
+from bkctl.tidb.schema.counters import MAX_SIGNED
 from bkctl.tidb.schema.ddl import index_definition, string_literal
 from bkctl.tidb.schema.identifiers import quoted
-from bkctl.tidb.schema.table_info import UNSIGNED, Column, Index, Name, Table
+from bkctl.tidb.schema.table_info import Column, Index, Name, Table
 
 _TEMPORARY = "bkctl_rebuilt"
-_BITS = 64
 
 
 class Rebuild(Struct, frozen=True):
@@ -141,20 +142,18 @@ def raise_counter_statements(table: Table, name: str) -> Iterator[str]:
     """
     used = []
     if (column := table.auto_increment_column) is not None:
-        used.append(quoted(column.name.text))
+        used.append(_highest(quoted(column.name.text)))
     if not table.is_clustered and table.auto_id_cache != 1:
-        used.append(_low_bits("_tidb_rowid", _BITS - 1 - table.max_shard_row_id_bits))
+        row_id = _highest("_tidb_rowid", row_id_mask(table, table.auto_inc_id))
+        if used:  # A large AUTO_INCREMENT value takes the row IDs with it.
+            large = _highest("_tidb_rowid", row_id_mask(table, MAX_SIGNED))
+            row_id = f"IF({used[0]} < {1 << UNSHARDED_BITS}, {row_id}, {large})"
+        used.append(row_id)
     if used:
         yield from _raise_option(name, "AUTO_INCREMENT", used)
     if table.auto_random_bits:
-        counter = auto_random_counter(table, quoted(table.primary_columns[0].name.text))
+        counter = _highest(quoted(table.primary_columns[0].name.text), auto_random_mask(table))
         yield from _raise_option(name, "AUTO_RANDOM_BASE", [counter])
-
-
-def auto_random_counter(table: Table, value: str) -> str:
-    """Return the SQL expression for the counter within a `value` of an AUTO_RANDOM column."""
-    bits = (table.auto_random_range_bits or _BITS) - table.auto_random_bits
-    return _low_bits(value, bits - (not table.primary_columns[0].has(UNSIGNED)))
 
 
 def printable_statements(statement: str) -> list[str]:
@@ -171,15 +170,15 @@ def printable_statements(statement: str) -> list[str]:
     ]
 
 
-def _low_bits(expression: str, bits: int) -> str:
-    return f"{expression} & {(1 << bits) - 1}"
+def _highest(column: str, mask: int | None = None) -> str:
+    value = column if mask is None else f"GREATEST({column}, 0) & {mask}"
+    return f"COALESCE(MAX({value}), 0)"
 
 
 def _raise_option(name: str, option: str, used: Sequence[str]) -> Iterator[str]:
-    highest = ", ".join(f"COALESCE(MAX({each}), 0)" for each in used)
     alter = string_literal(f"ALTER TABLE {name} {option} = ")
     yield (
-        f"SET @bkctl = (SELECT CONCAT({alter}, GREATEST({highest}, 0) + 1) "
+        f"SET @bkctl = (SELECT CONCAT({alter}, GREATEST({', '.join(used)}, 0) + 1) "
         f"FROM {name} USE INDEX ())"
     )
     yield "PREPARE bkctl FROM @bkctl"

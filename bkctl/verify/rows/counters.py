@@ -11,8 +11,9 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
+from bkctl.tidb.schema.allocators import auto_random_mask, row_id_mask
 from bkctl.tidb.schema.counters import MAX_SIGNED, MAX_UNSIGNED
-from bkctl.tidb.schema.table_info import UNSIGNED, Table
+from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.values.decode_column import INTEGER_TYPES
 
 AUTO_INCREMENT, AUTO_RANDOM, ROW_ID = "AUTO_INCREMENT", "AUTO_RANDOM", "_tidb_rowid"
@@ -53,11 +54,8 @@ def _counters(table: Table, has_separate: bool) -> Iterator[Counter]:
     if column is not None and column.type.kind in INTEGER_TYPES:
         yield Counter(AUTO_INCREMENT, column.id, MAX_UNSIGNED, table.auto_inc_id)
     if not table.is_clustered:
-        shard_bits = max(table.max_shard_row_id_bits, table.shard_row_id_bits)
         next_value = table.auto_inc_id_extra if has_separate else table.auto_inc_id
-        yield Counter(ROW_ID, HANDLE, MAX_SIGNED >> shard_bits, next_value)
+        yield Counter(ROW_ID, HANDLE, row_id_mask(table, next_value), next_value)
     if table.auto_random_bits:
         column = table.primary_columns[0]
-        sign_bits = 0 if column.has(UNSIGNED) else 1
-        bits = (table.auto_random_range_bits or 64) - table.auto_random_bits - sign_bits
-        yield Counter(AUTO_RANDOM, column.id, (1 << max(bits, 0)) - 1, table.auto_rand_id)
+        yield Counter(AUTO_RANDOM, column.id, auto_random_mask(table), table.auto_rand_id)

@@ -289,6 +289,22 @@ def test_a_changed_temporary_table_is_loaded_again(
     assert done.document["bytes_taken_up"] == 0
 
 
+def test_a_restore_that_ends_between_renames_advises_no_drop(
+    site: Site, expected: Expected, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.restore.tidb.publish_tables._MOST_RENAMED_BYTES", 1)
+    failed = site.interrupt(lambda each: each.startswith("RENAME TABLE"))
+    assert sum("_restoring_" in name for _, name in site.tidb.tables) == 1
+    refused = site.restore()
+    assert (failed.code, refused.code) == (1, 2)
+    for each in (failed, refused):
+        assert "--resume" in each.stderr
+        assert "The tables are complete" in each.stderr
+        assert "DROP" not in each.stderr
+    done = site.restore("--resume")
+    assert (done.code, site.tables(), done.document["tables"]) == (0, *expected)
+
+
 def test_a_built_index_that_someone_dropped_is_built_again(site: Site, expected: Expected) -> None:
     site.interrupt(lambda each: each.startswith("SELECT MAX("), "--filter", "shop.by_id")
     (name,) = site.tidb.tables
