@@ -10,6 +10,7 @@ from bkctl.commands.framework.declare import ProgressMode, option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
+from bkctl.process.events import Routine
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_names
@@ -59,7 +60,7 @@ def put_back(
     with closing(TransferLine(progress.value)) as line:
         result = put_keys_back(
             request,
-            lambda message: log.warning("cluster", message),
+            lambda text: (log.info if isinstance(text, Routine) else log.warning)("cluster", text),
             line.show,
             dry_run=dry_run,
         )
@@ -96,6 +97,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
         "uncovered": [keys.to_json_dict() for keys in result.uncovered.ranges],
         "seconds": result.seconds,
         "analyze": result.analyze or None,
+        "disable_ttl": list(result.disable_ttl),
         **keyspace_fields(result.keyspaces),
         **request.what.overrules.fields(),
     }
@@ -124,5 +126,9 @@ def _print(page: Page, result: AsNewResult, *, dry_run: bool) -> None:
     if result.commit_ts:
         page.line(f"  since   {result.commit_ts} ({format_ts(result.commit_ts)})")
     print_keyspaces(page, result.keyspaces)
+    if result.disable_ttl:
+        page.line("TTL is on, so TiDB deletes expired rows again. To keep them, run at once:")
+        for statement in result.disable_ttl:
+            page.line(f"  {statement}")
     if result.analyze:
         page.line(f"TiDB's statistics do not count these changes. Run: {result.analyze}")

@@ -25,6 +25,8 @@ from bkctl.process.deadline import RetryCause
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.storage.base import read_many
 
+# For a while, a transaction is in the Raft log, the WAL and an SST file.
+LOGGED_COPIES = 3
 _DEFAULT_RESERVE, _RESERVED_SHARE = 5 << 30, 0.05
 # This share of a store's capacity is left to the application and to compactions. On a store that is
 # nearly full already, half of its room is enough, or as much as the restore writes.

@@ -1,6 +1,7 @@
 """Finds a cluster's subscribers: log backup tasks and TiCDC changefeeds. Neither sees ingestion.
 
     /tidb/cdc/CLUSTER/NAMESPACE/changefeed/info/NAME     ChangeFeedInfo as JSON, in PD's etcd
+    /tikv/cdc/changefeed/info/NAME                       the same of TiKV-CDC, for RawKV data
 
 A changefeed fails for good at a RENAME TABLE from a name that its filter excludes to one that it
 selects. Since 8.5.7, it can also route a table to another name, by the first rule that matches, and
@@ -24,6 +25,7 @@ from bkctl.tidb.table_filter import TableFilter
 
 ALL_TABLES = KeySet.of([KeyRange(b"t", b"u")])
 _INFO = re.compile(rb"(?!__backup__/)[^/]+/[^/]+/changefeed/info/(.+)")
+_META = re.compile(rb"[^/]+/__cdc_meta__/")
 _INFOS_PER_REQUEST = 16
 _LONGEST_NAME = 64
 
@@ -99,10 +101,14 @@ Subscriber = LogTask | Changefeed
 
 
 class Subscribers(Struct, frozen=True):
-    """The log backup tasks and TiCDC changefeeds of a cluster."""
+    """The log backup tasks and TiCDC changefeeds of a cluster.
+
+    `has_ticdc` says whether etcd has keys of TiCDC in the known layout, as an idle TiCDC has too.
+    """
 
     tasks: Sequence[LogTask]
     feeds: Sequence[Changefeed]
+    has_ticdc: bool = False
 
     def of_keys(self, keys: KeySet, names: Sequence[TableName] | None = None) -> list[Subscriber]:
         """Return the log backup tasks and changefeeds that capture writes to `keys`.
@@ -132,23 +138,20 @@ def find_subscribers(pd: PdClient) -> Subscribers:
         LogTask(f"log backup task {name!a}", KeySet.of(KeyRange(*e) for e in own) or ALL_TABLES)
         for name, own in read_tasks(pd)
     ]
-    return Subscribers(tasks, list(_changefeeds(pd)))
+    feeds, has_ticdc = list[Changefeed](), False
+    for key, value in read_pairs(pd, b"/tidb/cdc/", _INFOS_PER_REQUEST):
+        found = _INFO.fullmatch(key)
+        has_ticdc |= bool(found or _META.match(key))
+        if found and (feed := _changefeed("TiCDC", found[1], value)):
+            feeds.append(feed)
+    return Subscribers(tasks, feeds, has_ticdc)
 
 
-def unlisted_subscriber_warnings(found: Subscribers, gc_services: Sequence[str]) -> Iterator[str]:
-    """Yield a warning for each service that holds back GC, although etcd lists no task of it.
-
-    The service may be idle, or of a release that keeps its tasks under other keys.
-    """
-    for prefix, kind, listed in (
-        ("ticdc", "TiCDC changefeed", found.feeds),
-        ("log-backup-coordinator", "log backup task", found.tasks),
-    ):
-        if not listed and any(each.startswith(prefix) for each in gc_services):
-            yield (
-                f"{prefix} holds back GC, but PD lists no {kind}, so bkctl assumes that there is "
-                "none. If there is one, it does not get the ingested rows"
-            )
+def find_raw_changefeeds(pd: PdClient) -> Iterator[Changefeed]:
+    """Yield the changefeeds of TiKV-CDC, which are taken to replicate all RawKV data."""
+    for name, value in read_pairs(pd, b"/tikv/cdc/changefeed/info/", _INFOS_PER_REQUEST):
+        if feed := _changefeed("TiKV-CDC", name, value):
+            yield feed
 
 
 class _Filter(Struct, frozen=True, rename="kebab"):
@@ -178,34 +181,30 @@ class _Info(Struct, frozen=True, rename="kebab"):
     config: _Config = _Config()
 
 
-def _changefeeds(pd: PdClient) -> Iterator[Changefeed]:
-    for key, value in read_pairs(pd, b"/tidb/cdc/", _INFOS_PER_REQUEST):
-        if (found := _INFO.fullmatch(key)) is None:
-            continue
-        label = f"TiCDC changefeed {found[1].decode(errors='replace')!a}"
-        try:
-            info = msgspec.json.decode(value, type=_Info)
-        except msgspec.DecodeError:
-            yield Changefeed(label)
-            continue
-        if info.state in ("finished", "removed"):
-            continue
-        config = info.config
-        tables = _filter_of(config.filter.rules or ["*.*"], config)
-        if tables is None:
-            yield Changefeed(label)
-            continue
-        rules = (config.sink and config.sink.dispatchers) or ()
-        routing = [each for each in rules if each.target_schema or each.target_table]
-        routes = tuple(
-            Route(own, each.target_schema, each.target_table)
-            for each in routing
-            if (own := _filter_of(each.matcher or [], config)) is not None
-        )
-        is_database = info.sink_uri.lower().startswith(("mysql", "tidb"))
-        has_event_filters = bool(config.filter.event_filters)
-        is_mirror = is_database and not has_event_filters and len(routes) == len(routing)
-        yield Changefeed(label, tables, is_mirror, has_event_filters, routes)
+def _changefeed(tool: str, name: bytes, stored: bytes) -> Changefeed | None:
+    """Return the changefeed with this ChangeFeedInfo, or None if it has ended."""
+    label = f"{tool} changefeed {name.decode(errors='replace')!a}"
+    try:
+        info = msgspec.json.decode(stored, type=_Info)
+    except msgspec.DecodeError:
+        return Changefeed(label)
+    if info.state in ("finished", "removed"):
+        return None
+    config = info.config
+    tables = _filter_of(config.filter.rules or ["*.*"], config)
+    if tables is None:
+        return Changefeed(label)
+    rules = (config.sink and config.sink.dispatchers) or ()
+    routing = [each for each in rules if each.target_schema or each.target_table]
+    routes = tuple(
+        Route(own, each.target_schema, each.target_table)
+        for each in routing
+        if (own := _filter_of(each.matcher or [], config)) is not None
+    )
+    is_database = info.sink_uri.lower().startswith(("mysql", "tidb"))
+    has_event_filters = bool(config.filter.event_filters)
+    is_mirror = is_database and not has_event_filters and len(routes) == len(routing)
+    return Changefeed(label, tables, is_mirror, has_event_filters, routes)
 
 
 def _filter_of(rules: list[str], config: _Config) -> TableFilter | None:

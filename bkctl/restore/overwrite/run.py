@@ -2,8 +2,9 @@
 
 1. scope    select the keys: no TiDB meta keys, and only tables whose schema is unchanged
 2. compare  scan the backup and the cluster in key order; equal key-value pairs are left alone
-3. write    commit a small change set in one transaction; ingest a large one as SST files, during
-            which other clients must not write to the keys; write RawKV data as a client would
+3. write    commit a small change set in one transaction; ingest a large one as SST files, or
+            commit it in several transactions if ingestion has a hazard, during which other clients
+            must not write to the keys; write RawKV data as a client would
 4. compare  compare again if other clients could have written concurrently
 
 An interrupted run needs no cleanup: the next run finds fewer differences to write.
@@ -11,6 +12,7 @@ An interrupted run needs no cleanup: the next run finds fewer differences to wri
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -19,6 +21,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import chain as chained
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.clients.blocked_stores import check_stores
 from bkctl.clients.locks import LockResolver, OpenLock
@@ -33,26 +36,34 @@ from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
 from bkctl.process.deadline import RetryCause
+from bkctl.process.events import Routine
 from bkctl.process.folders import PrivateFolder
 from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.overrules import Overrule
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
+from bkctl.restore.cluster.ingest import throttle
+from bkctl.restore.cluster.ingest_hazards import (
+    Hazard,
+    find_ingest_bug,
+    find_unlisted,
+    refuse_ingestion,
+)
 from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.other_applications import warn_of_other_application
-from bkctl.restore.cluster.preflight import (
-    Layout,
-    Reader,
-    check_layout,
-    warn_of_ingest_race,
-    warn_of_unknown_release,
-)
+from bkctl.restore.cluster.preflight import Layout, Reader, check_layout, warn_of_unknown_release
 from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.restore.cluster.space import Space
-from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
+from bkctl.restore.cluster.space import LOGGED_COPIES, Space
+from bkctl.restore.cluster.subscribers import Subscribers, describe_bypass, find_subscribers
 from bkctl.restore.overwrite.differences import Counts, differences
-from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
+from bkctl.restore.overwrite.schema_match import (
+    OverwriteScope,
+    find_overwrite_scope,
+    unique_index_keys,
+)
+from bkctl.restore.overwrite.ttl import disabling_statements
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import OnlineCluster
 from bkctl.sst.format.file_reader import FileReader
@@ -66,6 +77,8 @@ from bkctl.tidb.tablecodec import table_of
 MOST_KEYS, MOST_BYTES = 50_000, 32 << 20
 """The maximum number of keys and bytes in one transaction."""
 
+# An open transaction delays the checkpoints of all subscribers, so each of several is short.
+_STEP_KEYS, _STEP_BYTES = 8192, 2 << 20
 _RAW_KEYS, _RAW_BYTES = 1024, 1 << 20
 _LOCKS_SECONDS = 60.0
 _TEMPORARY = "bkctl-as-new-"
@@ -128,6 +141,7 @@ class AsNewResult(Struct, frozen=True):
       or the data is RawKV.
     - `analyze`: the statement that updates TiDB's statistics, or "" if no table has changed.
     - `keyspaces`: the recorded API V2 keyspaces within the restored keys.
+    - `disable_ttl`: a statement for each table whose expired rows TiDB deletes.
     """
 
     cluster_id: int
@@ -140,6 +154,7 @@ class AsNewResult(Struct, frozen=True):
     seconds: float = 0.0
     analyze: str = ""
     keyspaces: tuple[Keyspace, ...] = ()
+    disable_ttl: tuple[str, ...] = ()
 
 
 def put_back(
@@ -190,6 +205,7 @@ def put_back(
             round(time.monotonic() - started_at, 3),
             run.analyze if commit_ts else "",
             run.keyspaces,
+            run.disable_ttl if run.counts.missing or run.counts.changed else (),
         )
 
 
@@ -250,7 +266,13 @@ class _OverwriteRun:
         self.ts = pd.tso()
         asked = KeySet.of([what.keys])
         if not meta.is_raw_kv:
-            self._scope = find_overwrite_scope(chain, self._reader(self.ts), what.keys, what.tables)
+            self._scope = find_overwrite_scope(
+                chain,
+                self._reader(self.ts),
+                what.keys,
+                what.tables,
+                keeps_ttl=not request.disable_ttl,
+            )
         elif what.tables is not None:
             raise UsageError(
                 "cannot use --filter: the backup contains RawKV data, not tables. Omit --filter"
@@ -265,6 +287,7 @@ class _OverwriteRun:
         self._names = [(each.database.name, each.name) for each in self._scope.tables]
         listed = ", ".join(quoted(*name) for name in self._names)
         self.analyze = listed and f"ANALYZE TABLE {listed}"
+        self.disable_ttl = disabling_statements(self._scope.tables if request.disable_ttl else ())
         self.counts = Counts()
         self._on_scanned = _scan_reporter(chain, self._scope.keys, advance)
 
@@ -277,22 +300,62 @@ class _OverwriteRun:
             part.wait_for_locks(self.ts)
             changes = part.changes(self.ts, self.counts)
             if not self._layout.is_raw and not _take_one_transaction(changes)[1]:
-                warn_of_ingest_race(self._pd, self._warn)
-                self._warn_of_subscribers(part)
+                self._choose_ingestion(part)
             for _batch in changes:
                 pass
         return 0
 
-    def _warn_of_subscribers(self, part: _Overwriter) -> None:
-        """Warn about each log backup task and changefeed that will miss the ingested changes.
+    def _choose_ingestion(self, part: _Overwriter) -> bool:
+        """Return whether large changes are ingested, and not written in several transactions.
 
-        Writing the changes in several transactions instead is not safe: the state between two
-        transactions can violate a unique index, which stops a changefeed.
+        Raise UsageError if both are unsafe, unless the hazards of ingestion are overruled.
         """
-        what = f"changes of more than {MOST_KEYS:,} keys or {MOST_BYTES >> 20} MiB"
-        subscribers = find_subscribers(self._pd)
-        for each in subscribers.of_keys(part.keys, self._names or None):
-            self._warn(describe_bypass(each, f"these {what}"))
+        found = find_subscribers(self._pd)
+        hazards = [
+            *map(Hazard.of, found.of_keys(part.keys, self._names or None)),
+            *find_unlisted(self._request, found),
+            *find_ingest_bug(self._pd),
+        ]
+        if not hazards:
+            return True
+        has_feed = any(each.kind is Overrule.CHANGEFEED for each in hazards)
+        if not has_feed or (table := self._find_moved_unique_value(part, found)) is None:
+            labels = " and ".join(each.label for each in hazards)
+            self._warn(Routine(f"the changes take several transactions, for {labels}"))
+            return False
+        old = self._scope.old_names[table.id]
+        name, copy = quoted(*old), quoted(old[0], f"{old[1][:55]}_restored")
+        options = shlex.join(["--filter", name, "--rename", f"{name}={copy}"])
+        refuse_ingestion(
+            hazards,
+            self._request.what.overrules,
+            f"changes of more than {MOST_KEYS:,} keys or {MOST_BYTES >> 20} MiB",
+            f"Several transactions could stop a changefeed, because a unique value of "
+            f"{table.full_name} has moved to another row. Restore a copy of that table, and switch "
+            f"to it with SQL: in place of --as-new and any --filter, specify --tidb "
+            f"HOST:4000 {options}",
+        )
+        self._warn_of_subscribers(part)
+        return True
+
+    def _find_moved_unique_value(self, part: _Overwriter, found: Subscribers) -> TableInfo | None:
+        """Return a replicated table in which a unique value has another row than in the backup.
+
+        Only then can two rows have the same value between two transactions.
+        """
+        for table, name in zip(self._scope.tables, self._names, strict=True):
+            if found.feeds and not any(feed.takes(name) for feed in found.feeds):
+                continue
+            keys, counts = unique_index_keys(table) & part.keys, Counts()
+            indexes = replace(part, keys=keys, on_scanned=lambda key: None)
+            if any(counts.changed for _batch in indexes.changes(self.ts, counts)):
+                return table
+        return None
+
+    def _warn_of_subscribers(self, part: _Overwriter) -> None:
+        """Warn about each log backup task and changefeed that misses the ingested changes."""
+        for each in find_subscribers(self._pd).of_keys(part.keys, self._names or None):
+            self._warn(describe_bypass(each, "the changes"))
 
     def write(self) -> int:
         """Overwrite or delete the cluster's keys that differ from the backup, so that they match.
@@ -322,14 +385,11 @@ class _OverwriteRun:
         if self._layout.is_raw:
             with self._warn_if_interrupted():
                 part.write_raw(changes)
-            skips_recheck = not self._request.read_back
+            skips_recheck = self._request.read_back is False
         else:
             first, skips_recheck = _take_one_transaction(changes)
             if not skips_recheck:
-                warn_of_ingest_race(self._pd, self._warn)
-                self._warn_of_subscribers(part)
-                commit_ts = self._load(part, chained(in_batches(first), changes))
-                self._warn_of_subscribers(part)
+                commit_ts = self._write_large(part, chained(in_batches(first), changes))
             elif first:
                 commit_ts = self._commit(part, [(each.key, each.value) for each in first])
         self.counts.add(counts)
@@ -382,9 +442,9 @@ class _OverwriteRun:
                 transaction.roll_back()
             raise
 
-    def _load(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
-        """Ingest the changes as batches of SST files, and return their commit timestamp."""
-        request, jobs = self._request, self._request.what.fetching.jobs
+    def _write_large(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
+        """Write changes that exceed one transaction, and return their last commit timestamp."""
+        is_ingested = self._choose_ingestion(part)
         lock = part.find_live_lock()
         if lock is not None:
             raise UsageError(
@@ -393,6 +453,28 @@ class _OverwriteRun:
                 "run while other clients write. Stop writes to the restored keys, and run the "
                 "command again"
             )
+        if not is_ingested:
+            return self._commit_in_steps(part, changes)
+        commit_ts = self._load(part, changes)
+        self._warn_of_subscribers(part)
+        return commit_ts
+
+    def _commit_in_steps(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
+        """Write the changes in short transactions, and return the last commit timestamp."""
+        fetching, commit_ts = self._request.what.fetching, 0
+        space = Space(self._request, part.stores, is_in_use=True)
+        with self._warn_if_interrupted(), PrivateFolder(_TEMPORARY, fetching.work_dir) as folder:
+            take = throttle(part.stores, folder, fetching.rate_limit)
+            for step, size in _steps(changes):
+                if take is not None:
+                    take(size)
+                space.take(step[0][0], size * LOGGED_COPIES)
+                commit_ts = Transaction(part.stores, self._pd.tso(), step, fetching.jobs).run()
+        return commit_ts
+
+    def _load(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
+        """Ingest the changes as batches of SST files, and return their commit timestamp."""
+        request, jobs = self._request, self._request.what.fetching.jobs
         ts = self._pd.tso()
         announcer = Announcer(part.stores, self._scope.tables, ts)
         loading: deque[Future[None]] = deque()
@@ -497,6 +579,19 @@ def _take_one_transaction(changes: Iterator[PairBatch]) -> tuple[list[BackedUpVe
         if size > MOST_BYTES or len(taken) > MOST_KEYS:
             return taken, False
     return taken, True
+
+
+def _steps(changes: Iterator[PairBatch]) -> Iterator[tuple[list[Change], int]]:
+    """Split changes into short transactions, and yield the changes and the bytes of each."""
+    step, size = list[Change](), 0
+    for each in chained.from_iterable(map(PairBatch.versions, changes)):
+        step.append((each.key, each.value))
+        size += len(each.key) + len(each.value or b"")
+        if size >= _STEP_BYTES or len(step) >= _STEP_KEYS:
+            yield step, size
+            step, size = [], 0
+    if step:
+        yield step, size
 
 
 def _first_key(file: RecordFile) -> bytes:

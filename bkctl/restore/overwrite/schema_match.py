@@ -7,7 +7,7 @@ system tables and tables created after the backup are never written.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import chain as chained
 
 from msgspec import Struct
@@ -17,8 +17,10 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.cluster.table_id_guard import TIDB_KEYS, read_next_global_id
+from bkctl.restore.overwrite.ttl import check_ttl
 from bkctl.tidb.rewrite.compare_layout import change_between, has_rows, is_cached
-from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
+from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo, objects_in
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart
 
@@ -28,10 +30,14 @@ _LEAVE_OUT = "exclude the table with --filter '!{}', or see docs/restore-tables.
 
 
 class OverwriteScope(Struct, frozen=True):
-    """The keys that `restore --as-new` may write, and the current schemas of their tables."""
+    """The keys that `restore --as-new` may write, and the current schemas of their tables.
+
+    `old_names` has the name in the backup of each table, by its ID.
+    """
 
     keys: KeySet
     tables: tuple[TableInfo, ...] = ()
+    old_names: Mapping[int, TableName] = {}
 
     def check(self, now: Reader) -> None:
         """Raise ClusterError if a table being restored was altered since the restore started.
@@ -59,12 +65,18 @@ class OverwriteScope(Struct, frozen=True):
 
 
 def find_overwrite_scope(
-    chain: ChainReader, now: Reader, window: KeyRange, wanted: TableFilter | None
+    chain: ChainReader,
+    now: Reader,
+    window: KeyRange,
+    wanted: TableFilter | None,
+    *,
+    keeps_ttl: bool,
 ) -> OverwriteScope:
     """Determine which keys and tables `restore --as-new` may reset to their backed-up state.
 
     `window` is the requested key range, `wanted` is the `--filter` option, and `now` reads the
-    target cluster. Raise UsageError if the restore would corrupt a table.
+    target cluster. Raise UsageError if the restore would corrupt a table, or if a table's
+    TTL has become stricter and the user does not say that it `keeps_ttl`.
     """
     asked = KeySet.of([window])
     covered = chain.coverage.complete_keys
@@ -94,11 +106,16 @@ def find_overwrite_scope(
     tables = [_match_current_table(table, by_id) for table in backup_tables]
     for table in backup_tables:
         _check_fully_covered(table, asked, covered)
+    if chain.newest[1].cluster_id not in (0, now.pd.cluster_id):
+        _check_names(backup_tables, tables)
+    if not keeps_ttl:
+        check_ttl(backup_tables, tables)
     keys = (
         KeySet.of(chained.from_iterable(_table_key_ranges(table).ranges for table in backup_tables))
         & asked
     )
-    return OverwriteScope(others | keys, tuple(tables))
+    names = {each.id: (each.database.name, each.name) for each in backup_tables}
+    return OverwriteScope(others | keys, tuple(tables), names)
 
 
 def _has_tidb_data(chain: ChainReader) -> bool:
@@ -120,6 +137,14 @@ def _table_key_ranges(table: TableInfo) -> KeySet:
     """Return the key ranges of a table's rows and current indexes, ignoring dropped indexes."""
     indexes = (None, *(index.id for index in table.indexes))
     parts = (TablePart(own, index) for own in table.physical_ids for index in indexes)
+    return KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
+
+
+def unique_index_keys(table: TableInfo) -> KeySet:
+    """Return the key ranges of a table's unique indexes."""
+    unique = [e.get("id") for e in objects_in(table.document, "index_info") if e.get("is_unique")]
+    ids = [index.id for index in table.indexes if index.id in unique]
+    parts = (TablePart(own, index) for own in table.physical_ids for index in ids)
     return KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
 
 
@@ -147,6 +172,17 @@ def _match_current_table(in_backup: TableInfo, by_id: dict[int, TableInfo]) -> T
             f"TABLE {name} NOCACHE"
         )
     return now
+
+
+def _check_names(in_backup: list[TableInfo], current: list[TableInfo]) -> None:
+    """Raise UsageError if an ID of another cluster's backup may belong to an unrelated table."""
+    for old, now in zip(in_backup, current, strict=True):
+        if old.full_name.lower() != now.full_name.lower():
+            raise UsageError(
+                f"the backup is of another cluster, and the ID of its table {old.full_name} "
+                f"belongs to {now.full_name} here; check --pd. If it is the same table, first "
+                "give it its old name with RENAME TABLE"
+            )
 
 
 def _check_fully_covered(table: TableInfo, asked: KeySet, covered: KeySet) -> None:

@@ -34,6 +34,7 @@ from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.ingest import throttle
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.restore.cluster.space import LOGGED_COPIES as LOGGED_COPIES
 from bkctl.restore.cluster.space import Space
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestorePlan
@@ -60,8 +61,6 @@ OnLoaded = Callable[[Slice, SliceTotals], None]
 
 # An open transaction delays the checkpoints of all subscribers, so each one is short.
 _MOST_KEYS, _MOST_BYTES = 8192, 2 << 20
-# For a while, a transaction is in the Raft log, the WAL and an SST file.
-LOGGED_COPIES = 3
 
 
 class Inserter(Struct, frozen=True):

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
+from bkctl.codec.size import format_size
+from bkctl.process.events import Routine
+from bkctl.repository.overrules import Overrules
+from bkctl.restore.cluster.ingest_hazards import Hazard, refuse_ingestion
 from bkctl.restore.cluster.subscribers import ALL_TABLES, Subscribers, describe_bypass
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.progress import Stage, TableProgress
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.ddl import quoted
 
 MOST_BYTES = 4 << 30
-"""The size of keys and values up to which the tables of one restore are written as transactions."""
+"""The size of keys and values up to which `--overrule` does not replace transactions."""
 
 _MOST_NAMES = 5
 
@@ -25,45 +30,90 @@ class LoadMethods(Struct, frozen=True):
     subscribers: Subscribers
     tables: NewTables
     records: Mapping[TableName, TableProgress]
-    unsafe_version: str
-    """The version of a store that ingestion can corrupt, or an empty string."""
+    general: Sequence[Hazard]
+    """The hazards of ingesting any table: the TiKV release, and subscribers that are unknown."""
 
-    def choose(self, source: BackedUpTables) -> None:
-        """Choose between SST ingestion and transactions for each table that is not created yet.
+    def choose(
+        self, source: BackedUpTables, overrules: Overrules, tell: Callable[[str], None]
+    ) -> None:
+        """Choose between SST ingestion and transactions for each table that is not loaded yet.
 
-        Tables that a log backup or changefeed captures get transactions, smallest first, up to
-        `MOST_BYTES` in total. So does a table whose rename a changefeed could not follow. Where
-        ingestion is unsafe, the other tables get the rest of that size.
+        A table gets transactions if its ingestion has a hazard. If those are overruled, only the
+        smallest tables do, up to `MOST_BYTES` in total, and those whose rename a changefeed could
+        not follow. Raise UsageError if a table must be ingested despite a hazard.
         """
-        if not (self.subscribers.tasks or self.subscribers.feeds or self.unsafe_version):
+        if not (self.subscribers.tasks or self.subscribers.feeds or self.general):
             return
         sizes, counted, total = source.file_sizes(), set[str](), 0
+        slow = list[Hazard]()
 
         def priority(each: ChosenTable) -> tuple[bool, int]:
             name = each.new_name
             return not self.subscribers.of_new_table(name), sum(sizes[name].values())
 
         for each in sorted(self.tables.with_rows, key=priority):
-            name, record = each.new_name, self.records[each.new_name]
-            if is_wanted := bool(self.subscribers.of_new_table(name) or self.unsafe_version):
+            name, record, hazards = each.new_name, self.records[each.new_name], self._hazards(each)
+            if hazards:
                 total += sum(size for file, size in sizes[name].items() if file not in counted)
                 counted.update(sizes[name])
-            if record.stage is not Stage.NEW:
-                continue
-            feed = self.obstacle_to_rename(each)
-            # Two rows with one unique value would stop the changefeed in its downstream.
-            is_unsafe = self.is_replicated(each) and source.may_have_duplicates(each)
-            if feed and is_unsafe:
-                self.tables.left_out[name] = (
-                    f"its damaged rows may violate a unique index, which would stop {feed}; use "
-                    "--rename with a name that it does not replicate, or use bkctl export"
+            if record.stage is Stage.NEW:
+                self._choose_for_new(each, source)
+            if total > MOST_BYTES and record.stage < Stage.LOADED and not record.is_in_place:
+                record.is_logged &= any(one.kind not in overrules for one in hazards)
+                slow += hazards if record.is_logged else ()
+        self._check_ingested(overrules)
+        if slow:
+            options = " ".join(dict.fromkeys(f"--overrule {each.kind.value}" for each in slow))
+            tell(
+                Routine(
+                    f"up to {format_size(total)} are written as transactions, because "
+                    f"{'; '.join(dict.fromkeys(each.harm for each in slow))}. Ingestion is faster; "
+                    f"to accept that harm, run the command with {options}"
                 )
-            elif feed:
-                # Ingestion would silently overwrite the application's concurrent writes.
-                record.is_in_place = record.is_logged = True
-                self.tables.in_place.add(name)
-            else:
-                record.is_logged = is_wanted and total <= MOST_BYTES and not is_unsafe
+            )
+
+    def _choose_for_new(self, each: ChosenTable, source: BackedUpTables) -> None:
+        name, record = each.new_name, self.records[each.new_name]
+        feed = self.obstacle_to_rename(each)
+        # Two rows with one unique value would stop the changefeed in its downstream.
+        is_unsafe = self.is_replicated(each) and source.may_have_duplicates(each)
+        if feed and is_unsafe:
+            self.tables.left_out[name] = (
+                f"its damaged rows may violate a unique index, which would stop {feed}; use "
+                "--rename with a name that it does not replicate, or use bkctl export"
+            )
+        elif feed:
+            # Ingestion would silently overwrite the application's concurrent writes.
+            record.is_in_place = record.is_logged = True
+            self.tables.in_place.add(name)
+        else:
+            record.is_logged = bool(self._hazards(each)) and not is_unsafe
+
+    def _hazards(self, each: ChosenTable) -> list[Hazard]:
+        return [*map(Hazard.of, self.subscribers.of_new_table(each.new_name)), *self.general]
+
+    def _check_ingested(self, overrules: Overrules) -> None:
+        """Raise UsageError unless the hazards of each table that is ingested are overruled."""
+        new, begun, loaded = list[ChosenTable](), list[ChosenTable](), list[ChosenTable]()
+        for each in self.tables.with_rows:
+            record = self.records[each.new_name]
+            if not record.is_logged and self._hazards(each):
+                {Stage.NEW: new, Stage.CREATED: begun}.get(record.stage, loaded).append(each)
+        damaged = (
+            "Transactions could stop a changefeed, because damaged rows may violate a unique "
+            "index. Use --rename with a name that no changefeed replicates, or use bkctl export"
+        )
+        names = ", ".join(quoted(*self.tables.temporary_name(each)) for each in begun)
+        again = (
+            f"An earlier run has begun that. To load the rows again, run DROP TABLE {names}, and "
+            "repeat this command with --resume"
+        )
+        for tables, advice in ((new, damaged), (begun, again), (loaded, "")):
+            # A refusal cannot undo a finished ingestion.
+            found = (
+                e for one in tables for e in self._hazards(one) if advice or e.kind in overrules
+            )
+            refuse_ingestion(found, overrules, _names(tables), advice)
 
     def is_replicated(self, each: ChosenTable) -> bool:
         """Return whether a TiCDC changefeed replicates a table."""
@@ -109,13 +159,10 @@ class LoadMethods(Struct, frozen=True):
                 yield describe_bypass(feed, f"the rows of {_names(own)}")
 
     def written_for(self, each: ChosenTable) -> tuple[str, ...]:
-        """Return the subscribers, or else the TiKV, for which a table is loaded in transactions."""
+        """Return the subscribers and the TiKV for which a table is loaded in transactions."""
         if not self.records[each.new_name].is_logged:
             return ()
-        labels = tuple(one.label for one in self.subscribers.of_new_table(each.new_name))
-        if labels or not self.unsafe_version:
-            return labels
-        return (f"TiKV {self.unsafe_version}, which cannot safely ingest files",)
+        return tuple(one.label for one in self._hazards(each))
 
 
 def _names(tables: list[ChosenTable]) -> str:

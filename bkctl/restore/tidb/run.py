@@ -24,8 +24,6 @@ from functools import cached_property
 
 from bkctl.clients.blocked_stores import check_stores
 from bkctl.clients.pd import PdClient
-from bkctl.clients.release import INGEST_RACE
-from bkctl.clients.safe_point import fetch_gc_services
 from bkctl.clients.tikv import StoreClient
 from bkctl.clients.transaction import Transaction
 from bkctl.errors import DamagedBackupError, UsageError
@@ -41,14 +39,10 @@ from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_st
 from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
 from bkctl.restore.cluster.fencing import Fence
 from bkctl.restore.cluster.hosts import HostWork, choose_route
-from bkctl.restore.cluster.preflight import (
-    check_layout,
-    choose_split_keys,
-    warn_of_ingest_race,
-    warn_of_unknown_release,
-)
+from bkctl.restore.cluster.ingest_hazards import find_ingest_bug, find_unlisted
+from bkctl.restore.cluster.preflight import check_layout, choose_split_keys, warn_of_unknown_release
 from bkctl.restore.cluster.space import Space
-from bkctl.restore.cluster.subscribers import find_subscribers, unlisted_subscriber_warnings
+from bkctl.restore.cluster.subscribers import find_subscribers
 from bkctl.restore.cluster.verify import VERIFYING
 from bkctl.restore.cluster.workers import LocalWork, local_pool
 from bkctl.restore.plan import RestorePlan, planning
@@ -204,8 +198,9 @@ class _TableRestore:
         self._tables.in_place = {name for name, e in self._records.items() if e.is_in_place}
 
     def _find_subscribers(self) -> None:
-        unsafe = INGEST_RACE.version_among(self._pd.stores())
-        self._methods = LoadMethods(find_subscribers(self._pd), self._tables, self._records, unsafe)
+        found = find_subscribers(self._pd)
+        general = *find_unlisted(self._request.into, found), *find_ingest_bug(self._pd)
+        self._methods = LoadMethods(found, self._tables, self._records, general)
 
     @cached_property
     def _borders(self) -> list[bytes]:
@@ -248,20 +243,11 @@ class _TableRestore:
         into = self._request.into
         self.check_definitions()
         self._find_subscribers()
-        self._methods.choose(self._source)
+        self._methods.choose(self._source, into.what.overrules, self._caution)
         self._check_any_remains()
         self._check_space()
         for message in (*self._methods.early_warnings(), *self._methods.gap_warnings()):
             self._warn(message)
-        if not all(self._records[each.new_name].is_logged for each in self._tables.with_rows):
-            warn_of_ingest_race(self._pd, self._warn)
-            try:
-                services = fetch_gc_services(into.pd, into.tls)
-            except UsageError as e:
-                self._warn(f"cannot check for subscribers that etcd does not list: {e}")
-            else:
-                for message in unlisted_subscriber_warnings(self._methods.subscribers, services):
-                    self._warn(message)
         self._route, self._hosts = choose_route(
             into, self._plan, self._stores, LAYOUT, self._fence, self._warn
         )

@@ -222,9 +222,20 @@ def test_a_backup_of_another_cluster_causes_a_warning(
     assert re.search(r"taken from cluster \d+, but is being restored into cluster 77", done.stderr)
 
 
-@pytest.mark.parametrize(("most", "warnings"), [(10, [1, 2]), (1000, [0, 0])])
-def test_ingestion_past_a_log_backup_is_announced(cluster, monkeypatch, most, warnings):
-    monkeypatch.setattr(as_new, "MOST_KEYS", most)
-    cluster.placement.etcd = {b"/tidb/br-stream/info/a": b"", b"/tidb/br-stream/ranges/a/k": b"l"}
-    runs = put_back(cluster, "--dry-run"), put_back(cluster)
-    assert [each.stderr.count("log backup task 'a' does not get") for each in runs] == warnings
+@pytest.mark.parametrize("hazard", ["log backup task 'a'", "TiKV 8.5.3", "does not list"])
+def test_large_changes_take_transactions_where_ingestion_is_unsafe(cluster, monkeypatch, hazard):
+    monkeypatch.setattr(as_new, "MOST_KEYS", 10)
+    monkeypatch.setattr(as_new, "_STEP_KEYS", 4)
+    monkeypatch.setattr(as_new._OverwriteRun, "_load", lambda *_: pytest.fail("ingested"))
+    if "log" in hazard:
+        cluster.placement.etcd = {
+            b"/tidb/br-stream/info/a": b"",
+            b"/tidb/br-stream/ranges/a/k": b"l",
+        }
+    elif "TiKV" in hazard:
+        cluster.state.version = "8.5.3"
+    else:
+        cluster.placement.service_safe_points["log-backup-coordinator"] = 1, 1 << 40
+    for done in put_back(cluster, "--dry-run"), put_back(cluster):
+        assert (done.code, hazard in done.stderr) == (0, True), done.stderr
+    assert (cluster.contents(), cluster.locks()) == (_BEFORE, {})

@@ -123,14 +123,52 @@ def test_the_plan_names_the_subscribers_on_every_page_of_etcd(site):
     assert planned["written_for"] == ["log backup task 'pitr'", "TiCDC changefeed 'standby'"]
 
 
-def test_a_large_table_is_ingested_with_warnings_before_and_after(site, monkeypatch):
+def test_a_large_table_is_written_as_transactions(site, monkeypatch):
     monkeypatch.setattr(load_methods, "MOST_BYTES", 100)
     site.cluster.placement.etcd = LOG | feed()
-    warnings = site.restore("--dry-run").document["subscriber_warnings"]
+    site.assert_exact(done := site.restore("--overrule", "changefeed"))
+    assert "--overrule log-task --overrule changefeed" in done.stderr
+    assert (site.ingested, done.document["subscriber_warnings"]) == ([], [])
+
+
+def test_a_large_table_is_ingested_only_while_every_hazard_is_overruled(site, monkeypatch):
+    monkeypatch.setattr(load_methods, "MOST_BYTES", 100)
+    site.cluster.placement.etcd = LOG | feed()
+    both = "--overrule", "log-task", "--overrule", "changefeed"
+    warnings = site.restore("--dry-run", *both).document["subscriber_warnings"]
     assert "take a full backup" in warnings[0]
-    site.assert_exact(done := site.restore())
-    assert [done.stderr.count(each) for each in warnings] == [2, 2]
+    with monkeypatch.context() as patch:
+        patch.setattr(insert.TableLoader, "load", lose_store)
+        assert site.restore(*both).code == 1
+    refused = site.restore("--resume")
+    assert (refused.code, site.ingested, "DROP TABLE" in refused.stderr) == (2, [], True)
+    done = site.restore("--resume", *both)
+    assert (done.code, [done.stderr.count(each) for each in warnings]) == (8, [2, 2])
     assert site.ingested
+
+
+def test_a_slow_load_continues_by_ingestion_as_advised(site, monkeypatch):
+    monkeypatch.setattr(load_methods, "MOST_BYTES", 100)
+    site.cluster.placement.etcd, run = LOG, Transaction.run
+    with monkeypatch.context() as patch:
+        patch.setattr(Transaction, "run", lambda *given: (run(*given), lose_store()))
+        assert site.restore().code == 1
+    done = site.restore("--overrule", "log-task")
+    assert (done.code, bool(site.ingested)) == (8, True), done.stderr
+    expected = site.before | expected_orders(site.tidb.tables["shop", "orders"]["id"])
+    assert rows_of(site.cluster.contents()) == expected
+
+
+def test_a_replicated_table_that_may_have_duplicates_is_refused(site, monkeypatch):
+    monkeypatch.setattr(load_methods.BackedUpTables, "may_have_duplicates", lambda *_: True)
+    site.cluster.placement.etcd = feed("shop.*")
+    assert [site.restore(*each).code for each in (["--dry-run"], [])] == [2, 2]
+    assert site.statements("CREATE") == []
+    assert site.restore("--overrule", "changefeed").code == 8
+
+
+def lose_store(*given):
+    raise ClusterError("the store is gone")
 
 
 def test_a_log_task_with_a_filter_cannot_get_a_new_table(site):
@@ -242,23 +280,30 @@ def test_a_release_with_the_ingest_race_gets_transactions(site, fits, monkeypatc
     if not fits:
         monkeypatch.setattr(load_methods, "MOST_BYTES", 10)
     site.assert_exact(done := site.restore())
-    assert bool(site.ingested) == ("tikv#19891" in done.stderr) == (not fits)
-    assert ("TiKV 8.5.3" in str(done.document["tables"][0]["written_for"])) == fits
+    assert (site.ingested, "--overrule ingest-bug" in done.stderr) == ([], not fits)
+    assert "TiKV 8.5.3" in str(done.document["tables"][0]["written_for"])
 
 
-def test_a_safe_point_without_a_listed_task_is_a_warning(site):
-    holds = dict.fromkeys(["ticdc-default-1", "log-backup-coordinator"], (1, 1 << 40))
-    site.cluster.placement.service_safe_points.update(holds)
-    site.cluster.placement.etcd = feed("other.*")
-    site.assert_exact(done := site.restore())
-    assert "lists no log backup task" in done.stderr
-    assert "lists no TiCDC" not in done.stderr
+@pytest.mark.parametrize(
+    ("service", "etcd", "is_ingested"),
+    [
+        ("log-backup-coordinator", feed("other.*"), False),
+        ("ticdc-default-1", {}, False),
+        ("ticdc-default-1", feed("other.*"), True),
+        ("ticdc-default-1", {b"/tidb/cdc/default/__cdc_meta__/meta/meta-version": b"1"}, True),
+    ],
+)
+def test_a_safe_point_of_an_unlisted_service_means_transactions(site, service, etcd, is_ingested):
+    site.cluster.placement.service_safe_points[service] = 1, 1 << 40
+    site.cluster.placement.etcd = etcd
+    site.assert_exact(site.restore())
+    assert bool(site.ingested) == is_ingested
 
 
 def test_unknown_safe_points_do_not_prevent_a_restore(site, monkeypatch):
     def refuse(*args):
         raise UsageError("PD answered with 500")
 
-    monkeypatch.setattr("bkctl.restore.tidb.run.fetch_gc_services", refuse)
-    site.assert_exact(done := site.restore())
-    assert "cannot check for subscribers" in done.stderr
+    monkeypatch.setattr("bkctl.restore.cluster.ingest_hazards.fetch_gc_services", refuse)
+    site.assert_exact(site.restore())
+    assert site.ingested == []
