@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 _OF_ONE_STEP = (
     *("name", "at", "tables", "start_key", "end_key", "key_format", "keyspace"),
-    *("resume", "dry_run", "into_nonempty", "disable_ttl"),
+    *("resume", "dry_run", "into_nonempty"),
 )
 
 HELP = """\
@@ -57,7 +57,8 @@ import service, and is available immediately (docs/restore.md). The cluster must
 the keys, and its current timestamp must be later than the backup's. During the restore, PD does not
 move the restored Regions, and the stores of an otherwise empty cluster are in import mode. If the
 restore fails, the ingested data stays, and --resume continues from there, also with --tidb.
-Another machine can resume it if both runs have the same --checkpoint-storage.
+Another machine can resume it if both runs have the same --checkpoint-storage. The restored data is
+compared with the backup, and the TTL of tables is turned off until you run the printed statements.
 
 With --topology on the command line, the target cluster's hosts read the backup and load it, so the
 restore is faster on more stores. --pd defaults to the topology's PD. A backup that the hosts
@@ -91,14 +92,14 @@ Example:
   bkctl restore --storage /backups --pd 10.0.0.1:2379 --tidb 10.0.0.1:4000 \\
       --filter shop.orders --rename shop.orders=shop.orders_old   # one table
   bkctl restore latest --storage /backups --to /var/lib/restored   # directory
-  bkctl restore latest --storage gcs://bucket/backups --pd 10.0.0.1:2379 --verify
+  bkctl restore latest --storage gcs://bucket/backups --pd 10.0.0.1:2379 --dry-run
   bkctl restore --at 2026-11-23T10:15:00Z --storage /backups --to /tmp/db --dry-run
   bkctl restore --storage gcs://bucket/backups --to /var/lib/restored --update --rate-limit 50MiB
 
 \b
 Exit codes: 0 restored, or dry run completed; 1 failure; 2 no such backup,
 invalid option, or --to is not empty or was modified; 5 the backup is corrupt,
-or --verify found different data; 8 --tidb skipped tables that it cannot
+or the restored data differs from it; 8 --tidb skipped tables that it cannot
 restore, keys are lost (--skip-damaged) or older (--fill-from), damaged
 tables need repair, the backup lacks TiDB's accounts, or a refusal was
 overruled; 129/130/143 interrupted.

@@ -225,8 +225,6 @@ class RestoreOptions(OptionGroup, frozen=True):
             warn_of_unused(ctx, "in a restore into a cluster", "update")
         if self.cluster.as_new:
             warn_of_unused(ctx, "with --as-new", "checkpoint_storage", "region_size")
-        if self.tidb.tidb is not None:
-            warn_of_unused(ctx, "with --tidb, which always turns TTL off", "disable_ttl")
 
 
 def _check_target_options(cluster: IntoCluster, tidb: IntoTidb, pd: str | None) -> None:

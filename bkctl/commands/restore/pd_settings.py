@@ -6,11 +6,16 @@ The settings include placement policies, resource groups, TiFlash replicas and t
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
+from bkctl.process.folders import state_directory
 from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, SettingStatus
+from bkctl.ui.terminal import log, quiet
 from bkctl.ui.terminal.output import Page
 
 _MAX_NAMES = 10
+_MAX_TTL_STATEMENTS = 50
+_ENABLE_TTL = "When TTL jobs may delete expired rows again, run:"
 _LABELS = {
     SettingKind.RESOURCE_GROUP: "resource group",
     SettingKind.PLACEMENT_POLICY: "placement policy",
@@ -37,7 +42,7 @@ def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
 
 
 def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
-    """Yield warnings about TiDB settings to check after a restore, such as TiFlash replicas or TTL.
+    """Yield warnings about TiDB settings to check after a restore, such as TiFlash replicas.
 
     Settings that PD rejected are reported by `describe_failures` instead.
     """
@@ -49,20 +54,32 @@ def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
                 f"{label} "
                 f"{'' if kind is SettingKind.PLACEMENT_POLICY else 'of '}{_list_names(manual)}"
             )
-    if tables := report.select(SettingStatus.ENABLED):
-        remedy = (
-            "add --disable-ttl"
-            if dry_run
-            else "repeat this command before you start TiDB, with --disable-ttl --into-nonempty "
-            "--start-key 6D --end-key 6E and without --resume"
-        )
-        yield (
-            f"TTL jobs will delete expired rows of {_list_names(tables)} as soon as TiDB starts. "
-            f"To prevent that, {remedy}."
-        )
 
 
-def build_document(report: SettingsReport, *, dry_run: bool) -> dict[str, object]:
+def save_ttl_statements(report: SettingsReport, run_id: str) -> Path | None:
+    """Save the statements that turn TTL on again, and return their file, if there is one.
+
+    With --warnings-only, which drops the summary, a warning tells of them.
+    """
+    if not (disabled := report.select(SettingStatus.DISABLED)):
+        return None
+    path, lines = state_directory() / f"enable-ttl-{run_id}.sql", [*_sql_lines(disabled)]
+    told = f"TTL is off for {_list_names(disabled)}. {_ENABLE_TTL}"
+    try:
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        path.write_text("".join(f"{line}\n" for line in lines), "utf-8", "surrogateescape")
+    except OSError as e:
+        sql = " ".join(statement for each in disabled for statement in each.sql)
+        log.warning("settings", f"cannot write {path}: {e.strerror}. {told} {sql}")
+        return None
+    if quiet.shows_warnings():
+        log.warning("settings", f"{told} {path}")
+    return path
+
+
+def build_document(
+    report: SettingsReport, ttl_file: Path | None, *, dry_run: bool
+) -> dict[str, object]:
     """Convert the report about restored TiDB settings into a JSON object for the --json output."""
     return {
         "items": [
@@ -75,11 +92,14 @@ def build_document(report: SettingsReport, *, dry_run: bool) -> dict[str, object
             }
             for each in report.settings
         ],
+        "ttl_file": ttl_file and str(ttl_file),
         "warnings": list(describe_warnings(report, dry_run=dry_run)),
     }
 
 
-def print_report(page: Page, report: SettingsReport, *, dry_run: bool) -> None:
+def print_report(
+    page: Page, report: SettingsReport, ttl_file: Path | None, *, dry_run: bool
+) -> None:
     """Print which TiDB settings, such as placement policies, were restored to PD.
 
     Also print the SQL that the user must run to restore the remaining settings.
@@ -104,18 +124,29 @@ def print_report(page: Page, report: SettingsReport, *, dry_run: bool) -> None:
     page.line(_NOT_IN_BACKUPS)
     left = [*report.select(SettingStatus.MANUAL), *report.select(SettingStatus.FAILED)]
     _print_sql(page, "After TiDB has started, run:", [each for each in left if each.sql])
-    _print_sql(page, "When TTL jobs may delete expired rows again, run:", disabled)
+    if ttl_file is None:
+        _print_sql(page, _ENABLE_TTL, disabled)
+    elif len(disabled) > _MAX_TTL_STATEMENTS:
+        page.line("")
+        page.line(f"{_ENABLE_TTL} {ttl_file}")
+    else:
+        _print_sql(page, _ENABLE_TTL, disabled)
+        page.line(f"  -- also saved in {ttl_file}")
 
 
 def _print_sql(page: Page, heading: str, settings: Sequence[Setting]) -> None:
     if settings:
         page.line("")
         page.line(heading)
+    for line in _sql_lines(settings):
+        page.line(f"  {line}")
+
+
+def _sql_lines(settings: Sequence[Setting]) -> Iterator[str]:
     for each in settings:
         if each.reason:
-            page.line(f"  -- {each.name}: {each.reason}")
-        for statement in each.sql:
-            page.line(f"  {statement}")
+            yield f"-- {' '.join(each.name.splitlines())}: {each.reason}"
+        yield from each.sql
 
 
 def _list_names(settings: Sequence[Setting]) -> str:

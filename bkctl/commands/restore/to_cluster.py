@@ -92,18 +92,23 @@ class IntoCluster(OptionGroup, frozen=True):
     verify: Annotated[
         bool | None,
         option(
-            "--verify",
-            help="With --pd or --tidb, compare the restored data with the backup.",
+            "--verify/--no-verify",
+            help=(
+                "With --pd or --tidb, compare the restored data with the backup. Default: wherever "
+                "no client can have written to it."
+            ),
         ),
     ] = None
     disable_ttl: Annotated[
-        bool,
+        bool | None,
         option(
-            "--disable-ttl",
-            help="With --pd: restore TiDB's tables with TTL_ENABLE='OFF', so that TTL jobs do not "
-            "delete restored rows.",
+            "--disable-ttl/--keep-ttl",
+            help=(
+                "With --pd or --tidb, restore tables with TTL_ENABLE='OFF', so that TTL jobs do "
+                "not delete restored rows (default), or with their TTL as in the backup."
+            ),
         ),
-    ] = False
+    ] = None
     region_size: Annotated[
         str | None,
         option(
@@ -145,7 +150,7 @@ class IntoCluster(OptionGroup, frozen=True):
             checkpoint_storage=place,
             read_back=self.verify,
             region_size=region_size,
-            disable_ttl=self.disable_ttl,
+            disable_ttl=self.disable_ttl is not False,
         )
 
 
@@ -198,8 +203,11 @@ def into_cluster(
     failures = (
         list(restore_settings.describe_failures(settings, dry_run=dry_run)) if settings else []
     )
+    ttl_file = None
+    if settings and not dry_run:
+        ttl_file = restore_settings.save_ttl_statements(settings, result.run_id)
     document["settings"] = (
-        restore_settings.build_document(settings, dry_run=dry_run) if settings else None
+        restore_settings.build_document(settings, ttl_file, dry_run=dry_run) if settings else None
     )
     warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
     record_restore_result(document, result.plan, result.findings, failures)
@@ -209,7 +217,7 @@ def into_cluster(
         page = Page.of_stdout()
         _print(page, request, result, dry_run=dry_run)
         if settings:
-            restore_settings.print_report(page, settings, dry_run=dry_run)
+            restore_settings.print_report(page, settings, ttl_file, dry_run=dry_run)
         damage_report.print_statements(page, result.repair)
     for message in result.repair.problems:
         log.warning("note", message)
@@ -223,6 +231,12 @@ def into_cluster(
         damage_report.report_corruption(request.what, result.findings)
         if result.findings and result.cluster_id and not request.what.skips_damaged:
             log.info("notice", "to restore into the same cluster again, add --into-nonempty")
+        if result.differences:
+            log.error(
+                "cluster",
+                "the restored data differs from the backup. If other clients wrote those keys, "
+                "finish with --resume --no-verify; otherwise restore into a new cluster",
+            )
         return 5
     return 1 if failures else 8 if _status(result, dry_run=dry_run) == "partial" else 0
 
@@ -318,6 +332,8 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
     if result.pairs_read is not None:
         equal = "different from the backup" if result.differences else "matching the backup"
         page.line(f"  read    {result.pairs_read:,} key-value pairs, {equal}")
+    elif request.read_back is None and not (dry_run or result.findings):
+        page.line("  read    not compared with the backup, because the cluster may have other data")
     print_keyspaces(page, plan.keyspaces)
     damage_report.print_ranges(page, plan)
     damage_report.print_tables(page, result.repair)

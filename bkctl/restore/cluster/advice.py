@@ -35,7 +35,7 @@ class Commands(Struct, frozen=True):
     def in_steps(self) -> str:
         """Return the commands that restore the schemas, the system tables and the selection."""
         request, keys = self.request, self.request.what.keys
-        steps = [[*_SCHEMAS, *["--disable-ttl"] * request.disable_ttl]]
+        steps = [[*_SCHEMAS]]
         tables = _filters(request.what.tables.texts if request.what.tables else ())
         if keys == ALL_KEYS.span:
             steps.append([*tables, *SYSTEM_TABLES, *["--into-nonempty"] * request.into_nonempty])

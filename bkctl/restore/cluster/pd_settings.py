@@ -7,7 +7,6 @@
     AFFINITY             SQL
     cluster ID           SQL, for the row of mysql.tidb that has the ID of the source cluster
     AUTO_INCREMENT       SQL, for a counter that a newly started TiDB would not find
-    TTL                  left on, with a warning, or turned off before TiDB starts
 
 All of this applies only to a restore that includes TiDB's meta keys.
 """
@@ -24,24 +23,19 @@ from msgspec.structs import replace
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_config import PdConfig
 from bkctl.clients.release import Version, format_version, oldest_version
-from bkctl.clients.transaction import Transaction
-from bkctl.errors import ClusterError, CorruptionError, UsageError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.process import interrupts
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.bootstrap import (
     earliest_release,
     has_other_cluster_id,
     read_bootstrap_version,
 )
-from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,
     Statements,
     TiFlashReplicas,
-    TtlTable,
-    disable_ttl,
     read_cluster_settings,
 )
 from bkctl.tidb.settings.placement_policies import (
@@ -162,22 +156,18 @@ def describe_downgrade(bootstrap_version: int, tikv: Version | None) -> str:
 
 
 class SettingsRestore:
-    """Applies a backup's resource groups, placement policies and TTL settings to a cluster."""
+    """Applies a backup's resource groups and placement policies to a cluster."""
 
-    def __init__(
-        self, found: ClusterSettings, pd: PdClient, config: PdConfig, *, disables_ttl: bool
-    ) -> None:
+    def __init__(self, found: ClusterSettings, pd: PdClient, config: PdConfig) -> None:
         self._found, self._pd, self._config = found, pd, config
-        self._disables_ttl = disables_ttl
 
     def restore_to_pd(self, *, dry_run: bool) -> SettingsReport:
         """Create the backup's resource groups and placement rules in PD, and return a report.
 
-        If PD rejects a setting, it is reported as failed and the others are still created. The
-        report also has the TTL state that tables will have when the restore is complete.
+        If PD rejects a setting, it is reported as failed and the others are still created.
         """
         found = self._found
-        problems = [*found.problems, *found.unreadable_tables]
+        problems = [*found.problems]
         settings = [self._restore_group(group, dry_run) for group in found.resource_groups]
         problems += [
             f"the resource group {each.name} is not restored: {each.reason}"
@@ -203,14 +193,6 @@ class SettingsRestore:
                 Setting(kind, each.name, SettingStatus.MANUAL, reason, each.sql) for each in listed
             ]
         settings += map(self._tiflash_replica, found.tiflash_replicas)
-        settings += [
-            Setting(
-                SettingKind.TTL, table.name, SettingStatus.DISABLED, sql=(table.enable_statement,)
-            )
-            if self._disables_ttl
-            else Setting(SettingKind.TTL, table.name, SettingStatus.ENABLED)
-            for table in found.ttl_tables
-        ]
         return SettingsReport(tuple(settings), tuple(problems))
 
     @cached_property
@@ -224,49 +206,6 @@ class SettingsRestore:
             later = " ".join(each.creation)
             sql, reason = each.sql, f"when the cluster has enough TiFlash stores, run: {later}"
         return Setting(SettingKind.TIFLASH_REPLICA, each.name, SettingStatus.MANUAL, reason, sql)
-
-    def check(self) -> None:
-        """Raise UsageError if `--disable-ttl` is set and some table schemas are unreadable.
-
-        Such a table might have TTL enabled, and bkctl could not turn it off.
-        """
-        if self._disables_ttl and self._found.unreadable_tables:
-            raise UsageError(
-                f"cannot disable TTL on every table: {self._found.unreadable_tables[0]}. Check "
-                "the backup with bkctl verify, or restore without --disable-ttl."
-            )
-
-    def disable_ttl(self, layout: Layout) -> None:
-        """Turn TTL off in the restored table schemas, if `--disable-ttl` was specified.
-
-        No DDL job is needed, because TiDB has not started yet and loads all schemas when it does.
-        Raise ClusterError if a schema cannot be updated.
-        """
-        for table in self._found.ttl_tables if self._disables_ttl else ():
-            try:
-                self._disable_ttl(table, layout)
-            except ClusterError as e:
-                raise ClusterError(
-                    f"cannot disable TTL on {table.name}: {e}. Do not start TiDB yet; repeat the "
-                    "command with --resume."
-                ) from None
-
-    def _disable_ttl(self, table: TtlTable, layout: Layout) -> None:
-        key, start_ts = table.meta_key, self._pd.tso()
-        stored = dict(Reader(layout, self._pd, start_ts).pairs(key, key + b"\0")).get(key)
-        if stored is None:
-            raise ClusterError(
-                "the table's schema was not found in the cluster after it was restored"
-            )
-        transaction = Transaction(
-            layout.connect(self._pd), start_ts, [(key, disable_ttl(stored))], 1
-        )
-        try:
-            transaction.prewrite()
-            with interrupts.handled_by(lambda signum, frame: None):
-                transaction.commit()
-        finally:
-            transaction.roll_back()  # This does nothing after a commit.
 
     @cached_property
     def _has_resource_manager(self) -> bool:

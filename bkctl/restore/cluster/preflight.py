@@ -57,6 +57,11 @@ class Layout(Struct, frozen=True):
         """Whether keys are stored unencoded and without a timestamp (RawKV before API V2)."""
         return self.is_raw and self.api_version != API_V2
 
+    @property
+    def may_expire(self) -> bool:
+        """Whether TiKV hides pairs after their time to live (RawKV with API V1TTL or V2)."""
+        return self.is_raw and self.api_version != API_V1
+
     def connect(self, pd: PdClient) -> StoreClient:
         """Return a TiKV client that is configured for the backup's API version and key encoding."""
         return StoreClient(pd, self.modes[0][0], is_raw=self.has_plain_keys)
@@ -237,6 +242,15 @@ def has_other_data(stores: StoreClient, layout: Layout, windows: Sequence[KeyRan
         any(_with_keys(others, partial(_raw_pairs, raw, family), stores.region_key))
         for family in ((WRITE, DEFAULT) if layout.api_version == API_V1 else (DEFAULT,))
     )
+
+
+def shares_keyspace(pd: PdClient, layout: Layout, windows: Sequence[KeyRange]) -> bool:
+    """Return whether the API V2 keyspaces of the key ranges have other keys, and may be in use."""
+    own = KeySet.of(
+        KeyRange(e.start_key[:4], e.end_key[:4] + b"\xff" * 8 * any(e.end_key[4:])) for e in windows
+    )
+    others = own - KeySet.of([*windows, unfinished_mark(is_raw_v2=layout.is_raw)])
+    return any(_with_keys(others.ranges, Reader(layout, pd, pd.tso()).pairs, bytes))
 
 
 def _raw_pairs(raw: StoreClient, family: str, start: bytes, end: bytes) -> Pairs:

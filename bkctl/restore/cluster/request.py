@@ -49,7 +49,7 @@ class ClusterRequest(Struct, frozen=True):
     read_back: bool | None = None
     region_size: int = DEFAULT_REGION_SIZE
     deadline: float = TIMEOUT_SECONDS
-    disable_ttl: bool = False
+    disable_ttl: bool = True
     hosts: HostPool | None = None
     command: str = "bkctl restore"
 

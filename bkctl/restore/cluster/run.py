@@ -7,8 +7,8 @@
              correctly from the start
 4. split     split Regions at the backup's file boundaries, and scatter them across the stores
 5. load      ingest the backups' files, in workers on this machine or on the cluster's hosts
-6. TTL       with `disable_ttl`: TTL is turned off in the restored schemas
-7. read back with `read_back`: compare the cluster's data with the backup
+6. TTL       turn TTL off in the restored table definitions
+7. verify    compare the cluster's data with the backup
 8. repair    if keys are lost: delete the index entries of lost rows, and list what is left to SQL
 
 Even after a failure, the stores return to normal mode and PD's schedulers are resumed.
@@ -69,6 +69,7 @@ from bkctl.restore.cluster.preflight import (
     choose_split_keys,
     has_other_data,
     planned_key_ranges,
+    shares_keyspace,
     warn_of_ingest_race,
     warn_of_unknown_release,
 )
@@ -78,6 +79,7 @@ from bkctl.restore.cluster.space import Space, SpaceEstimate, stored_size
 from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.cluster.system_tables import MissingTables, describe_empty_tables
 from bkctl.restore.cluster.table_id_guard import TableIds
+from bkctl.restore.cluster.ttl import TtlSwitch
 from bkctl.restore.cluster.verify import VERIFYING, Compared, RangeDifference, ReadBack
 from bkctl.restore.cluster.workers import LocalWork, Workers, local_pool
 from bkctl.restore.plan import RestorePlan, planning
@@ -103,6 +105,7 @@ class ClusterResult(Struct, frozen=True):
     - `pairs_read`: the number of key-value pairs read back, or None without a read-back.
     - `settings`: the outcome for TiDB settings such as resource groups; None unless TiDB's meta
       keys are restored.
+    - `run_id`: identifies the cluster and what is restored into it.
     - `repair`: the tables that lost, uncertain or older keys affect.
     - `route`: whether the cluster's hosts or this machine read the backup.
     - `queued_jobs`: warnings about the jobs that TiDB will continue when it starts.
@@ -125,6 +128,7 @@ class ClusterResult(Struct, frozen=True):
     queued_jobs: tuple[str, ...] = ()
     space: SpaceEstimate | None = None
     missing: MissingTables = MissingTables()
+    run_id: str = ""
 
     @property
     def has_failed_settings(self) -> bool:
@@ -224,7 +228,6 @@ class _ClusterRestore:
                 read_settings(self._chain, self._windows, pd),
                 pd,
                 PdConfig(request.pd, request.tls),
-                disables_ttl=request.disable_ttl,
             )
         self._checkpoint = stack.enter_context(
             open_file_checkpoint(pd.cluster_id, plan, request, warn)
@@ -244,9 +247,26 @@ class _ClusterRestore:
     @cached_property
     def _verifier(self) -> ReadBack | None:
         request, plan = self._request, self._plan
-        if not request.read_back:
+        if not (self._is_undisturbed if request.read_back is None else request.read_back):
             return None
         return ReadBack(request.what, plan.loaded, plan.schemas, self._layout)
+
+    @property
+    def _is_undisturbed(self) -> bool:
+        """Whether the restored keys can have nothing that a client wrote.
+
+        Transactional data is compared as of the backup's timestamp, which hides later writes.
+        """
+        if self._request.into_nonempty:
+            return False
+        if self._layout.has_plain_keys:
+            return not self._has_other_data
+        return not (self._layout.is_raw and shares_keyspace(self._pd, self._layout, self._windows))
+
+    @cached_property
+    def _ttl(self) -> TtlSwitch:
+        restored = KeySet.of(self._windows)
+        return TtlSwitch(self._request, self._chain, restored, self._layout, self._pd)
 
     @cached_property
     def _missing(self) -> MissingTables:
@@ -323,14 +343,6 @@ class _ClusterRestore:
             keys = self._plan.requested & self._plan.loaded.coverage.complete_keys
             check_keyspaces(self._request, self._chain, keys | KeySet.of(self._windows), warn)
         self._table_ids.check(self._pd, self._layout, self._advise_on_schemas)
-        if self._settings is not None:
-            self._settings.check()
-        elif self._request.disable_ttl and self._table_ids.has_ids:
-            raise UsageError(
-                "cannot disable TTL: this restore does not include TiDB's schemas. Pass "
-                "--disable-ttl when you restore the schemas (--start-key 6D --end-key 6E, with "
-                "--into-nonempty if they are already restored), and omit it here."
-            )
         if self._request.resume:
             if not is_started():
                 raise self._checkpoint.missing_error()
@@ -367,12 +379,9 @@ class _ClusterRestore:
         if findings:
             return result
         self._table_ids.check_again(self._pd, self._layout)
-        if self._settings is not None:
-            self._settings.disable_ttl(self._layout)
         result = replace(result, settings=settings)
         if self._verifier is not None:
-            self._warn(Routine(f"the data is loaded; {VERIFYING}"))
-            result = _with_comparison(result, self._verifier.run(self._pd, workers, advance))
+            result = self._verify(self._verifier, result, workers, advance)
             if result.differences:
                 return result
         if self._repair is not None:
@@ -384,6 +393,19 @@ class _ClusterRestore:
             if not result.has_failed_settings:
                 self._checkpoint.finish()
         return replace(result, seconds=round(time.monotonic() - started_at, 3))
+
+    def _verify(
+        self, verifier: ReadBack, result: ClusterResult, workers: Workers, advance: Advance
+    ) -> ClusterResult:
+        self._warn(Routine(f"the data is loaded; {VERIFYING}"))
+        try:
+            return _with_comparison(result, verifier.run(self._pd, workers, advance))
+        except BaseException:
+            self._warn(
+                "the data is loaded, but not verified. To finish the restore, "
+                f"{how_to_resume(self._request.what, self._plan)}"
+            )
+            raise
 
     def _ingest(
         self, workers: Workers, advance: Advance
@@ -403,6 +425,9 @@ class _ClusterRestore:
             with self._prepare_regions():
                 findings = self._load(workers, advance)
             self._checkpoint.flush()
+            if not findings:
+                with PrivateFolder(_TEMPORARY, request.what.fetching.work_dir) as folder:
+                    self._ttl.apply(self._plan.end_ts, self._loader(folder), folder)
             if not findings and self._removes_mark():
                 self._set_unfinished(None)
         except BaseException as e:
@@ -473,9 +498,13 @@ class _ClusterRestore:
     def restore_settings(self, *, dry_run: bool) -> SettingsReport | None:
         """Create the backup's resource groups and placement rules in PD, and return a report.
 
-        Return None if the restore does not include TiDB's meta keys.
+        It also has the state of each table's TTL. Return None if TiDB's meta keys are not restored.
         """
-        return self._settings.restore_to_pd(dry_run=dry_run) if self._settings else None
+        ttl = SettingsReport(tuple(self._ttl.settings()), tuple(self._ttl.problems))
+        if self._settings is None:
+            return ttl if ttl.settings or ttl.problems else None
+        of_pd = self._settings.restore_to_pd(dry_run=dry_run)
+        return SettingsReport(of_pd.settings + ttl.settings, of_pd.problems + ttl.problems)
 
     def result(self, started_at: float, findings: tuple[Finding, ...] = ()) -> ClusterResult:
         """Return the outcome of the restore so far, with its statistics and the elapsed time."""
@@ -492,6 +521,7 @@ class _ClusterRestore:
             queued_jobs=tuple(self._queued_jobs),
             space=self._estimate,
             missing=self._missing,
+            run_id=self._checkpoint.name,
         )
 
     def _prepare_regions(self) -> AbstractContextManager[None]:

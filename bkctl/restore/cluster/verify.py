@@ -10,7 +10,8 @@ range's first pairs are compared too.
 
 TiKV computes its totals itself, from the pairs that a scan would return. The pairs are read back
 instead if it refuses, for RawKV, and from files that were not verified, because a malformed key
-can crash TiKV in that request.
+can crash TiKV in that request. RawKV pairs can expire while they are read, so a range of such pairs
+that differs is compared again pair by pair.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import Storage
 
 _FIRST_PAIRS = 32
+_CLOCK_SKEW_SECONDS = 60
 VERIFYING = "comparing the restored data with the backup"
 
 
@@ -240,8 +242,26 @@ class _Comparison(Struct, frozen=True):
             return found.kvs, None
         if isinstance(expected, ExpectedSource):
             expected = expected.read(storage, self.now)
-        is_equal = expected == Expected(keys, found, first)
+        is_equal = expected == Expected(keys, found, first) or self._has_only_expired(pd, storage)
         return found.kvs, None if is_equal else RangeDifference(keys, expected.sums, found)
+
+    def _has_only_expired(self, pd: PdClient, storage: Storage) -> bool:
+        """Return whether the cluster has the backup's pairs, but for some that have expired."""
+        if not (self.layout.may_expire and isinstance(self.expected, ExpectedSource)):
+            return False
+        pairs = Reader(self.layout, pd, self.ts).pairs(self.keys.start_key, self.keys.end_key)
+        found, expired_by = next(pairs, None), self.now
+        for batch in unexpired(self.expected.excerpt.batches(storage, reads_all=True), 0):
+            heartbeat.beat()
+            for each in batch.versions():
+                if found == (each.key, each.value):
+                    found = next(pairs, None)
+                    continue
+                if each.expiry > expired_by:
+                    expired_by = physical_ms(pd.tso()) // 1000 + _CLOCK_SKEW_SECONDS
+                if not 0 < each.expiry <= expired_by:
+                    return False
+        return found is None
 
     def _in_cluster(self, pd: PdClient) -> Sums:
         layout, rest, found = self.layout, KeySet((self.keys,)), Sums()
@@ -274,7 +294,7 @@ class ReadBack:
         """Divide the keys into ranges. `schemas` is the chain that has the table names."""
         self._layout, self._backups = layout, loaded.backups
         self._asks_tikv = what.fetching.verify and not layout.is_raw
-        self._may_expire = layout.is_raw and bool(layout.api_version)
+        self._may_expire = layout.may_expire
         self._excerpts = Excerpts(loaded, what.backup.cipher)
         self._known: dict[KeyRange, Expected] = {}
         keys = KeySet.of([what.keys])

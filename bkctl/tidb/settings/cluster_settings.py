@@ -1,8 +1,7 @@
 """Finds the TiDB settings that need further action after TiDB's meta keys have been restored.
 
 Resource groups, placement policies, TiFlash replicas, table attributes and AFFINITY take effect
-through PD, which no backup contains. TTL tables need attention for the opposite reason: their jobs
-start as soon as TiDB does.
+through PD, which no backup contains.
 
 One ID counter is also out of place. After a table with AUTO_ID_CACHE=1 is renamed into another
 database, a running TiDB keeps counting under the old database. A newly started TiDB looks under the
@@ -12,10 +11,11 @@ new one, and would allocate IDs that are already in use.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import TypeVar
 
 import msgspec
-from msgspec import Raw, Struct, field
+from msgspec import Struct, field
 
 from bkctl.errors import CorruptionError
 from bkctl.tidb.schema.ddl import quoted, string_literal
@@ -55,17 +55,6 @@ class TiFlashReplicas(Statements, frozen=True):
     count: int
 
 
-class TtlTable(Struct, frozen=True):
-    """A table whose expired rows TiDB deletes automatically (TTL_ENABLE='ON').
-
-    `meta_key` is the raw user key under which the table's definition is stored.
-    """
-
-    name: str
-    meta_key: bytes
-    enable_statement: str
-
-
 class ClusterSettings(Struct, frozen=True):
     """The TiDB settings in a backup that need further action after its keys are restored.
 
@@ -75,9 +64,7 @@ class ClusterSettings(Struct, frozen=True):
     - `policy_uses`: the tables and partitions that use each placement policy, by policy ID.
     - `tiflash_replicas`, `attributes`, `auto_increments`, `affinities`: SQL that reapplies them.
     - `cluster_id`: SQL that corrects the cluster ID in mysql.tidb, if the target has another one.
-    - `ttl_tables`: the tables whose expired rows TiDB deletes automatically.
-    - `unreadable_tables`: messages about table schemas that could not be read.
-    - `problems`: messages about other metadata that could not be interpreted.
+    - `problems`: messages about metadata that could not be interpreted.
     """
 
     resource_groups: list[ResourceGroup] = field(default_factory=list)
@@ -88,9 +75,7 @@ class ClusterSettings(Struct, frozen=True):
     auto_increments: list[Statements] = field(default_factory=list)
     affinities: list[Statements] = field(default_factory=list)
     cluster_id: Statements | None = None
-    ttl_tables: list[TtlTable] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    unreadable_tables: list[str] = field(default_factory=list)
 
 
 class _PolicyReference(Struct, frozen=True):
@@ -111,21 +96,16 @@ class _TiFlashReplica(Struct, frozen=True):
     location_labels: list[str] | None = field(name="LocationLabels", default=None)
 
 
-class _Ttl(Struct, frozen=True):
-    enable: bool = False
-
-
 class _Affinity(Struct, frozen=True):
     level: str
 
 
 class _TableSettings(Struct, frozen=True):
-    """The placement, TiFlash, TTL, AFFINITY and cache fields of a table's definition."""
+    """The placement, TiFlash, AFFINITY and cache fields of a table's definition."""
 
     policy_ref_info: _PolicyReference | None = None
     partition: _Partitioning | None = None
     tiflash_replica: _TiFlashReplica | None = None
-    ttl_info: _Ttl | None = None
     affinity: _Affinity | None = None
     auto_id_cache: int = 0
     cache_table_status: int = 0
@@ -145,10 +125,10 @@ def read_cluster_settings(records: Records) -> ClusterSettings:
         attributes = read_attributes(records, problems.append)
         schemas = SchemaReader(records)
         counters = _read_auto_increment_counters(schemas)
-        for table in schemas.all_tables():
+        for table in schemas.all_tables(keep_unreadable=True):
             _add_table(settings, table, attributes, counters.get(table.id, {}))
     except CorruptionError as e:
-        settings.unreadable_tables.append(f"cannot read all of TiDB's schemas: {e}")
+        problems.append(f"cannot read all of TiDB's schemas: {e}")
     return settings
 
 
@@ -157,21 +137,10 @@ def read_resource_groups(records: Records, problems: list[str]) -> Iterator[Reso
     return _read_hash(records, b"ResourceGroups", ResourceGroup, "resource group", problems)
 
 
-def disable_ttl(table_info: bytes) -> bytes:
-    """Return a table's stored JSON definition with TTL_ENABLE set to 'OFF'.
-
-    All other fields keep their bytes and their order, because TiDB searches this JSON as text.
-    Raise CorruptionError if the definition is invalid.
-    """
-    try:
-        members = msgspec.json.decode(table_info, type=dict[str, Raw])
-        ttl = msgspec.json.decode(members.get("ttl_info", b"null"), type=dict[str, Raw])
-    except _DECODE_ERRORS as e:
-        raise CorruptionError(
-            f"cannot disable TTL: the table's schema has no valid TTL settings ({e})"
-        ) from None
-    members["ttl_info"] = Raw(msgspec.json.encode(ttl | {"enable": False}))
-    return msgspec.json.encode(members)
+def alter_statements(table: TableInfo, change: str, *, is_cached: bool) -> tuple[str, ...]:
+    """Return the statements that make a change to a table; TiDB alters no cached table."""
+    steps = ("NOCACHE", change, "CACHE") if is_cached else (change,)
+    return tuple(f"ALTER TABLE {quoted(table.database.name, table.name)} {e};" for e in steps)
 
 
 def _read_hash(
@@ -238,16 +207,14 @@ def _add_table(
     counters: Mapping[int, int],
 ) -> None:
     try:
+        if table.problem:
+            raise ValueError(table.problem)
         own = msgspec.json.decode(table.stored, type=_TableSettings)
     except _DECODE_ERRORS as e:
-        settings.unreadable_tables.append(f"cannot read the settings of {table.full_name}: {e}")
+        settings.problems.append(f"cannot read the settings of {table.full_name}: {e}")
         return
 
-    def alter(change: str) -> tuple[str, ...]:
-        # TiDB alters no cached table.
-        steps = ("NOCACHE", change, "CACHE") if own.cache_table_status else (change,)
-        return tuple(f"ALTER TABLE {quoted(table.database.name, table.name)} {e};" for e in steps)
-
+    alter = partial(alter_statements, table, is_cached=bool(own.cache_table_status))
     names = table.physical_names
     if own.policy_ref_info is not None:
         use = PolicyUse(table.full_name, table.physical_ids)
@@ -280,6 +247,3 @@ def _add_table(
         # Setting the same level again creates the groups that PD lacks.
         sql = alter(f"AFFINITY={string_literal(own.affinity.level)}")
         settings.affinities.append(Statements(table.full_name, sql))
-    if own.ttl_info is not None and own.ttl_info.enable:
-        enable = " ".join(alter("TTL_ENABLE='ON'"))
-        settings.ttl_tables.append(TtlTable(table.full_name, table.meta_key, enable))

@@ -22,6 +22,9 @@ pytestmark = pytest.mark.usefixtures("at_once")
 
 GROUP_PATH = "/resource-manager/api/v1/config/group"
 SSD_SQL = "ALTER PLACEMENT POLICY `ssd` CONSTRAINTS='[+disk=ssd]';"
+TTL_SQL = " ".join(
+    f"ALTER TABLE `test`.`expiring` {each};" for each in ("NOCACHE", "TTL_ENABLE='ON'", "CACHE")
+)
 TABLE_SQL = [
     "ALTER TABLE `test`.`placed` PARTITION `P0` ATTRIBUTES='merge_option=deny';",
     "ALTER TABLE `test`.`moved` NOCACHE;",
@@ -101,7 +104,7 @@ def chain(tmp_path_factory: pytest.TempPathFactory) -> Archive:
 def test_resource_groups_and_placement_rules_are_restored(chain: Archive, tmp_path: Path) -> None:
     with Cluster(tmp_path, stores=1) as cluster:
         cluster.placement.store_labels[1] = {"disk": "ssd"}
-        done = restore(chain, cluster, tmp_path, "--json", "--verify")
+        done = restore(chain, cluster, tmp_path, "--json", "--keep-ttl")
         assert done.code == 0, done.stderr
         assert cluster.contents() == chain.contents[1]
     assert statuses(done) == {
@@ -137,14 +140,13 @@ def test_a_dry_run_prints_the_sql_and_changes_nothing(chain: Archive, tmp_path: 
     with Cluster(tmp_path, stores=1) as cluster:
         planned = restore(chain, cluster, tmp_path, "--dry-run")
         assert planned.code == 0, planned.stderr
-        assert re.findall("(?m)^  (ALTER .*;)", planned.stdout) == [SSD_SQL, *TABLE_SQL]
+        assert re.findall("(?m)^  (ALTER .*;)", planned.stdout) == [SSD_SQL, *TABLE_SQL, TTL_SQL]
         assert re.search("-- .* REPLICA 2 LOCATION LABELS 'zone';", planned.stdout)
         assert "no store matches the constraints [+disk=ssd]" in planned.stdout
         assert "resource groups would be restored: Night" in planned.stdout
         assert "schedule.affinity-schedule-limit" in planned.stdout
         assert "AFFINITY of test.placed, test.cached" in planned.stderr
-        assert "add --disable-ttl" in planned.stderr
-        planned = restore(chain, cluster, tmp_path, "--dry-run", "--json", "--disable-ttl")
+        planned = restore(chain, cluster, tmp_path, "--dry-run", "--json")
         assert statuses(planned)["placement_policy five"] == "planned"
         assert not cluster.contents()
         assert not cluster.placement.resource_groups
@@ -160,34 +162,19 @@ def test_policies_need_sql_if_placement_rules_are_disabled(chain: Archive, tmp_p
     assert "placement policy five, ssd" in done.stderr
 
 
-def test_the_printed_options_disable_ttl_and_nothing_else(chain: Archive, tmp_path: Path) -> None:
-    with Cluster(tmp_path, stores=1) as cluster:
-        advice = re.search("with (--disable-ttl .*6E)", restore(chain, cluster, tmp_path).stderr)
-        assert advice is not None
-        done = restore(chain, cluster, tmp_path, *advice[1].split(), "--verify")
-        assert done.code == 0, done.stderr
-        assert "ALTER TABLE `test`.`expiring` TTL_ENABLE='ON';" in done.stdout
-        assert "TTL jobs will delete" not in done.stderr
-        expected, key = dict(chain.contents[1]), meta_key(b"DB:2", b"Table:103")
-        expected[key] = expected[key].replace(b'"enable":true', b'"enable":false')
-        assert cluster.contents() == expected != chain.contents[1]
-        for options in (("--filter", "test.*", "--into-nonempty"), ("--as-new",)):
-            assert restore(chain, cluster, tmp_path, "--disable-ttl", *options).code == 2
-
-
 @pytest.mark.parametrize("path", [GROUP_PATH, "config/placement-rule"])
 def test_a_failure_of_pd_is_an_error_that_resume_repairs(
     path: str, chain: Archive, tmp_path: Path
 ) -> None:
     with Cluster(tmp_path, stores=1) as cluster:
         cluster.placement.failing_paths.add(path)
-        failed = restore(chain, cluster, tmp_path, "--json", "--disable-ttl")
+        failed = restore(chain, cluster, tmp_path, "--json")
         assert (failed.code, failed.document["status"]) == (1, "incomplete")
         assert "HTTP 500: etcdserver: request timed out" in failed.stderr
         assert "repeat the command with --resume" in failed.stderr
         assert cluster.contents().keys() == chain.contents[1].keys()
         cluster.placement.failing_paths.clear()
-        done = restore(chain, cluster, tmp_path, "--json", "--disable-ttl", "--resume")
+        done = restore(chain, cluster, tmp_path, "--json", "--resume")
         assert (done.code, done.document["status"]) == (0, "ok")
         assert set(cluster.placement.resource_groups) == {"night"}
         assert "TiDB_DDL_101" in cluster.placement.rule_groups
@@ -204,9 +191,6 @@ def test_unusual_metadata_is_reported_and_stops_nothing_else(tmp_path: Path) -> 
     backup(tmp_path / "store", tmp_path / "backups", end_ts=end)
     archive = Archive(tmp_path / "backups", ({}, {}))
     with Cluster(tmp_path / "cluster", stores=1) as cluster:
-        refused = restore(archive, cluster, tmp_path, "--disable-ttl")
-        assert refused.code == 2
-        assert "cannot disable TTL on every table" in refused.stderr
         done = restore(archive, cluster, tmp_path)
         assert done.code == 0, done.stderr
         for named in ("RG:1", "future", "test.odd", "test.orphan"):

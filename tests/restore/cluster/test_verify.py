@@ -1,4 +1,4 @@
-"""`restore --pd --verify` accepts valid incremental chains and still finds real differences."""
+"""`restore --pd` verifies by default, accepts valid chains, and finds real differences."""
 
 from __future__ import annotations
 
@@ -7,12 +7,18 @@ from pathlib import Path
 import pytest
 
 from bkctl.clients.checksum import Checksums
+from bkctl.clients.pd import PdClient
+from bkctl.clients.raw_writes import RawChange, write_raw
+from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError
+from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.preflight import Reader
-from bkctl.restore.cluster.verify import ExpectedSource
+from bkctl.restore.cluster.verify import ExpectedSource, ReadBack
+from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL, API_V2
 from bkctl.ui.progress.transfer import TransferLine
 from examples.tikv_store import TikvStore
 from tests.restore.into_cluster import Archive, restore
+from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
@@ -105,3 +111,85 @@ def test_the_full_backup_is_not_read_again_and_progress_is_shown(archive, tmp_pa
     for step in ("loading", "verifying"):
         shares = [each.share for each in shown if each.step == step]
         assert (shares[0], shares[-1], shares) == (0, pytest.approx(1), sorted(set(shares)))
+
+
+@pytest.mark.parametrize(
+    ("options", "code"), [((), 5), (("--no-verify",), 0), (("--into-nonempty",), 0)]
+)
+def test_lost_data_is_found_by_default(chain, tmp_path, monkeypatch, options, code):
+    monkeypatch.setattr(Loader, "load_all", lambda *arguments: None)
+    with Cluster(tmp_path, stores=1) as cluster:
+        done = restore(chain, cluster, tmp_path, *options)
+    assert done.code == code
+    assert ("not compared" in done.stdout) == ("--into-nonempty" in options)
+
+
+def test_an_interrupted_verification_is_resumed(chain, tmp_path, monkeypatch):
+    def fail(*arguments):
+        raise ClusterError("the store is down")
+
+    with Cluster(tmp_path, stores=1) as cluster:
+        with monkeypatch.context() as patch:
+            patch.setattr(ReadBack, "run", fail)
+            failed = restore(chain, cluster, tmp_path)
+        assert (failed.code, "not verified" in failed.stderr) == (1, True)
+        done = restore(chain, cluster, tmp_path, "--resume", "--json")
+    assert (done.code, done.document["pairs_read_back"]) == (0, 1)
+
+
+def test_a_restore_into_a_directory_accepts_no_verify(chain, tmp_path):
+    done = bkctl("restore", "--storage", chain.repository, "--to", tmp_path / "db", "--no-verify")
+    assert done.code == 0, done.stderr
+
+
+def raw_cluster(folder: Path, version: int) -> Cluster:
+    return Cluster(folder, stores=1, api_version=version, is_raw=version != API_V2)
+
+
+def write(cluster: Cluster, version: int, *changes: RawChange) -> None:
+    with PdClient(cluster.pd_address) as pd:
+        write_raw(
+            StoreClient(pd, API_V2 if version == API_V2 else API_V1, is_raw=True), "", changes
+        )
+
+
+def raw_archive(folder: Path, version: int, *changes: RawChange) -> Archive:
+    with raw_cluster(folder / "old", version) as old:
+        write(old, version, *changes)
+        source = "--db", old.store_path(1), "--region-map", "none", "--storage", folder / "repo"
+        done = bkctl("backup", *source, "--raw", "--api-version", API_NAMES[version].lower())
+    assert done.code == 0, done.stderr
+    return Archive(folder / "repo", ({}, {}))
+
+
+@pytest.mark.parametrize(
+    ("version", "other", "pairs"),
+    [
+        (API_V1, b"", 1),
+        (API_V1, b"r\0\0\0z", None),
+        (API_V2, b"r\0\0\1z", 1),
+        (API_V2, b"r\0\0\0z", None),
+    ],
+)
+def test_rawkv_data_is_verified_unless_it_has_neighbors(tmp_path, version, other, pairs):
+    archive = raw_archive(tmp_path, version, RawChange(b"r\0\0\0k", b"v"))
+    keys = "--start-key", b"r\0\0\0a".hex(), "--end-key", b"r\0\0\0m".hex()
+    with raw_cluster(tmp_path / "new", version) as new:
+        if other:
+            write(new, version, RawChange(other, b"v"))
+        done = restore(archive, new, tmp_path, "--json", *keys)
+    assert (done.code, done.document["pairs_read_back"]) == (0, pairs)
+
+
+@pytest.mark.parametrize(("ttl", "code"), [(55, 0), (86400, 5), (0, 5)])
+def test_only_an_expiring_pair_may_vanish_during_the_verification(tmp_path, monkeypatch, ttl, code):
+    changes = RawChange(b"a", b"v"), RawChange(b"b", b"v", ttl), RawChange(b"c", b"v", 86400)
+    archive, run = raw_archive(tmp_path, API_V1TTL, *changes), ReadBack.run
+
+    def after_loss(*arguments):
+        write(new, API_V1TTL, RawChange(b"b", None))
+        return run(*arguments)
+
+    monkeypatch.setattr(ReadBack, "run", after_loss)
+    with raw_cluster(tmp_path / "new", API_V1TTL) as new:
+        assert restore(archive, new, tmp_path).code == code
