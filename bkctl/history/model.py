@@ -45,6 +45,18 @@ class KeyHistory(Struct, frozen=True, gc=False, array_like=True):
     doubt: str = ""
 
 
+class Doubt(str):
+    """A note that says why the changes may be wrong. The command then exits with code 8."""
+
+    __slots__ = ()
+
+
+class NoQuorum(str):
+    """A note that the changes come from a minority of replicas. The exit code is then 7."""
+
+    __slots__ = ()
+
+
 class History(Protocol):
     """Everything that was committed in the time range (`start_ts`, `end_ts`]."""
 
@@ -60,7 +72,7 @@ class History(Protocol):
 
     @property
     def notes(self) -> Sequence[str]:
-        """The warnings about this source to show to the user."""
+        """What to tell the user about this source; all but `Routine` notes are warnings."""
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         """Return TiDB's databases, and at least the `needed` tables, as of `start_ts`."""

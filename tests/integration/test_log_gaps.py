@@ -19,6 +19,7 @@ SHAPES = {
 }
 # More keys than `restore --as-new` writes in a transaction.
 MANY = 50_001
+FAR_FUTURE = "20990101-00:00:00.000 +0000"
 
 
 class Site:
@@ -54,7 +55,15 @@ class Site:
 
     def undo(self, txn: int, *options: object, code: int) -> str:
         words = *self.source, "--txn", txn, "--tidb", self.cluster.tidb, "--apply", *options
-        done = run_bkctl("undo", *words, exit_code=code)
+        # The log alone may be applied only if TiDB says that GC has passed its end.
+        name = "variable_name = 'tikv_gc_safe_point'"
+        if is_alone := "--pd" not in options:
+            self.sql.run(f"REPLACE INTO mysql.tidb SET {name}, variable_value = '{FAR_FUTURE}'")
+        try:
+            done = run_bkctl("undo", *words, exit_code=code)
+        finally:
+            if is_alone:
+                self.sql.run(f"DELETE FROM mysql.tidb WHERE {name}")
         return done.stdout + done.stderr
 
     def export(self, table: str, code: int) -> str:

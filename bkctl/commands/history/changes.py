@@ -51,10 +51,9 @@ Example:
 \b
 Exit codes: 0 success; 1 failure; 2 invalid option, no such transaction, or the
 source does not have the time range; 3 the stores do not have some of the keys;
-4 transaction locks; 5 a backup is corrupt; 8 the log backup does not have all
-changes of some tables; 129/130/143 interrupted.
+4 transaction locks; 5 a backup is corrupt; 7 some Regions had no Raft quorum;
+8 changes may be missing or wrong, and it says why; 129/130/143 interrupted.
 """
-_INCOMPLETE = 8
 
 
 class ChangeFormat(str, Enum):
@@ -100,6 +99,7 @@ def changes(
     output: Output,
 ) -> None:
     """Run `bkctl changes`: list the selected transactions, or write their row changes."""
+    from bkctl.commands.history.notes import exit_code, log_notes
     from bkctl.history.changes import expect_rows, select_tables
     from bkctl.history.ddl import list_ddl
     from bkctl.history.schemas import physical_tables
@@ -133,12 +133,12 @@ def changes(
                 _write_to_stdout(batches, chosen_format)
             else:
                 _write_files(history, batches, ddl, chosen_format, spec, sources, output.json)
-        for note in history.notes:
-            log.warning("note", note)
+        log_notes(history.notes)
         if commits := sorted(found.values()):
             is_incomplete = _warn_of_gaps(history, selected, commits, is_read=False)
-        if _warn_of_gaps(history, selected, commits, is_read=True) or is_incomplete:
-            raise typer.Exit(_INCOMPLETE)
+        is_incomplete |= _warn_of_gaps(history, selected, commits, is_read=True)
+        if code := exit_code(history.notes, is_incomplete=is_incomplete):
+            raise typer.Exit(code)
 
 
 def _warn_of_gaps(

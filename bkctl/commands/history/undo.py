@@ -12,7 +12,7 @@ import typer
 from msgspec.structs import replace
 
 from bkctl.clients.sql import SqlClient, SqlError
-from bkctl.codec.tso import fit_end, format_ts, parse_timestamp
+from bkctl.codec.tso import fit_end, format_ts
 from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.declare import FromClock, only_if_given, option
 from bkctl.commands.history.selection import Selection
@@ -42,7 +42,8 @@ changes.
 
 Without --apply, nothing is changed: the SQL is printed for review. With --apply, it runs in small
 transactions, and other clients can keep writing. Each statement checks the values that it expects.
-After an interruption, repeat the command.
+After an interruption, repeat the command. --apply needs PD whenever the cluster can show later
+writes that the source does not have.
 
 With a PD, a review holds GC back for an hour. If GC has already passed, a review from --db or
 --topology prints the rows that remain in the stores as uncertain; --apply never writes those.
@@ -58,9 +59,9 @@ Example:
 \b
 Exit codes: 0 success; 1 failure; 2 invalid option, no such transaction, or the
 source does not have the time range; 3 the stores do not have some of the keys;
-4 transaction locks; 5 a backup is corrupt; 8 the undo leaves rows or tables
-alone, damage remains, or rows are uncertain, and it lists that;
-129/130/143 interrupted.
+4 transaction locks; 5 a backup is corrupt; 7 some Regions had no Raft quorum;
+8 the undo leaves rows or tables alone, damage remains, or rows are uncertain,
+and it lists that; 129/130/143 interrupted.
 """
 
 TiDb = Annotated[
@@ -103,7 +104,11 @@ AllOrNothing = Annotated[
         help="Revert everything in one transaction, and write nothing if there is any conflict.",
     ),
 ]
-_INCOMPLETE = 8
+_REVERTS_PARTLY = (
+    "the statements revert only a part of the selection, and the rest must be corrected by hand. "
+    "If its rows must agree with each other, as in a transfer, add --all-or-nothing"
+)
+_PARTLY_REVERTED = "only a part of the selection was reverted; correct the listed rest by hand"
 
 
 def undo(
@@ -121,6 +126,7 @@ def undo(
     output: Output,
 ) -> None:
     """Run `bkctl undo`: print or apply the SQL that reverts the selected transactions."""
+    from bkctl.commands.history.notes import exit_code, log_notes
     from bkctl.history.scratch import scratch_database
     from bkctl.history.undo.locks import LOCK_SETTINGS
     from bkctl.history.undo.steps import SESSION_SETTINGS, UndoPlan
@@ -137,7 +143,7 @@ def undo(
             sql = stack.enter_context(SqlClient(server, settings))
         hold, work_dir = UndoHold(selection, stack), sources.access.work_dir
         request = UndoRequest(selection.txns, 0, overwrite, same_keys, ignore_locks)
-        fill = partial(_fill_plan, selection, wanted, sql, request)
+        fill = partial(_fill_plan, selection, wanted, sql, request, apply=apply)
 
         def new_plan() -> UndoPlan:
             return UndoPlan(stack.enter_context(scratch_database(work_dir)))
@@ -154,8 +160,7 @@ def undo(
                 raise
             plan, is_uncertain = new_plan(), True
             title = plan_remains(plan, sources, selection, fill, hold, e.safe_point)
-        for note in plan.notes:
-            log.warning("note", note)
+        log_notes(notes := plan.notes)
         for table, reason in plan.left_out.items():
             log.warning("left_out", f"table {table}: it is left out, because {reason}")
         if all_or_nothing and not plan.is_exact and not is_uncertain:
@@ -177,8 +182,9 @@ def undo(
             all_or_nothing=all_or_nothing,
             is_uncertain=is_uncertain,
         )
-        if is_uncertain or not plan.is_exact or plan.remaining:
-            raise typer.Exit(_INCOMPLETE)
+        is_incomplete = is_uncertain or not plan.is_exact or bool(plan.remaining)
+        if code := exit_code(notes, is_incomplete=is_incomplete):
+            raise typer.Exit(code)
 
 
 def _report(
@@ -215,8 +221,11 @@ def _report(
             "nothing was changed, because not all rows can be reverted; see the reasons "
             "above, and select fewer rows with --filter or --txn",
         )
-    elif not apply:
-        log.info("summary", "nothing was changed; add --apply to run the statements")
+    else:
+        if plan.size and not plan.is_exact:
+            log.warning("note", _PARTLY_REVERTED if apply else _REVERTS_PARTLY)
+        if not apply:
+            log.info("summary", "nothing was changed; add --apply to run the statements")
 
 
 def _check_options(
@@ -251,7 +260,7 @@ def _plan_exactly(
     """
     from bkctl.history.sources.stores import StoreHistory
 
-    start_ts, recently = selection.checked_start(), parse_timestamp("-10s")
+    start_ts = selection.checked_start()
     with contextlib.ExitStack() as stack:
         # The writes after the selected ones are needed too, but backups do not have them.
         history = stack.enter_context(open_history(sources, start_ts, None, selection.tables))
@@ -265,12 +274,6 @@ def _plan_exactly(
         title = fill(plan, history)
         selection.check_found(plan.found_txns, history.end_ts)
         hold.take_over(history)
-    has_pd = history.has_pd if isinstance(history, StoreHistory) else sources.pd is not None
-    if not has_pd or history.end_ts < recently:
-        plan.notes.append(
-            f"the source ends at {format_ts(history.end_ts)}, so a later write is a conflict only "
-            "if it left another value. With --pd, alone or with --log, all later writes are seen"
-        )
     return title
 
 
@@ -281,8 +284,11 @@ def _fill_plan(
     request: UndoRequest,
     plan: UndoPlan,
     history: History,
+    *,
+    apply: bool,
 ) -> str:
     """Fill `plan` from the history, and return a sentence that says what it reverts."""
+    from bkctl.commands.history.undo_unseen import assume_no_later_writes, require_later_writes
     from bkctl.history.undo.live_table import LiveTables
     from bkctl.history.undo.plan import plan_undo
 
@@ -294,8 +300,11 @@ def _fill_plan(
             f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "
             f"{history.end_ts} ({format_ts(history.end_ts)}); specify an earlier --end-ts"
         )
+    if apply and sql is not None:
+        require_later_writes(history, sql)
     request = replace(request, end_ts=end_ts)
     plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)
+    assume_no_later_writes(history, plan)
     plan.notes += history.notes
     plan.is_from_backups = history.is_net
     if selection.txns:

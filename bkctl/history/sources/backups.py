@@ -14,10 +14,11 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.history.model import History, KeyHistory, Schemas, Version
+from bkctl.history.model import Doubt, History, KeyHistory, Schemas, Version
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.base import recovery_point
 from bkctl.pitr.log.schemas import base_records, has_meta_keys
+from bkctl.process.events import Routine
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.value_cursor import ChainValues
@@ -93,6 +94,21 @@ def _describe(chain: ChainReader) -> str:
     return f"backup {chain.backups[-1]} ({format_ts(chain.end_ts)})"
 
 
+def _completeness(chain: ChainReader) -> list[str]:
+    """Return a note if a chain may lack writes from before its end."""
+    point = recovery_point(chain)
+    if point >= chain.end_ts:
+        return []
+    if point:
+        return [Routine(f"{_describe(chain)} surely has all writes up to {format_ts(point)}")]
+    return [
+        Doubt(
+            f"{_describe(chain)} may lack writes of any age; select another backup with "
+            "--start-ts or --end-ts"
+        )
+    ]
+
+
 class _ComparedChain:
     """The older or the newer of the two compared backup chains, with its table schemas."""
 
@@ -142,20 +158,29 @@ class _NetHistory:
     @cached_property
     def notes(self) -> Sequence[str]:
         old, new = self._old, self._new
-        notes = [
-            f"this is the net difference between {_describe(old.chain)} and "
-            f"{_describe(new.chain)}; backups do not record transactions or intermediate values"
+        notes: list[str] = [
+            Routine(
+                f"this is the net difference between {_describe(old.chain)} and "
+                f"{_describe(new.chain)}; backups do not record transactions or intermediate values"
+            )
         ]
         for chain in (old.chain, new.chain):
             notes += chain.all_warnings
-            if recovery_point(chain) < chain.end_ts:
-                notes.append(f"{_describe(chain)} may lack some writes from before its end")
-        if (self._created and not old.has_meta_keys) or (self._dropped and not new.has_meta_keys):
-            notes.append(
-                "a table that is in only one of the backups counts as created or dropped, but br "
-                "may just not have been asked to back it up"
-            )
+            notes += _completeness(chain)
         return list(dict.fromkeys(notes))
+
+    def unobserved(self, physical_id: int) -> str:
+        keys = keys_of_ids([physical_id])
+        for side, absent in ((self._old, self._created), (self._new, self._dropped)):
+            if not side.has_meta_keys and keys & absent:
+                return (
+                    f"br's {_describe(side.chain)} does not have it, and does not record whether "
+                    "it existed then; select other tables with --filter"
+                )
+        return ""
+
+    def ingested(self, physical_id: int) -> str:
+        return ""  # Backups have ingested rows like any others.
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         return self._old.databases, iter(self._old.tables)

@@ -22,14 +22,15 @@ from bkctl.clients.settled_tso import take_settled_tso
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
 from bkctl.errors import BkctlError, KeyIsLockedError, StorageError, UsageError
-from bkctl.history.model import KeyHistory, Schemas, Version
+from bkctl.history.model import Doubt, KeyHistory, NoQuorum, Schemas, Version
 from bkctl.history.sources.history_files import HistoryWriter, read_histories
 from bkctl.history.sources.remains import remains_of, split_oldest
 from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_history
 from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unreadable
 from bkctl.history.sources.time_range import limit_end
 from bkctl.keys import KeyRange, KeySet
-from bkctl.process.events import Listener
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.process.events import Listener, Routine
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
@@ -57,6 +58,11 @@ if TYPE_CHECKING:
 
 _DATABASES = b"mDBs", b"mDBt"
 _LOCK_SECONDS_WITHOUT_PD = 32.0
+
+_NO_QUORUM = NoQuorum(
+    "some Regions have no Raft quorum (a majority of voters), so acknowledged writes may be "
+    "missing; add the other stores if you have them"
+)
 
 _KEPT_BYTES, _KEPT_PORTIONS = 256 << 20, 64
 
@@ -176,6 +182,16 @@ class StoreHistory:
         self._portions, self._stack = RecentPortions(), contextlib.ExitStack()
         self._snapshots = self._open()
         self.end_ts = self._snapshots.reading.scope.end_ts
+
+    @property
+    def is_live(self) -> bool:
+        """Whether TiKV is running on any of the stores."""
+        return self._snapshots.is_live
+
+    @property
+    def reaches_present(self) -> bool:
+        """Whether the stores run, and are read as of now unless an earlier end was requested."""
+        return self.is_live and (self.has_pd or self._limit == MAX_TS)
 
     def require_whole(self, end_ts: int) -> None:
         """Raise UsageError if running stores may have only part of a commit up to `end_ts`."""
@@ -303,14 +319,13 @@ class StoreHistory:
         check_has_history(stores, replace(scope, keys=TIDB_KEYS), needs_start=True)
         self._check_gc(stores)
         snapshots = StoreSnapshots(source, scope)
+        if self.gc.safe_point is None and not (self.gc.hold and self.gc.hold.is_set):
+            self._note(_describe_no_safe_point(snapshots))
         if self._has_released:
             require_gc_held(snapshots.reading, source.stores)
         self._note(*snapshots.plan.repairs, *snapshots.plan.notes)
         if snapshots.plan.minority:
-            self._note(
-                "some Regions have no Raft quorum (a majority of voters), so acknowledged writes "
-                "may be missing"
-            )
+            self._note(_NO_QUORUM)
         self._note(*notes)
         return snapshots
 
@@ -325,13 +340,12 @@ class StoreHistory:
             end_ts, notes = limit_end(self.start_ts, end_ts, self._now)
         elif is_in_future(end_ts, time.time()):
             # Stopped stores get no further commits, and their clock may have been ahead.
-            notes.append(
-                f"{format_ts(end_ts)} is in the future; the changes end at the stores' last commit"
-            )
+            note = f"{format_ts(end_ts)} is in the future; the changes end at the last commit"
+            notes.append(Routine(note))
         self._limit = source.latest_end
         scope = source.consistent(Scope(end_ts, self.start_ts), may_move=self._wanted_end is None)
         if is_live and not self.has_pd and self._now - IN_FLIGHT < scope.end_ts < self._limit:
-            notes.append("without --pd, the last commits of a running cluster may be missing")
+            notes.append(Routine("without --pd, commits that are still in progress are left out"))
         return scope, notes
 
     def _check_gc(self, stores: Stores) -> None:
@@ -344,14 +358,19 @@ class StoreHistory:
         check_safe_point(safe_point, self.intact_ts, has_tidb=has_tidb)
         if hold is not None:
             hold_history(hold, stores.ident.cluster_id, self.intact_ts, has_tidb=has_tidb)
-        if safe_point is None and not (hold and hold.is_set):
-            self._note(
-                "the stores record no GC safe point, so it is unknown whether GC has removed "
-                "changes; specify it with --gc-safe-point or --pd"
-            )
 
     def _note(self, *notes: str) -> None:
         self.notes += [each for each in dict.fromkeys(notes) if each not in self.notes]
+
+
+def _describe_no_safe_point(snapshots: StoreSnapshots) -> str:
+    """Return the note for stores without a GC safe point, which TiDB records before each GC."""
+    if next(iter(snapshots.missing(TIDB_KEYS)), None) is None:
+        return Routine("the stores record no GC safe point, so TiDB has not run GC yet")
+    return Doubt(
+        "the stores record no GC safe point and lack some Regions, so it is unknown whether GC "
+        "has removed changes; add the other stores, --gc-safe-point or --pd"
+    )
 
 
 def _error_for(failure: RangeFailure) -> BkctlError:

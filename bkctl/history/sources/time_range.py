@@ -18,4 +18,7 @@ def limit_end(start_ts: int, end_ts: int | None, now: int) -> tuple[int, list[st
         )
     if end_ts is None or end_ts <= now:
         return now if end_ts is None else end_ts, []
-    return now, [f"{format_ts(end_ts)} is in the future, so the changes end at {format_ts(now)}"]
+    return now, [
+        f"{format_ts(end_ts)} is in the future, so the changes end at {format_ts(now)}; for the "
+        "rest, repeat the command after that time"
+    ]

@@ -6,6 +6,9 @@ meets another client's lock, it is rolled back, and a small transaction waits fo
 If a statement finds unexpected values, that is a conflict, and its entire group is skipped. A group
 that meets a long-held lock or a duplicate unique value is retried after the remaining groups, which
 may free the value.
+
+One small transaction is reverted in one commit, so that no client sees half of it. Only if its rows
+are locked again and again is it divided like any other plan.
 """
 
 from __future__ import annotations
@@ -93,7 +96,7 @@ class UndoApplier:
     def __init__(self, sql: SqlClient, plan: UndoPlan, advance: Callable[[int], None]) -> None:
         self._sql, self._plan, self._advance = sql, plan, advance
         self._finished = 0
-        self._is_last_pass = False
+        self._is_last_pass = self._stays_whole = False
         self._most_rows, self._careful_until = _FIRST_ROWS, -math.inf
         self._careful_rows = min(max(plan.size // _CAREFUL_SHARE, _MOST_CAREFUL_ROWS), _MOST_ROWS)
         self._lasting_locks: set[str] = set()
@@ -101,6 +104,10 @@ class UndoApplier:
 
     def run(self) -> None:
         """Run all statements. After an error, the committed transactions remain."""
+        if whole := self._plan.single_batch():
+            self._most_rows, self._stays_whole = _MOST_ROWS, True
+            self._run_batch(whole)
+            self._stays_whole = False
         for number in count():
             finished = self._finished
             self._lasting_locks.clear()
@@ -178,7 +185,7 @@ class UndoApplier:
             except StatementRejectedError as e:
                 if attempt == _ATTEMPTS if e.code in _TRANSIENT else _stops_all_rows(e):
                     raise
-                if len(offered) > 1:
+                if len(offered) > 1 and not (self._stays_whole and e.code in _TRANSIENT):
                     self._most_rows = sum(each.size for each in offered) // 2
                     continue
                 if e.code in _TRANSIENT:
@@ -214,12 +221,14 @@ class UndoApplier:
         if error.is_lasting:
             self._lasting_locks.add(lock)
             return others, None
-        return [*blocked, *others], error.step
+        return (list(groups) if self._stays_whole else [*blocked, *others]), error.step
 
     def _give_way(self, error: LockedError, seconds: float) -> None:
         """Back off after a lock conflict. Raise `error` if conflicts have cost too much time."""
         self._setbacks += 1
-        self._slow_down()
+        self._stays_whole &= self._setbacks < _ATTEMPTS and not error.is_lasting
+        if not self._stays_whole:
+            self._slow_down()
         self._lost_seconds += max(seconds + _pause(seconds), _LEAST_LOSS_SECONDS)
         if self._lost_seconds > _PATIENCE_SECONDS and self._setbacks >= _ATTEMPTS:
             raise error

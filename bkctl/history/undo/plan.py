@@ -41,7 +41,7 @@ from bkctl.history.undo.index_entries import ChangedIndexEntries
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.marks import marked_transactions
 from bkctl.history.undo.parent_locks import ParentLocks
-from bkctl.history.undo.reloads import RELOADS, describe_reload
+from bkctl.history.undo.reloads import RELOADS
 from bkctl.history.undo.restored import NOT_RESTORED, describe_older_commits, restored_until
 from bkctl.history.undo.row_ids import has_substitutes
 from bkctl.history.undo.safeguards import CandidateRow, Safeguards
@@ -50,6 +50,7 @@ from bkctl.history.undo.steps import Action, Assumption, Conflict, LaterWrite, S
 from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
 from bkctl.history.undo.table_writes import RowWrite, TableWrites
 from bkctl.history.undo.whereabouts import Whereabouts
+from bkctl.process.events import Routine
 from bkctl.tidb.table_filter import TableFilter
 
 _POSSIBLE_KEY = "a later transaction may have moved a row in conflict to this key"
@@ -62,7 +63,8 @@ _ONLY_LOCKED = (
     "--ignore-locks reverts the rows that were only locked later; add it if no client meant to "
     "keep their values, as after SELECT ... FOR UPDATE"
 )
-_ASSUMED = 'the stored data cannot prove all of the undo; check the lines that start with "assumed"'
+_ASSUMED = Routine('the lines that start with "assumed" say what the stored data cannot prove')
+_MOST_NAMES = 3
 _NOT_REPEATED = (
     "no later statement would have changed or used the rows that are {}, had it seen their old "
     "values; such statements are not repeated"
@@ -89,8 +91,10 @@ def plan_undo(
     if internal := [name for name, parts in surveyed.items() if _is_internal(parts, wanted)]:
         surveyed = {name: parts for name, parts in surveyed.items() if name not in internal}
         plan.notes.append(
-            f"TiDB's internal tables, such as {internal[0]}, are not reverted; "
-            "--filter selects such a table only by its exact name"
+            Routine(
+                f"TiDB's internal tables, such as {internal[0]}, are not reverted; "
+                "--filter selects such a table only by its exact name"
+            )
         )
     names = {each.definitions[-1].info.full_name.lower() for each in tables if each.until is None}
     space, restored_ts = 0, restored_until(history)
@@ -111,8 +115,10 @@ def plan_undo(
                 plan.remaining.append((name, found.successor))
             if reload := RELOADS.get(name.lower()):
                 plan.reloads[name] = reload
-                plan.notes.append(f"table {name}: {describe_reload(reload)}")
-    if restored_ts and not plan.left_out:  # A restore has no trace of a DELETE.
+                plan.notes.append(Routine(f"the undo ends with {reload}, which TiDB requires"))
+    plan.is_of_one_transaction = len(request.txns) == 1
+    # A restore has no trace of a DELETE.
+    if restored_ts and not plan.left_out and not request.txns:
         plan.notes.append(describe_older_commits(restored_ts))
     if changed:
         require_scratch_space(plan.database, space)
@@ -172,9 +178,15 @@ class _Planner:
             self._plan.add_conflict(Conflict(table, where, _POSSIBLE_KEY, []), is_counted=False)
         for name in changed:
             self._explain(name)
+        for hint in (_TWO_READINGS, _ONLY_LOCKED):
+            if names := [name for name in changed if hint in self._hints[name]]:
+                more = ", …" * (len(names) > _MOST_NAMES)
+                self._plan.notes.append(f"in {', '.join(names[:_MOST_NAMES])}{more}: {hint}")
+        if any(_ASSUMED in each for each in self._hints.values()):
+            self._plan.notes.append(_ASSUMED)
 
     def _explain(self, name: str) -> None:
-        """Add a table's assumptions, and warnings about its rows and columns, to the plan."""
+        """Add a table's assumptions, and notes about its rows and columns, to the plan."""
         plan, sql = self._plan, self._statements[name]
         labels = {"update": "updated", "insert": "inserted again"}
         if kinds := " or ".join(label for kind, label in labels.items() if plan.counts[name][kind]):
@@ -183,11 +195,11 @@ class _Planner:
             plan.add_remark(Assumption(name, None, NOT_RESTORED))
         if plan.counts[name]["insert"] and (added := sql.column_history.added):
             plan.notes.append(
-                f"table {name}: deleted rows are restored with the default in the columns that "
-                f"were added since ({', '.join(each.name.text for each in added)})"
+                Routine(
+                    f"table {name}: deleted rows are restored with the default in the columns "
+                    f"that were added since ({', '.join(each.name.text for each in added)})"
+                )
             )
-        hints = (_TWO_READINGS, _ONLY_LOCKED, _ASSUMED)
-        plan.notes += (f"table {name}: {each}" for each in hints if each in self._hints[name])
         if dropped := self._column_changes[name].describe_dropped():
             if plan.counts[name].total():
                 plan.remaining.append((name, dropped))
@@ -434,11 +446,8 @@ class _Planner:
         ):
             yield replace(step, counted_as=counted_as)
         # Foreign keys are not checked by TiDB, and other clients may write after the planning.
-        if not self._request.overwrites:
-            for query, guard in self._constraints[sql.name].guards(current, wanted):
-                yield replace(
-                    step, action=Action.GUARD, parts=(), check=query, outcome="", guard=guard
-                )
+        for query, guard in self._constraints[sql.name].guards(current, wanted):
+            yield replace(step, action=Action.GUARD, parts=(), check=query, outcome="", guard=guard)
 
     def _add_hints(self, verdict: DependencyResult) -> None:
         """Record which option could revert a row that is left alone, or that its undo assumes."""

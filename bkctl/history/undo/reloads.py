@@ -36,17 +36,6 @@ def is_per_server(statement: str) -> bool:
     return statement != _FLUSH
 
 
-def describe_reload(statement: str) -> str:
-    """Return the note that announces one of `RELOADS`."""
-    note = f"the undo ends with {statement}, which TiDB requires"
-    if is_per_server(statement):
-        note += (
-            " on every server. --apply connects to each; after the printed SQL, run it on the "
-            "other servers yourself"
-        )
-    return note
-
-
 def reload_tables(sql: SqlClient, plan: UndoPlan) -> None:
     """Make TiDB reload the system tables that were reverted; record failures in the plan."""
     # Privileges come last, because the old ones may not let this user log in to the other servers.

@@ -45,23 +45,34 @@ _REPORT = (
     "SET SESSION sql_mode = IF(@skipped = 0, @@sql_mode, "
     "'some rows were not reverted; run bkctl undo again to list them')"
 )
+_REPORT_SERVERS = (
+    "SET SESSION sql_mode = IF((SELECT COUNT(*) FROM information_schema.tidb_servers_info) < 2, "
+    "@@sql_mode, 'now run the ADMIN RELOAD statements on the other TiDB servers')"
+)
 
 
 def script(plan: UndoPlan, *, is_atomic: bool) -> Iterator[str]:
     """Yield the statements of a plan's script. With `is_atomic`, it is a single transaction."""
     reloads = dict.fromkeys(plan.reloads.values())
-    for statement in filter(is_per_server, reloads):
+    per_server = list(filter(is_per_server, reloads))
+    for statement in per_server:
         yield f"-- afterwards, run this on the other servers too: {statement}"
     if next(plan.groups(), None) is None:
         yield from reloads
-        return
+    else:
+        yield from _statements(plan, reloads, is_atomic=is_atomic)
+    if per_server:
+        yield _REPORT_SERVERS
+
+
+def _statements(plan: UndoPlan, reloads: Iterable[str], *, is_atomic: bool) -> Iterator[str]:
     yield from SESSION_SETTINGS
     # After a deadlock has ended a transaction, its other statements must not commit themselves.
     yield "SET autocommit = 0, @skipped = 0"
     if is_atomic:
         yield from _transaction(plan.pages(plan.groups()), is_atomic=True)
     else:
-        for batch in plan.batches():
+        for batch in [whole] if (whole := plan.single_batch()) else plan.batches():
             # Only a single statement without a check can share its transaction.
             for is_plain, groups in groupby(
                 batch, lambda one: one.size == 1 and not one.has_checks

@@ -6,7 +6,7 @@ import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 from typing import TypeVar
 
 import msgspec
@@ -184,7 +184,7 @@ class UndoPlan:
         self.reloads: dict[str, str] = {}
         """The statement that makes TiDB use a system table's reverted rows, by the table's name."""
         self.notes: list[str] = []
-        self.is_from_backups = False
+        self.is_from_backups = self.is_of_one_transaction = False
         self.is_busy = False
         """Whether clients kept writing to the tables, or related ones, up to the history's end."""
         self.found_txns: set[int] = set()
@@ -199,6 +199,14 @@ class UndoPlan:
     def size(self) -> int:
         """The number of rows to delete, update or insert."""
         return sum(map(self.total, ("delete", "update", "insert")))
+
+    def single_batch(self) -> list[StatementGroup]:
+        """Return all groups if they revert one transaction and fit into one, or else none."""
+        if not self.is_of_one_transaction:
+            return []
+        groups = list(islice(self.groups(), _PAGE_STEPS + 1))
+        steps, total = sum(e.size for e in groups), sum(e.stored_bytes for e in groups)
+        return groups if steps <= _PAGE_STEPS and total <= _PAGE_BYTES else []
 
     def add_group(self, steps: Iterable[Step]) -> None:
         """Add and count the statements of rows that depend on each other, or of a single row."""

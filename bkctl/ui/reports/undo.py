@@ -116,8 +116,14 @@ def _row_lines(plan: UndoPlan) -> Iterator[str]:
         yield from _conflict_lines(conflict)
     for each in plan.later_writes():
         yield f"later write in {each.table} where {each.row}: kept {', '.join(each.columns)}"
+    general: dict[str, list[str]] = {}
     for one in plan.assumptions():
-        yield f"assumed in {one.table}{f' where {one.row}' if one.row else ''}: {one.text}"
+        if one.row:
+            yield f"assumed in {one.table} where {one.row}: {one.text}"
+        else:
+            general.setdefault(one.text, []).append(one.table)
+    for text, tables in general.items():
+        yield f"assumed in {', '.join(tables)}: {text}"
 
 
 def _conflict_lines(conflict: Conflict) -> Iterator[str]:

@@ -66,7 +66,8 @@ def pd(tmp_path):
 def applied(monkeypatch):
     """Replace TiDB, and return the list of the plans that it gets."""
     plans = []
-    monkeypatch.setattr(command, "SqlClient", lambda *_: contextlib.nullcontext(object()))
+    tidb = SimpleNamespace(rows=lambda query: [])
+    monkeypatch.setattr(command, "SqlClient", lambda *_: contextlib.nullcontext(tidb))
     monkeypatch.setattr(live_table, "LiveTables", lambda sql: None)
     monkeypatch.setattr(command, "_apply", lambda sql, plan, **_: plans.append(plan))
     return plans

@@ -179,7 +179,9 @@ def test_tables_in_only_one_of_brs_backups(tmp_path, altered_at):
             hash_range(b"DB:2", b"Table:6")[0]: False,
         }
         assert not of_table(history, 5)
+        assert "br's backup b" in history.unobserved(5)
         if altered_at > 10:
+            assert "br's backup a" in history.unobserved(6)
             assert [each.before for each in of_table(history, 6)] == [None]
         else:
             with pytest.raises(UsageError, match=r"does not have all rows of the table shop\.t6"):

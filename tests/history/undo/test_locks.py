@@ -184,3 +184,12 @@ def test_error_of_a_statement_affects_only_its_row(world, code, left):
     world.refuse = lambda statement: "(130, 2)" in statement and codes and codes.pop()
     plan = world.undo(world.accident)
     assert (plan.total("conflicts"), len(world.table("child"))) == (left, 600 - left)
+
+
+@pytest.mark.parametrize("is_brief", [True, False])
+def test_small_transaction_is_divided_only_by_a_lasting_lock(world, is_brief):
+    world.undo(world.accident)
+    accident, world.transactions = world.commit("DELETE FROM child WHERE id < 150"), 0
+    world.lock(CHILD, until=world.now + 5, is_brief=is_brief)
+    assert (world.undo(accident).is_exact, world.table("child")) == (True, CHILDREN)
+    assert (world.transactions == 1) == is_brief

@@ -7,6 +7,7 @@ import contextlib
 import pytest
 
 from bkctl.history.undo import constraints, decide, dependencies
+from bkctl.history.undo.script import script
 from tests.history.undo.world import World
 
 PEOPLE = "INSERT INTO p VALUES (1, 71, 0), (2, 72, 0), (3, 73, 0)"
@@ -191,6 +192,21 @@ def test_atomic_undo_writes_nothing_after_a_conflict(world):
     assert (plan.total("update"), plan.total("conflicts"), world.transactions) == (0, 1, 0)
     assert world.undo(transfer, atomic=True, overwrite=True).is_exact
     assert (world.table("w"), world.table("p"), world.transactions) == ([(1, 1, 100)], ORIGINAL, 1)
+
+
+def test_small_transaction_is_reverted_in_one_commit(world):
+    rows = [(n, n, 0) for n in range(1, 51)]
+    world.commit(f"INSERT INTO w VALUES {str(rows)[1:-1]}")
+    order = world.commit("DELETE FROM w", pay(1), "INSERT INTO h (u, v) VALUES (1, 1)")
+    assert list(script(world.plan(order), is_atomic=False)).count("BEGIN PESSIMISTIC") == 1
+    assert (world.undo(order).is_exact, world.transactions) == (True, 1)
+    assert (world.table("w"), world.table("p"), world.table("h")) == (rows, ORIGINAL, [])
+
+
+def test_overwrite_keeps_a_parent_that_gets_a_child_after_the_planning(world):
+    accident = world.commit("INSERT INTO p VALUES (4, 74, 0)")
+    plan = world.undo(accident, overwrite=True, race="INSERT INTO child VALUES (1, 4, 0)")
+    assert (reasons(plan), len(world.table("p"))) == ({"`id` = 4": constraints.HAS_CHILDREN}, 4)
 
 
 def test_own_writes_are_recognized_on_a_hot_row(world):

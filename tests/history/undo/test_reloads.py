@@ -5,6 +5,7 @@ import sqlite3
 from bkctl.clients.sql import SqlServer
 from bkctl.errors import ClusterError
 from bkctl.history.undo import reloads
+from bkctl.history.undo.script import script
 from bkctl.history.undo.steps import UndoPlan
 
 SERVERS = [("1", "near", 4000), ("2", "far", 4000), ("3", "foreign", 4000), ("4", None, 4000)]
@@ -49,6 +50,14 @@ def test_servers_that_were_not_reached_are_named(monkeypatch):
 
 def test_the_only_server_needs_no_second_connection(monkeypatch):
     assert reloaded(monkeypatch, "mysql.bind_info", SERVERS[1:2]) == (["proxy"], [])
+
+
+def test_script_ends_with_a_check_for_other_servers_if_they_need_the_reload():
+    for table, is_checked in (("mysql.bind_info", True), ("mysql.user", False)):
+        plan = UndoPlan(sqlite3.connect(":memory:"))
+        plan.reloads[table] = reloads.RELOADS[table]
+        *_, last = script(plan, is_atomic=False)
+        assert ("tidb_servers_info" in last) == is_checked
 
 
 def test_privileges_need_no_second_connection(monkeypatch):
