@@ -1,4 +1,4 @@
-"""Backups and stores of the tested release work with a newer one, and a downgrade is a warning."""
+"""Backups and stores of the tested release work with a newer one, and a downgrade is refused."""
 
 import pytest
 
@@ -53,7 +53,7 @@ def test_old_backup_restores_into_the_newer_release(old, newer, tmp_path):
                 workload.assert_accepts_new_rows(sql, database)
 
 
-def test_newer_backup_warns_of_the_downgrade(old, newer, tmp_path):
+def test_newer_backup_is_refused_where_it_would_be_misread(old, newer, tmp_path):
     storage, by_br = tmp_path / "backups", tmp_path / "br"
     condition = "WHERE n > 20" if newer.version >= (8, 5, 7) else ""
 
@@ -89,8 +89,14 @@ def test_newer_backup_warns_of_the_downgrade(old, newer, tmp_path):
 
     with Cluster(tmp_path / "target", old.release, Settings()) as target:
         target.start(tidb=False)
-        for options in ((by_br, "--dry-run"), (storage, "--dry-run"), (storage,)):
-            done = run_bkctl("restore", "--pd", target.pd, "--storage", *options)
+        is_refused = bool(condition) or newer.version[:2] > old.release.version[:2]
+        for options, code in (
+            ((by_br, "--dry-run"), 2),
+            ((storage,), 2) if is_refused else ((storage, "--dry-run"), 0),
+            ((storage, "--overrule", "downgrade"), 8),
+        ):
+            command = "restore", "--pd", target.pd, "--storage", *options
+            done = run_bkctl(*command, exit_code=code if is_refused else 0)
             assert (f"(bootstrap version {version})" in done.stderr) == is_downgrade
         # The warning advises an upgrade before TiDB starts.
         target.kill()

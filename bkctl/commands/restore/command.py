@@ -67,7 +67,7 @@ cannot read passes through this machine, as it does without --topology.
 With --pd and --tidb, tables are added to a TiDB cluster that is in use. They get new table IDs and,
 with --rename, new names (docs/restore-tables.md). A table gets its final name only when it is
 complete, unless a changefeed would not follow. If a log backup or a changefeed covers the tables,
-up to 4 GiB are written as transactions, so that it gets the rows. --partition restores single
+they are written as transactions, so that it gets the rows. --partition restores single
 partitions into a copy, and prints the statements that put their rows back.
 
 With --to, bkctl creates a RocksDB directory that you can read with bkctl verify --against DIR, ldb

@@ -22,15 +22,13 @@ from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_config import PdConfig
-from bkctl.clients.release import Version, format_version, oldest_version
+from bkctl.clients.release import oldest_version
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.overrules import Overrules
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.cluster.bootstrap import (
-    earliest_release,
-    has_other_cluster_id,
-    read_bootstrap_version,
-)
+from bkctl.restore.cluster.bootstrap import has_other_cluster_id, read_bootstrap_version
+from bkctl.restore.cluster.downgrade import check_downgrade
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,
@@ -110,11 +108,13 @@ class SettingsReport(Struct, frozen=True):
         ]
 
 
-def read_settings(chain: ChainReader, windows: Sequence[KeyRange], pd: PdClient) -> ClusterSettings:
+def read_settings(
+    chain: ChainReader, windows: Sequence[KeyRange], pd: PdClient, overrules: Overrules
+) -> ClusterSettings:
     """Read TiDB's resource groups, placement policies and table settings from a backup chain.
 
-    Only the key ranges in `windows`, which are those being restored, are read. It is reported as a
-    problem if the backup's TiDB is newer than the target cluster.
+    Only the key ranges in `windows`, which are those being restored, are read. If the backup's
+    TiDB is newer than the cluster, that is refused by `check_downgrade`, or reported as a problem.
     """
     restored = KeySet.of(windows)
 
@@ -125,7 +125,7 @@ def read_settings(chain: ChainReader, windows: Sequence[KeyRange], pd: PdClient)
     settings = read_cluster_settings(records)
     try:
         version = read_bootstrap_version(records)
-        if downgrade := describe_downgrade(version, oldest_version(pd.stores())):
+        if downgrade := check_downgrade(records, version, oldest_version(pd.stores()), overrules):
             settings.problems.insert(0, downgrade)
         if has_other_cluster_id(records, version, pd.cluster_id):
             update = (
@@ -136,23 +136,6 @@ def read_settings(chain: ChainReader, windows: Sequence[KeyRange], pd: PdClient)
     except CorruptionError as e:
         settings.problems.append(f"cannot read the version or cluster_id of the backup's TiDB: {e}")
     return settings
-
-
-def describe_downgrade(bootstrap_version: int, tikv: Version | None) -> str:
-    """Return a warning if a bootstrap version is too new for a cluster, or else "".
-
-    The cluster has no TiDB yet, so the version of its `tikv` stands for the TiDB that will start.
-    """
-    needed = earliest_release(bootstrap_version)
-    if tikv is None or tikv >= needed:
-        return ""
-    found = format_version(tikv)
-    return (
-        f"the backup is from a TiDB newer than {found} (bootstrap version {bootstrap_version}), "
-        f"but the cluster runs TiKV {found}. TiDB does not support downgrades, and can return "
-        "wrong results after one. Before you start TiDB, upgrade the cluster to the version of "
-        f"the backup's TiDB, which is {format_version(needed)} or later"
-    )
 
 
 class SettingsRestore:

@@ -15,7 +15,7 @@ from msgspec import Struct
 from bkctl.clients.api_version import api_version_of
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import Pages, Pairs, pages_at, pairs_of, raw_pages
-from bkctl.clients.release import INGEST_RACE, Release, oldest_release, unknown_release
+from bkctl.clients.release import Release, oldest_release, unknown_release
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
@@ -189,16 +189,6 @@ def warn_of_unknown_release(pd: PdClient, warn: Callable[[str], None]) -> None:
             f"this bkctl does not know TiKV {release}, which the cluster runs, and assumes that "
             "its formats have not changed; upgrade bkctl, or check the restored data before you "
             "use it"
-        )
-
-
-def warn_of_ingest_race(pd: PdClient, warn: Callable[[str], None]) -> None:
-    """Warn if the cluster's version cannot safely ingest files while other clients write."""
-    if version := INGEST_RACE.version_among(pd.stores()):
-        warn(
-            f"in rare cases, TiKV {version} corrupts a store that ingests files while clients "
-            "write to it (tikv#19891), and this restore ingests files, as br does. Stop other "
-            "writes during the restore, or upgrade TiKV first"
         )
 
 

@@ -2,7 +2,7 @@
 
 1. plan      select the backups, their files, and the key range needed from each file
 2. check     check the cluster's TSO and API version, that no table IDs or keyspaces collide, and
-             that the key ranges are empty
+             that the key ranges are empty; in a cluster in use, that ingestion does no harm
 3. settings  resource groups and placement rules are created in PD, so that Regions are placed
              correctly from the start
 4. split     split Regions at the backup's file boundaries, and scatter them across the stores
@@ -51,6 +51,7 @@ from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.ingest_hazards import check_ingestion
 from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.load import Group, in_groups, load_files
 from bkctl.restore.cluster.other_applications import warn_of_other_application
@@ -70,13 +71,11 @@ from bkctl.restore.cluster.preflight import (
     has_other_data,
     planned_key_ranges,
     shares_keyspace,
-    warn_of_ingest_race,
     warn_of_unknown_release,
 )
 from bkctl.restore.cluster.queued_jobs import describe_queued_jobs
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import Space, SpaceEstimate, stored_size
-from bkctl.restore.cluster.subscribers import describe_bypass, find_subscribers
 from bkctl.restore.cluster.system_tables import MissingTables, describe_empty_tables
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.ttl import TtlSwitch
@@ -203,6 +202,7 @@ class _ClusterRestore:
         self._warn: Warn = warn or (lambda message: None)
         check_stores(pd, self._warn)
         self._layout = Layout.of(plan)
+        check_layout(pd, self._layout)
         self._stores: StoreClient = self._layout.connect(pd)
         self._table_ids = TableIds.of(plan, storage, request.what.backup.cipher)
         self._windows = planned_key_ranges(plan)
@@ -225,7 +225,7 @@ class _ClusterRestore:
         self._settings: SettingsRestore | None = None
         if self._table_ids.has_counter:
             self._settings = SettingsRestore(
-                read_settings(self._chain, self._windows, pd),
+                read_settings(self._chain, self._windows, pd, request.what.overrules),
                 pd,
                 PdConfig(request.pd, request.tls),
             )
@@ -302,14 +302,10 @@ class _ClusterRestore:
         about missing keyspaces and system tables, and about the jobs that TiDB will continue.
         """
         self._check(warn, lambda: self._checkpoint.state is not None)
+        self._bypassed = self._check_ingestion()
         self._check_space(warn)
         if not self._table_ids.has_ids:
             warn_of_other_application(self._chain, self._plan.requested, warn)
-        if self._is_in_use:
-            warn_of_ingest_race(self._pd, warn)
-        subscribers = find_subscribers(self._pd)
-        found = () if self._layout.is_raw else subscribers.of_keys(KeySet.of(self._windows))
-        self._bypassed = [describe_bypass(each, "the restored rows") for each in found]
         if self._table_ids.has_ids and self._table_ids.counted_at:
             self._queued_jobs = describe_queued_jobs(self._chain, KeySet.of(self._windows))
         self._incomplete = [*self._missing.describe(self._commands)]
@@ -328,7 +324,13 @@ class _ClusterRestore:
         """Check the cluster without the log's files, on which the checkpoint's name depends."""
         self._check(self._warn, self._checkpoint.has_alike)
         if not self._request.resume:
+            self._check_ingestion()
             self._check_space(self._warn)
+
+    def _check_ingestion(self) -> list[str]:
+        return check_ingestion(
+            self._request, self._stores, self._layout, self._windows, self._table_ids
+        )
 
     def _check(self, warn: Warn, is_started: Callable[[], bool]) -> None:
         """Raise UsageError unless the planned data can safely be restored into the cluster.
@@ -337,7 +339,6 @@ class _ClusterRestore:
         """
         warn_of_stopped_stores(self._request.pd, self._request.tls, self._warn)
         check_clock(self._pd, self._plan.end_ts)
-        check_layout(self._pd, self._layout)
         warn_of_unknown_release(self._pd, warn)
         if self._layout.api_version == API_V2:
             keys = self._plan.requested & self._plan.loaded.coverage.complete_keys

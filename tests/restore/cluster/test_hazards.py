@@ -1,16 +1,21 @@
-"""A restore avoids the requests that can harm a cluster, and warns of the harm that it cannot."""
+"""A restore avoids the requests that can harm a cluster, and refuses the harm that it cannot."""
 
 import pytest
 
 from bkctl.clients.importing import Importer
 from bkctl.clients.locks import LockResolver
 from bkctl.clients.pd import PdClient, StoreInfo
+from bkctl.clients.raw_writes import RawChange, write_raw
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.release import BACKUP_PANIC
 from bkctl.clients.splitting import split_and_scatter
 from bkctl.clients.tikv import StoreClient
+from bkctl.clients.transaction import Transaction
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
+from bkctl.keys import ALL_KEYS
+from bkctl.restore.cluster.ingest_hazards import _has_data
+from bkctl.restore.cluster.preflight import Layout
 from bkctl.tidb.tablecodec import string_key
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
@@ -54,17 +59,62 @@ def test_data_of_another_application_gets_a_warning(tmp_path, key, options, warn
     assert (done.code, done.stderr.count("is not TiDB's")) == (0, warnings), done.stderr
 
 
+LOG = {b"/tidb/br-stream/info/a": b"", b"/tidb/br-stream/ranges/a/a": b"z"}
+RANGE = "--start-key", b"k".hex(), "--end-key", b"l".hex()
+
+
 @pytest.mark.parametrize(
-    ("version", "is_in_use", "warns"),
-    [("8.5.3", True, True), ("8.5.3", False, False), ("8.5.2", True, False)],
+    ("version", "etcd", "use", "kind"),
+    [
+        ("8.5.3", {}, "option", "ingest-bug"),
+        ("8.5.3", {}, "data", "ingest-bug"),
+        ("8.5.3", {}, "", ""),
+        ("8.5.2", {}, "option", ""),
+        ("8.5.2", LOG, "data", "log-task"),
+        ("8.5.2", LOG, "", ""),
+    ],
 )
-def test_ingestion_beside_writes_gets_a_warning_where_it_is_unsafe(
-    tmp_path, version, is_in_use, warns
-):
+def test_unsafe_ingestion_into_a_cluster_in_use_is_refused(tmp_path, version, etcd, use, kind):
     restore = saved(tmp_path, b"k")
     with Cluster(tmp_path, stores=1, version=version) as cluster:
-        done = bkctl(*restore, cluster.pd_address, *["--into-nonempty"] * is_in_use)
-    assert (done.code, "tikv#19891" in done.stderr) == (0, warns), done.stderr
+        cluster.placement.etcd = etcd
+        if use == "data":
+            cluster.commit(b"other", 10, 11, b"1")
+        command = *restore, cluster.pd_address, *RANGE, *["--into-nonempty"] * (use == "option")
+        for options in (["--dry-run"], []) if kind else ():
+            refused = bkctl(*command, *options)
+            assert (refused.code, f"add --overrule {kind}" in refused.stderr) == (2, True)
+            assert b"k" not in cluster.contents()
+        done = bkctl(*command, *["--overrule", kind] * bool(kind))
+        assert (done.code, cluster.contents()[b"k"]) == (8 if kind else 0, b"1"), done.stderr
+
+
+def test_the_advised_as_new_writes_the_keys(tmp_path):
+    restore = saved(tmp_path, b"k")
+    with Cluster(tmp_path, stores=1, version="8.5.3") as cluster:
+        cluster.commit(b"other", 10, 11, b"1")
+        assert "with --as-new" in bkctl(*restore, cluster.pd_address, *RANGE).stderr
+        assert bkctl(*restore, cluster.pd_address, *RANGE, "--as-new").code == 0
+        assert cluster.contents() == {b"k": b"1", b"other": b"1"}
+
+
+@pytest.mark.parametrize("other", [b"", b"r\0\0\2raw", b"x\0\0\2txn"])
+def test_an_api_v2_cluster_is_in_use_only_if_it_has_data(tmp_path, other):
+    with Cluster(tmp_path, stores=1, api_version=2) as cluster, PdClient(cluster.pd_address) as pd:
+        stores = StoreClient(pd, 2)
+        if other.startswith(b"r"):
+            write_raw(stores, "", [RawChange(other, b"1")])
+        elif other:
+            Transaction(stores, pd.tso(), [(other, b"1")], 1).run()
+        assert _has_data(stores, Layout(2, False, "write"), ALL_KEYS) == bool(other)
+
+
+def test_rawkv_is_not_ingested_past_a_changefeed_of_tikv_cdc(tmp_path):
+    restore = saved(tmp_path, b"k", is_raw=True)
+    with Cluster(tmp_path, stores=1, is_raw=True) as cluster:
+        cluster.placement.etcd = {b"/tikv/cdc/changefeed/info/far": b'{"state":"normal"}'}
+        done = bkctl(*restore, cluster.pd_address, "--into-nonempty")
+    assert (done.code, "TiKV-CDC changefeed 'far'" in done.stderr) == (2, True), done.stderr
 
 
 def test_rawkv_is_not_restored_into_the_cluster_of_a_tidb(tmp_path):

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.clients.release import Version
-from bkctl.restore.cluster.pd_settings import describe_downgrade
+from bkctl.repository.overrules import Overrule, Overrules
+from bkctl.restore.cluster.downgrade import check_downgrade
 from bkctl.tidb.tablecodec import string_key
 from tests.restore.into_cluster import Archive, restore
 from tests.support.br.log_writer import LogWriter
@@ -15,7 +16,7 @@ from tests.support.console import Outcome
 from tests.support.fake_cluster.cluster import CLUSTER_ID, Cluster
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
-from tests.tidb.made import eb, row_key, row_v2
+from tests.tidb.made import eb, index, row_key, row_v2
 from tests.tidb.stores import opened
 
 pytestmark = pytest.mark.usefixtures("at_once")
@@ -62,11 +63,13 @@ RELEASES = {
 }
 
 
-def make_backup(folder: Path, version: bytes, cluster_id: int | None = None) -> tuple[Archive, int]:
+def make_backup(
+    folder: Path, version: bytes, cluster_id: int | None = None, **table: object
+) -> tuple[Archive, int]:
     """Return a backup with this bootstrap version and this row in mysql.tidb, and its end."""
     store, tidb = opened(folder / "store")
     with store:
-        tidb.insert(tidb.create_table("test", "t", cache_table_status=0)["id"], 1, b"row")
+        tidb.insert(tidb.create_table("test", "t", cache_table_status=0, **table)["id"], 1, b"row")
         tidb.put(BOOTSTRAP_KEY, version)
         if cluster_id is not None:
             tidb.put(ID_KEY, row_v2({2: b"%d" % cluster_id, 3: None}))
@@ -74,6 +77,11 @@ def make_backup(folder: Path, version: bytes, cluster_id: int | None = None) -> 
     with inline():
         backup(folder / "store", folder / "backups", end_ts=end)
     return Archive(folder / "backups", ({}, tidb.at(end).pairs)), end
+
+
+def describe_downgrade(version: int, target: Version | None) -> str:
+    overrules = Overrules([Overrule.DOWNGRADE])
+    return check_downgrade(lambda start, end: iter(()), version, target, overrules)
 
 
 def statements(done: Outcome) -> list[str]:
@@ -121,6 +129,39 @@ def test_an_older_patch_release_gets_the_data_and_a_warning(
             assert ("which is 8.5.7 or later" in done.stderr) == warns
             assert ("downgrade" in str(done.document["settings"]["warnings"])) == warns
         assert cluster.contents() == archive.contents[1]
+
+
+@pytest.mark.parametrize(
+    ("stored", "fields", "version", "lacked"),
+    [
+        (b"218", {}, "8.1.2", "system tables"),
+        (b"230", {"partial_condition_expr_string": "v > 1"}, "8.5.6", "partial index of test.t"),
+        (b"230", {"is_global": True, "global_index_version": 1}, "8.5.5", "global index of test.t"),
+        (b"220", {"is_global": True}, "8.5.3", "non-unique global index of test.t"),
+        (b"230", {"is_global": True}, "8.5.4", ""),
+        (b"230", {"is_global": True, "is_unique": True}, "8.5.3", ""),
+    ],
+)
+def test_a_release_that_lacks_what_the_data_uses_is_refused(
+    stored: bytes, fields: dict[str, object], version: str, lacked: str, tmp_path: Path
+) -> None:
+    archive, _ = make_backup(tmp_path, stored, index_info=[index(1, "i") | fields])
+    with Cluster(tmp_path / "cluster", stores=1, version=version) as cluster:
+        for options in (("--dry-run",), ()) if lacked else ():
+            refused = restore(archive, cluster, tmp_path, *options)
+            assert (refused.code, lacked in refused.stderr) == (2, True), refused.stderr
+            assert not cluster.contents()
+        done = restore(archive, cluster, tmp_path, "--overrule", "downgrade")
+        assert done.code == (8 if lacked else 0), done.stderr
+        assert cluster.contents() == archive.contents[1]
+
+
+def test_steps_before_tidb_starts_are_safe_from_the_ingest_race(tmp_path: Path) -> None:
+    archive, _ = make_backup(tmp_path, b"220")
+    with Cluster(tmp_path / "cluster", stores=1, version="8.5.3") as cluster:
+        for options in (META_KEYS, ("--filter", "test.t"), ("--into-nonempty",)):
+            done = restore(archive, cluster, tmp_path, *options)
+            assert (done.code, "19891" in done.stderr) == (0, False), done.stderr
 
 
 def test_an_upgrade_in_the_log_counts_from_its_time(tmp_path: Path) -> None:

@@ -45,8 +45,8 @@ def test_a_tikv_that_would_crash_on_the_files_is_refused(archive: Archive, tmp_p
 def test_resource_groups_are_skipped_if_pd_has_none(archive: Archive, tmp_path: Path) -> None:
     with Cluster(tmp_path, stores=1, version="6.5.10") as cluster:
         for options in (("--dry-run",), ()):
-            done = restore(archive, cluster, tmp_path, "--json", *options)
-            assert done.code == 0, done.stderr
+            done = restore(archive, cluster, tmp_path, "--json", "--overrule=downgrade", *options)
+            assert done.code == 8, done.stderr
             assert statuses(done)["resource_group night"] == "skipped"
             assert "the resource group night is not restored" in done.stderr
             assert "from a TiDB newer than 6.5.10 (bootstrap version 146)" in done.stderr

@@ -108,6 +108,25 @@ def test_a_moved_unique_value_under_a_changefeed_is_refused(site):
     assert site.cluster.contents() == site.before
 
 
+@pytest.mark.parametrize(
+    ("change", "code", "is_printed"),
+    [
+        ({}, 0, True),
+        ({"interval_expr": "90"}, 0, True),
+        ({"interval_expr": "1", "enable": False}, 0, False),
+        ({"interval_expr": "1"}, 2, True),
+        ({"interval_time_unit": 4}, 2, True),
+    ],
+)
+def test_a_ttl_that_has_become_stricter_is_refused(site, change, code, is_printed):
+    site.alter(ttl_info=TTL | {"enable": True} | change)
+    done = put_back(site.cluster)
+    assert (done.code, site.ingestions) == (code, int(not code)), done.stderr
+    assert (DISABLE in done.stdout + done.stderr) == is_printed
+    kept = put_back(site.cluster, "--keep-ttl")
+    assert (kept.code, DISABLE in kept.stdout) == (0, False)
+
+
 def test_another_table_with_the_same_id_in_another_cluster_is_refused(site, monkeypatch):
     site.alter(name={"O": "payments", "L": "payments"})
     assert put_back(site.cluster, "--dry-run").code == 0
