@@ -2,7 +2,8 @@
 
 A statement that writes an explicit AUTO_INCREMENT value, AUTO_RANDOM value or row ID raises the
 counter to it. That has no effect unless ALTER TABLE has since lowered the counter, or has lowered
-SHARD_ROW_ID_BITS, so that the shard bits of an old row ID count as a part of its number.
+SHARD_ROW_ID_BITS, so that the shard bits of an old row ID count as a part of its number. The
+definition does not always show that, so each row ID is judged by itself.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from bkctl.history.schemas import PhysicalTable
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.row_ids import substitute
 from bkctl.tidb.rewrite.expressions import Literals
+from bkctl.tidb.schema.allocators import UNSHARDED_BITS, row_id_mask
 from bkctl.tidb.schema.table_info import UNSIGNED
 from bkctl.tidb.values import decode_column as kinds
 
@@ -48,17 +50,15 @@ class Counters:
         """Whether the table has an AUTO_INCREMENT or AUTO_RANDOM column."""
         return bool(self._column)
 
-    @property
-    def has_lowered_shard_bits(self) -> bool:
-        """Whether the table has row IDs, and fewer shard bits than it once had."""
-        return not self._model.is_clustered and self._shard_bits < self._model.max_shard_row_id_bits
-
     def safe_row_id(self, row_id: int) -> int:
         """Return `row_id`, or a replacement ID if inserting it would exhaust the row ID counter."""
-        most = self._model.max_shard_row_id_bits
-        if row_id < 0 or not row_id >> (_ROW_ID_BITS - most):
+        if row_id < 0 or not (number := self._number(row_id)) >> UNSHARDED_BITS:
             return row_id
-        is_harmful = self._number(row_id) >> (_ROW_ID_BITS - most)
+        if self._live is None:
+            next_value = self._model.auto_inc_id_extra or self._model.auto_inc_id
+        else:
+            next_value = self._live.next_id(self._info, ["_TIDB_ROWID"])
+        is_harmful = number >= next_value and number > row_id_mask(self._model, next_value)
         return substitute(row_id) if is_harmful else row_id
 
     def describe_harm(self, values: Literals, row_id: int | None) -> str:
@@ -107,13 +107,11 @@ class Counters:
 
     def _number(self, row_id: int) -> int:
         """Return a row ID without its shard bits, which is the part that raises the ID counter."""
-        return row_id & ((1 << (_ROW_ID_BITS - self._shard_bits)) - 1)
-
-    @property
-    def _shard_bits(self) -> int:
-        if self._live is None or not self._model.max_shard_row_id_bits:
-            return self._model.shard_row_id_bits
-        return self._live.shard_bits(self._info)
+        if not row_id >> UNSHARDED_BITS:
+            return row_id
+        live = self._live
+        bits = self._model.shard_row_id_bits if live is None else live.shard_bits(self._info)
+        return row_id & ((1 << (_ROW_ID_BITS - bits)) - 1)
 
     def _next_id(self, live: LiveTables) -> int:
         if self._is_random:

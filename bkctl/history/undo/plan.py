@@ -288,13 +288,13 @@ class _Planner:
         self, parts: Sequence[PhysicalTable], *, is_reverted: bool
     ) -> TableStatements:
         counters = Counters(parts[0], self._live if is_reverted else None)
-        substitutes = counters.has_lowered_shard_bits or any(
-            has_substitutes(self._history, each) for each in parts
-        )
-        safe_row_id = counters.safe_row_id if substitutes else None
+        substitutes = any(has_substitutes(self._history, each) for each in parts)
         oldest = min(parts, key=lambda each: each.definitions[0].since)
         columns = column_history.ColumnHistory(oldest, self._plan.database)
-        return TableStatements(parts[0].definitions[-1], columns, safe_row_id)
+        definition = parts[0].definitions[-1]
+        return TableStatements(
+            definition, columns, counters.safe_row_id, has_substitutes=substitutes
+        )
 
     def _read_row(
         self,

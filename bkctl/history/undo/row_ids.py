@@ -33,8 +33,7 @@ def substitute(row_id: int) -> int:
 
 def has_substitutes(history: History, table: PhysicalTable) -> bool:
     """Return whether an earlier undo re-inserted a row of `table` under a replacement row ID."""
-    model = table.definitions[-1].model
-    if model.is_clustered or not model.max_shard_row_id_bits:
+    if table.definitions[-1].model.is_clustered:
         return False
     return next(_substituted(history, table), None) is not None
 

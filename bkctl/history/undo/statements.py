@@ -59,19 +59,22 @@ class TableStatements:
     - `numeric`: of numbers and times.
     - `content`: of the columns that stay as they are when a row only moves to another key.
 
-    `generated` are the positions of the stored generated columns in a row. If rows can have
-    substitute IDs, `safe_row_id` returns the ID under which to insert one.
+    `generated` are the positions of the stored generated columns in a row. `safe_row_id` returns
+    the row ID under which to insert a row, and `has_substitutes` means that an earlier undo has
+    used other IDs than the rows had.
     """
 
     def __init__(
         self,
         definition: Definition,
         column_history: ColumnHistory,
-        safe_row_id: Callable[[int], int] | None = None,
+        safe_row_id: Callable[[int], int] = lambda row_id: row_id,
+        *,
+        has_substitutes: bool = False,
     ) -> None:
         self._definition, self._safe_row_id = definition, safe_row_id
         self.column_history = column_history
-        self.has_substitutes = safe_row_id is not None
+        self.has_substitutes = has_substitutes
         info, self.model = definition.info, definition.model
         self.name = info.full_name
         self.expressions = Expressions(self.model)
@@ -172,7 +175,7 @@ class TableStatements:
         return found
 
     def _row_id_condition(self, row_id: int) -> str:
-        if self._safe_row_id is None or row_id < 0:
+        if row_id < 0 or (not self.has_substitutes and self._safe_row_id(row_id) == row_id):
             return f"{_ROW_ID} = {row_id}"
         return f"{_ROW_ID} IN ({row_id}, {substitute(row_id)})"
 
@@ -312,7 +315,7 @@ class TableStatements:
             # With its old row ID, the row cannot be inserted twice.
             row_id = row_id_of(key_of(row))
             names = [*names, _ROW_ID]
-            values.append(str(self._safe_row_id(row_id) if self._safe_row_id else row_id))
+            values.append(str(self._safe_row_id(row_id)))
         head = f"INSERT INTO {self._target(row)} ({', '.join(names)})"
         return f"{head} VALUES {_CUT}({', '.join(values)}){_CUT}"
 

@@ -113,14 +113,23 @@ def test_an_invalid_enum_value_is_written_without_strict_mode():
     assert found == [("(0, 1)", [f"sql_mode = '{LENIENT_MODE}'"]), ("('0', 2)", [])]
 
 
-@pytest.mark.parametrize(("bits", "inserted"), [(4, SHARDED), (2, SHARDED - 2**63)])
-def test_row_id_with_former_shard_bits_is_replaced(bits, inserted):
-    info = table(column(1, "a"), max_shard_row_id_bits=4, ShardRowIDBits=bits)
+@pytest.mark.parametrize("most", [4, 0])  # tidb_shard_row_id_bits records no maximum.
+@pytest.mark.parametrize(
+    ("bits", "inserted"), [(4, SHARDED), (2, SHARDED - 2**63), (0, SHARDED - 2**63)]
+)
+def test_row_id_with_former_shard_bits_is_replaced(most, bits, inserted):
+    info = table(column(1, "a"), max_shard_row_id_bits=most, ShardRowIDBits=bits)
     deleted = {SHARDED: {1: row(1), TXN: None}}
     (step,) = planned(info, deleted).steps()
     assert step.statement.endswith(f"(1, {inserted})")
     again = planned(info, deleted | {SHARDED - 2**63: {20: row(1)}}, undos=[20])
     assert (list(again.steps()), again.total("already_reverted")) == ([], 1)
+
+
+def test_row_id_from_a_high_counter_is_kept():
+    info = table(column(1, "a"), auto_inc_id=SHARDED - 5)
+    (step,) = planned(info, {SHARDED: {1: row(1), TXN: None}}).steps()
+    assert step.statement.endswith(f"(1, {SHARDED})")
 
 
 @pytest.mark.parametrize(
