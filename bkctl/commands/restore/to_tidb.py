@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -111,7 +112,9 @@ def into_tidb(
             interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
     damage_report.warn_of_scope(what, result.plan)
+    ttl_file = None if dry_run else _save_ttl_statements(result)
     document = _document(request, result, dry_run=dry_run)
+    document["ttl_file"] = ttl_file and str(ttl_file)
     warnings = [each for each in result.plan.warnings if each not in result.problems]
     warn_of_skipped(result.plan.damaged_newer, warnings)
     record_restore_result(document, result.plan, result.findings)
@@ -120,7 +123,9 @@ def into_tidb(
     if as_json:
         print_json(document)
     else:
-        _print(Page.of_stdout(), request, result, dry_run=dry_run)
+        page = Page.of_stdout()
+        _print(page, request, result, dry_run=dry_run)
+        _print_ttl(page, result, ttl_file)
     for message in (*result.problems, *result.notes):
         (log.info if isinstance(message, Routine) else log.warning)("note", message)
     for message in filter(None, (each.warning for each in result.orphans)):
@@ -131,6 +136,23 @@ def into_tidb(
         damage_report.report_corruption(what, result.findings)
         return _DIFFERENT
     return _PARTIAL if result.left_out or document["status"] == "partial" else 0
+
+
+def _save_ttl_statements(result: TablesResult) -> Path | None:
+    from bkctl.commands.restore.pd_settings import save_ttl_statements
+    from bkctl.restore.cluster.pd_settings import (
+        Setting,
+        SettingKind,
+        SettingsReport,
+        SettingStatus,
+    )
+
+    disabled = tuple(
+        Setting(SettingKind.TTL, e.new_name, SettingStatus.DISABLED, sql=(f"{e.enable_ttl};",))
+        for e in result.tables
+        if e.enable_ttl
+    )
+    return save_ttl_statements(SettingsReport(disabled, ()), result.run_id)
 
 
 def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> dict[str, object]:
@@ -155,6 +177,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
                 "stands_as": each.temporary,
                 "left_out": each.left_out,
                 "written_for": list(each.written_for),
+                "enable_ttl": each.enable_ttl,
             }
             for each in result.tables
         ],
@@ -214,15 +237,26 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
         page.line(f"  and {len(result.tables) - len(listed_tables):,} more (see --json)")
     for finding in result.findings[:_MAX_SHOWN]:
         page.line(f"  {finding}")
-    _print_statements(page, result.statements)
+    if result.statements:
+        page.line("To put the rows back, run these statements once, in one session.")
+        page.line("A live row stays as it is, also if a restored row has one of its unique keys.")
+        _print_statements(page, result.statements)
+
+
+def _print_ttl(page: Page, result: TablesResult, file: Path | None) -> None:
+    statements = [each.enable_ttl for each in result.tables if each.enable_ttl]
+    if statements:
+        tables = format_count(len(statements), "table")
+        page.line(f"TTL_ENABLE is OFF for {tables}. When TiDB may delete expired rows again, run:")
+        is_listed = file is None or len(statements) <= _MAX_SHOWN
+        _print_statements(page, statements if is_listed else ())
+        if file is not None:
+            page.line(f"  -- {'also saved' if is_listed else 'the statements'} in {file}")
 
 
 def _print_statements(page: Page, statements: Sequence[str]) -> None:
     from bkctl.tidb.schema.repair_statements import printable_statements
 
-    if statements:
-        page.line("To put the rows back, run these statements once, in one session.")
-        page.line("A live row stays as it is, also if a restored row has one of its unique keys.")
     for statement in statements:
         for part in [statement] if redaction.is_on() else printable_statements(statement):
             page.line(f"  {part};")

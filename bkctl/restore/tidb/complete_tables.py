@@ -20,7 +20,7 @@ from bkctl.restore.tidb.references import Reference, above_children
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName
-from bkctl.tidb.rewrite.write_rules import UTC, WriteRules
+from bkctl.tidb.rewrite.write_rules import UTC, WriteRules, describe_full_counter
 from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.partial_indexes import NO_INDEX
@@ -291,11 +291,18 @@ class TableCompleter:
         """
         name = self._name(each)
         own = with_ids_in_use(self._sql, name, each.table, is_doubted=doubted)
-        wanted = self.counters[each.new_name] = above_children(self._sql, own, children)
+        wanted = self.counters[each.new_name] = above_children(self._sql, name, own, children)
         if wanted != own:
             tables = ", ".join(sorted({".".join(one.child) for one in children}))
             note = f"its ID counter was raised above the IDs that rows of {tables} still have"
             self._tables.notes[each.new_name].append(note)
+        if each.had_full_counter:
+            self._tables.notes[each.new_name] += describe_full_counter(
+                wanted, quoted(*each.new_name)
+            ) or [
+                f"its next AUTO_INCREMENT value is {wanted.auto_inc_id}, after the highest ID in "
+                "use, because the block of IDs that TiDB had reserved ends beyond the table's limit"
+            ]
         raise_counters(self._sql, name, wanted, found)
 
 

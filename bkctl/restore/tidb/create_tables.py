@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import UsageError
+from bkctl.process.events import Routine
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.select_tables import SYSTEM_DATABASES, ChosenTable, databases_of
@@ -99,9 +100,8 @@ class NewTables:
             self._sql.rows("ADMIN SHOW DDL")
         except StatementRejectedError as e:
             if e.code not in _NOT_SUPER:
-                warn(
-                    f"cannot check for the SUPER privilege, so the user is assumed to have it: {e}"
-                )
+                unknown = "cannot check for the SUPER privilege, so the user is assumed to have it"
+                warn(Routine(f"{unknown}: {e}"))
                 return
             raise UsageError(
                 f"{e}; the restore runs ADMIN CHECK TABLE, which requires the SUPER privilege. "

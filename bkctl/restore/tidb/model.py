@@ -39,6 +39,7 @@ class RestoredTable(Struct, frozen=True):
     - `temporary`: the temporary name that the table keeps after a failed check.
     - `left_out`: the reason why the table is not restored at all.
     - `written_for`: the subscribers, or the TiKV release, for which it is written as transactions.
+    - `enable_ttl`: the statement that turns its TTL on, if the restore has left that off.
     """
 
     old_name: str
@@ -51,6 +52,7 @@ class RestoredTable(Struct, frozen=True):
     temporary: str = ""
     left_out: str = ""
     written_for: tuple[str, ...] = ()
+    enable_ttl: str = ""
 
 
 class Orphans(Struct, frozen=True):
@@ -73,7 +75,8 @@ class Orphans(Struct, frozen=True):
         what = f"rows of {self.child} without a row in {self.parent} ({key})"
         if self.rows is None:
             return f"the {what} were not counted ({self.obstacle}); run: {self.query}"
-        return f"{what}: {self.rows:,}, as counted by: {self.query}" if self.rows else ""
+        advice = f"Delete them, or restore their parents. They were counted by: {self.query}"
+        return f"{what}: {self.rows:,}. {advice}" if self.rows else ""
 
 
 class TablesResult(Struct, frozen=True):
@@ -85,8 +88,8 @@ class TablesResult(Struct, frozen=True):
     `taken_up` is the size of the keys and values that an earlier, interrupted restore had loaded.
     `warnings` are about the cluster's log backup tasks and changefeeds. `orphans` has an entry for
     each foreign key between a restored table and a live one. `notes` are further warnings.
-    `pairs_read` counts the pairs that `--verify` compared. `statements` put the rows of single
-    partitions back into the live tables.
+    `pairs_read` counts the pairs that were compared. `statements` put the rows of single
+    partitions back into the live tables. `run_id` identifies the cluster and the selection.
     """
 
     plan: RestorePlan
@@ -104,6 +107,7 @@ class TablesResult(Struct, frozen=True):
     pairs_read: int | None = None
     statements: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    run_id: str = ""
 
     @property
     def is_different(self) -> bool:

@@ -28,7 +28,7 @@ def describe_users(chain: ChainReader, schemas: SchemaReader) -> str:
         if not has_accounts(chain):
             return Routine("the backup has no users and grants; create them again where needed")
     except UNREADABLE as e:
-        return f"--tidb does not restore users and grants, and cannot read those of the backup: {e}"
+        return Routine(f"--tidb does not restore users and grants, and cannot read them: {e}")
     whole = "a restore into an empty cluster, without --tidb,"
     return Routine(
         f"--tidb does not restore users and grants. To read them, {_READ_COPY}; "
@@ -45,10 +45,12 @@ def describe_settings(
     except (CorruptionError, DeniedError, UnreadableFileError) as e:
         return (
             "--tidb leaves out bindings, resource groups, placement policies, attributes and "
-            f"CACHE, and cannot read which of them the backup has: {e}"
+            f"CACHE, and cannot read which of them the backup has: {e}. Check them in the cluster"
         )
     listed = "; ".join(f"{kind} {_some(names)}" for kind, names in found if names)
-    return listed and f"--tidb leaves out these settings of the backup, so set them again: {listed}"
+    return listed and Routine(
+        f"--tidb leaves out these settings of the backup; set any that the cluster lacks: {listed}"
+    )
 
 
 def _settings(

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.errors import UsageError
+from bkctl.process.events import Routine
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.publish_tables import enforces_foreign_keys
 from bkctl.restore.tidb.references import plan_own_keys
@@ -24,7 +25,9 @@ def check_grants(sql: SqlClient, tables: NewTables, warn: Callable[[str], None])
     try:
         rows = sql.rows("SHOW GRANTS")
     except StatementRejectedError as e:  # as with skip-grant-table
-        warn(f"cannot check the SQL user's privileges, so they are assumed to suffice: {e}")
+        warn(
+            Routine(f"cannot check the SQL user's privileges, so they are assumed to suffice: {e}")
+        )
         return
     grants = [found for (text,) in rows if (found := _GRANT.match(str(text)))]
     missing: dict[str, set[str]] = {}

@@ -3,7 +3,7 @@
 EXCHANGE PARTITION would discard the rows that were written since, and TiDB refuses it for a table
 with a global index. REORGANIZE PARTITION can duplicate rows that clients update (tidb#59680).
 INSERT IGNORE would hide the rows that fit no partition. The rows are therefore inserted in batches,
-with an ON DUPLICATE KEY clause that changes nothing. The live table is queried only for a sample.
+with an ON DUPLICATE KEY clause that changes nothing.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from bkctl.clients.sql import StatementRejectedError
 from bkctl.restore.tidb.backed_up_tables import physical_ids
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
+from bkctl.restore.tidb.ttl import set_ttl
 from bkctl.tidb.rewrite.expressions import Expressions
 from bkctl.tidb.rewrite.write_rules import (
     FROM_UTC,
@@ -42,7 +43,7 @@ from bkctl.tidb.schema.table_info import (
 )
 from bkctl.tidb.values.decode_column import BIT, ENUM, MOMENTS, SET, TIMESTAMP
 
-_BATCH_ROWS, _SAMPLE_ROWS = 10_000, 1000
+_BATCH_ROWS = 10_000
 _ROW_ID = "_tidb_rowid"
 
 
@@ -89,6 +90,12 @@ class PutBack:
         yield (
             f"SET SESSION autocommit = 1, time_zone = '{UTC}', {TIDB_SETTINGS}, sql_mode = '{mode}'"
         )
+        if self._live.ttl is not None and self._live.ttl.enable:
+            self.notes.append(
+                "the statements turn the live table's TTL off, which would delete the expired rows "
+                f"again; to turn it on, run: {set_ttl(self._target, is_on=True)}"
+            )
+            yield set_ttl(self._target, is_on=False)
         if added := ", ".join(self._missing_partitions()):
             yield f"ALTER TABLE {self._target} ADD PARTITION ({added})"
         shard, is_indexed = self._shard_column()
@@ -167,10 +174,8 @@ class PutBack:
         unmatched = [e for e in self._restored if e.id not in self._surviving]
         if self._has_key or not unmatched:
             return True
-        others = {e.name.folded for e in self._copy.table.partitions if e not in unmatched}
-        heirs = [each for each in self._live.partitions if each.name.folded not in others]
-        if self._live.partitions and not heirs:
-            return True
+        # After a change of the layout, even a partition with an old name can have other values.
+        heirs = unmatched if _layout(self._copy.table) == _layout(self._live) else []
         live = self._target + _only(heirs) + without_partial_indexes(self._live)
         if self._shares_rows(live, self._name + _only(unmatched)):
             self.notes.append(
@@ -182,7 +187,7 @@ class PutBack:
         return True
 
     def _shares_rows(self, live: str, copy: str) -> bool:
-        """Return whether `copy` has one of the first `live` rows that fit its partitions."""
+        """Return whether `copy` has any of the `live` rows."""
         placing = self._old.partition_columns(self._copy.table.partition)
         columns, equal, within = list[str](), list[str](), ["TRUE"]
         for name, old in self._matches.items():
@@ -193,13 +198,14 @@ class PutBack:
             equal.append(f"l.{own} <=> c.{other}")
             if old.name.folded in placing:
                 low, high = (f"(SELECT {each}({other}) FROM {copy})" for each in ("MIN", "MAX"))
-                within.append(f"{own} BETWEEN {low} AND {high}")
-        sample = f"{', '.join(columns)} FROM {live} WHERE {' AND '.join(within)}"
+                or_null = "" if new.has(NOT_NULL) else f" OR {own} IS NULL"
+                within.append(f"({own} BETWEEN {low} AND {high}{or_null})")
+        near = f"SELECT {', '.join(columns) or 1} FROM {live} WHERE {' AND '.join(within)}"
         query = (
-            f"SELECT /*+ HASH_JOIN_BUILD(l) */ LOW_PRIORITY 1 FROM (SELECT {sample} "
-            f"LIMIT {_SAMPLE_ROWS}) AS l JOIN {copy} AS c ON {' AND '.join(equal)} LIMIT 1"
+            f"SELECT LOW_PRIORITY 1 FROM ({near}) AS l JOIN {copy} AS c "
+            f"ON {' AND '.join(equal) or 'TRUE'} LIMIT 1"
         )
-        return bool(columns and self._sql.rows(query))
+        return bool(self._sql.rows(query))
 
     def _sources(self) -> Iterator[str]:
         """Yield the FROM clauses that together select the rows to insert."""
@@ -209,8 +215,8 @@ class PutBack:
             note = "without a unique key on NOT NULL columns, a second run inserts the rows twice"
             if len(surviving) < len(restored):
                 note += (
-                    ". The live table is assumed to have none of them yet; the first run doubles "
-                    "any that it has"
+                    ". No live row equals one of them; if some were updated rather than lost, "
+                    "delete those from the copy first"
                 )
             self.notes.append(note)
         if not surviving:
@@ -322,6 +328,13 @@ def _only(partitions: Sequence[PartitionDefinition]) -> str:
     """Return the clause that selects `partitions`, or "" if there are none."""
     names = ", ".join(quoted(each.name.text) for each in partitions)
     return names and f" PARTITION ({names})"
+
+
+def _layout(table: Table) -> object:
+    """Return everything that decides which partition of a table gets a row."""
+    parted = table.partition
+    bounds = [(each.name.folded, each.less_than, each.in_values) for each in table.partitions]
+    return parted and (parted.type, parted.expr, parted.columns, bounds)
 
 
 def _type(column: Column) -> FieldType:

@@ -11,7 +11,7 @@ A copy is a table that is restored under another name.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.allocators import auto_random_mask
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
-from bkctl.tidb.schema.partial_indexes import ignoring
+from bkctl.tidb.schema.partial_indexes import ignoring, without_partial_indexes
 from bkctl.tidb.schema.table_info import Column, ForeignKey, Name, Table, read_foreign_keys
 
 _UNKNOWN_COLUMN = 1054
@@ -130,33 +130,43 @@ def find_live_children(pd: PdClient, restored: Sequence[ChosenTable]) -> list[Re
     ]
 
 
-def above_children(sql: SqlClient, table: Table, children: Collection[Reference]) -> Table:
-    """Return a table's definition with its ID counters raised above the IDs in live `children`."""
+def above_children(
+    sql: SqlClient, name: str, table: Table, children: Collection[Reference]
+) -> Table:
+    """Return a table's definition with its ID counters raised above the IDs in live `children`.
 
-    def next_after(expressions: Iterator[tuple[str, Reference]], at_least: int) -> int:
-        # This can scan a live table. It has no deadline, because a reused ID would adopt old rows.
-        queries = (
-            f"SELECT LOW_PRIORITY MAX({text}) FROM {quoted(*each.child)}"
-            + _index_hint(sql, each.child, each.key.cols if len(each.key.cols or ()) == 1 else ())
-            for text, each in expressions
-        )
-        used = (value for query in queries for (value,) in sql.rows(query))
+    `name` is the restored table. Its own IDs are ignored: no new row can adopt their children, and
+    they are above the counter only if that was lowered with FORCE.
+    """
+    parent = name + without_partial_indexes(table)
+
+    def highest(query: str) -> int:
         # A foreign key of TiDB 6.5 can join columns of any type.
-        return max([at_least, *(int(value) + 1 for value in used if str(value).isdecimal())])
+        return max((int(each) for (each,) in sql.rows(query) if str(each).isdecimal()), default=0)
+
+    def next_after(column: Column, next_id: int, counted: Callable[[str], str] = str) -> int:
+        key = quoted(column.name.text)
+        for each in children:
+            for own in each.columns_for(column):
+                not_null = each.key.cols if len(each.key.cols or ()) == 1 else ()
+                child = quoted(*each.child) + _index_hint(sql, each.child, not_null)
+                # This can scan a live table. It has no deadline: a reused ID would adopt old rows.
+                query = f"SELECT LOW_PRIORITY MAX({counted(own)}) FROM {child}"
+                used, of_parent = highest(query), f"SELECT MAX({counted(key)}) FROM {parent}"
+                if used and next_id <= used <= highest(of_parent):
+                    used = highest(f"{query} WHERE {own} NOT IN (SELECT {key} FROM {parent})")
+                next_id = max(next_id, used + 1) if used else next_id
+        return next_id
 
     if (column := table.auto_increment_column) is not None:
-        columns = ((own, each) for each in children for own in each.columns_for(column))
-        next_id = min(next_after(columns, table.auto_inc_id), largest_id(table))
+        next_id = min(next_after(column, table.auto_inc_id), largest_id(table))
         table = replace(table, auto_inc_id=next_id)
     if table.auto_random_bits:
-        mask = auto_random_mask(table)
-        counters = (
-            (f"GREATEST({own}, 0) & {mask}", each)
-            for each in children
-            for own in each.columns_for(table.primary_columns[0])
+        mask, recorded = auto_random_mask(table), table.auto_rand_id
+        next_id = next_after(
+            table.primary_columns[0], recorded, lambda value: f"GREATEST({value}, 0) & {mask}"
         )
-        next_id = min(next_after(counters, table.auto_rand_id), max(mask, table.auto_rand_id))
-        table = replace(table, auto_rand_id=next_id)
+        table = replace(table, auto_rand_id=max(recorded, min(next_id, mask)))
     return table
 
 

@@ -5,7 +5,7 @@
              find out what can be kept of an earlier run, and what the cluster's subscribers need
 3. create    create the tables in TiDB under temporary names, and read their new IDs from TiKV
 4. load      rewrite rows and indexes with the new IDs, and ingest or insert them
-5. verify    with `read_back`: compare the new tables with the backup
+5. verify    compare the new tables with the backup, unless clients may have written to them
 6. finish    have TiDB check the indexes, count the rows, set the statistics, and rename the tables
 
 Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them. It
@@ -74,6 +74,7 @@ from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_obje
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable
 from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.restore.tidb.set_statistics import set_statistics
+from bkctl.restore.tidb.ttl import enable_ttl, set_ttl
 from bkctl.restore.tidb.verify import TableVerifier
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import describe_reordering, indexes_to_rebuild
@@ -173,6 +174,7 @@ class _TableRestore:
         self._sizes: dict[TableName, TableSize] = {}
         self._problems: dict[TableName, str] = {}
         self._unloaded: list[UnloadedTable] = []
+        self._ttl_errors: dict[TableName, str] = {}
         self._stale: list[ChosenTable] = []
         self._changed: list[str] = []
         self._notes: list[str] = []
@@ -296,7 +298,9 @@ class _TableRestore:
             self._inspect(found)
         elif tables.has_unfinished:
             self._inspect(found)
-            self._warn("an earlier run of this restore did not finish; this one continues it")
+            self._warn(
+                Routine("an earlier run of this restore did not finish; this one continues it")
+            )
         else:
             self._use(self._new_progress())
 
@@ -332,7 +336,8 @@ class _TableRestore:
                 tables.in_place.discard(each.new_name)
                 self._records[each.new_name] = TableProgress()
             if reason:
-                self._warn(f"{'.'.join(name)} {reason}, so {each.display_name} is loaded again")
+                again = f"{'.'.join(name)} {reason}, so {each.display_name} is loaded again"
+                self._warn(Routine(again))
         self._progress.tables = list(self._records.values())
         for name, record in self._records.items():
             tables.notes[name] += record.notes
@@ -362,7 +367,7 @@ class _TableRestore:
             workers = self._hosts or LocalWork(
                 into, pool, self._pd.cluster_id, LAYOUT, permit, is_in_use
             )
-            verifier = self._verifier(created) if into.read_back else None
+            verifier = self._verifier(created)
             loader = TableLoader(
                 into,
                 self._plan,
@@ -404,13 +409,28 @@ class _TableRestore:
         else:
             self._checkpoint.finish()
 
-    def _verifier(self, created: dict[TableName, Table]) -> TableVerifier:
-        """Return a verifier for the tables that the request selects in the backup."""
-        what, plan = self._request.into.what, self._plan
-        if [each.name for each in plan.loaded.backups] != [each.name for each in plan.chain]:
-            raise DamagedBackupError("--verify: the restore does not read all backups of the chain")
-        verifier = TableVerifier(what, plan.loaded)
+    def _verifier(self, created: dict[TableName, Table]) -> TableVerifier | None:
+        """Return a verifier for the tables that the request selects in the backup, or None."""
+        what, plan, is_asked = self._request.into.what, self._plan, self._request.into.read_back
+        if is_asked is False:
+            return None
         loaded = {each.new_name for each in self._tables.with_rows}
+        for name in () if is_asked else loaded & self._tables.in_place:
+            loaded.remove(name)
+            note = "it was not compared with the backup, because clients could write to it"
+            if note not in self._tables.notes[name]:
+                self._tables.notes[name].append(note)
+        published = self._tables.published
+        if finished := sum(e.has_rows and e.new_name in published for e in self._tables.remaining):
+            skipped = f"{finished:,} of the tables"
+            self._notes.append(
+                Routine(f"the verification skips {skipped}, which an earlier run finished")
+            )
+        if not (loaded or is_asked):
+            return None
+        if [each.name for each in plan.loaded.backups] != [each.name for each in plan.chain]:
+            raise DamagedBackupError("cannot verify: the restore skips a backup of the chain")
+        verifier = TableVerifier(what, plan.loaded)
         excluded = NO_KEYS if what.tables else plan.loaded.coverage.excluded
         wanted = what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
         for info in ChainReader(plan.schemas, what.backup.cipher).tables(wanted):
@@ -418,13 +438,9 @@ class _TableRestore:
             if info.problem or info.document.get("state") != PUBLIC or is_excluded(info, excluded):
                 continue
             if name not in self._records:
-                raise DamagedBackupError(f"--verify: the restore lacks the table {info.full_name}")
+                raise DamagedBackupError(f"cannot verify: the restore lacks table {info.full_name}")
             if name in loaded:
                 verifier.add(name, info, created[name], self._records[name].rebuilt)
-            elif name in self._tables.published:
-                self._notes.append(
-                    f"--verify skips {'.'.join(name)}, which an earlier run finished"
-                )
         return verifier
 
     def _advice(self) -> str:
@@ -607,7 +623,8 @@ class _TableRestore:
         is_same_cluster = self._plan.chain[-1].facts.cluster_id == self._pd.cluster_id
         for each in copies:
             if each.old_name in live:
-                name = quoted(*self._tables.temporary_name(each))
+                is_renamed = each.new_name in self._tables.published
+                name = quoted(*(each.new_name if is_renamed else self._tables.temporary_name(each)))
                 with sql_phase(f"TiDB is examining the rows of {each.display_name}"):
                     put_back = PutBack(
                         self._sql, each, name, live[each.old_name], is_same_cluster=is_same_cluster
@@ -625,6 +642,13 @@ class _TableRestore:
         checked = [each for each in finished if each.has_rows]
         is_replicated = any(map(self._methods.is_replicated, checked))
         publish(self._sql, self._tables, checked, is_replicated=is_replicated)
+        if not self._request.into.disable_ttl:
+            done = (e for e in self._tables.remaining if e.new_name not in self._problems)
+            self._ttl_errors = enable_ttl(self._sql, done)
+            self._changed += (
+                f"table {'.'.join(name)}: cannot turn its TTL on: {error}"
+                for name, error in self._ttl_errors.items()
+            )
         self._changed += self._tables.create_empty_databases(self._source.empty_databases)
 
     def result(self, started_at: float) -> TablesResult:
@@ -636,6 +660,8 @@ class _TableRestore:
             problem, left_out = self._problems.get(name, ""), self._tables.left_out.get(name, "")
             kind = "view" if each.table.view else "sequence" if each.table.sequence else "table"
             size = self._sizes.get(name)
+            is_off = self._request.into.disable_ttl or name in self._ttl_errors
+            needs_ttl = each.had_ttl and is_off and not (problem or left_out)
             tables.append(
                 RestoredTable(
                     ".".join(each.old_name),
@@ -648,6 +674,7 @@ class _TableRestore:
                     ".".join(self._tables.temporary_name(each)) if problem else "",
                     left_out,
                     () if left_out else self._methods.written_for(each),
+                    set_ttl(quoted(*name), is_on=True) if needs_ttl else "",
                 )
             )
             if not self._records[name].is_exact:
@@ -667,4 +694,5 @@ class _TableRestore:
             pairs_read=self._pairs_read,
             statements=tuple(self._statements),
             notes=tuple(self._notes),
+            run_id=self._checkpoint.name,
         )

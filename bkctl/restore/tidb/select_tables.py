@@ -13,7 +13,6 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.read.table_key_ranges import is_excluded, tables_at_end
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName, with_new_names
 from bkctl.tidb.rewrite.write_rules import describe_full_counter
-from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import (
     PUBLIC,
@@ -46,6 +45,9 @@ class ChosenTable(Struct, frozen=True):
     - `partition_ids`: the only partitions to load, or none for all.
     - `unfinished`: a warning if the table was still being loaded at the backup's time.
     - `definition_size`: the bytes of its definition as TiDB stores it.
+    - `had_ttl`: whether its TTL was on. It is off in `table`.
+    - `had_full_counter`: whether its next AUTO_INCREMENT value did not fit it. TiDB reserves IDs in
+      blocks, so the source may still have had free ones. The value is 1 in `table`.
     """
 
     old_name: TableName
@@ -59,6 +61,8 @@ class ChosenTable(Struct, frozen=True):
     is_cached: bool = False
     unfinished: str = ""
     definition_size: int = 0
+    had_ttl: bool = False
+    had_full_counter: bool = False
 
     @property
     def source_ids(self) -> tuple[int, ...]:
@@ -139,13 +143,21 @@ def choose_tables(
             continue
         kept, notes = _strip_cluster_features(with_read_time(_with_new_names(model, moved), end_ts))
         notes += [*describe_read_time(model, end_ts), *describe_omissions(table.document)]
-        notes += describe_full_counter(model, quoted(*about[1]))
+        if is_full := bool(describe_full_counter(model, "")):
+            kept = replace(kept, auto_inc_id=1)
         if is_cached := bool(table.document.get("cache_table_status")):
             notes.append("the restored table is not cached, unlike the original")
         own = ChosenTable(
-            *about, kept, tuple(model.foreign_keys), tuple(notes), is_cached=is_cached
+            *about,
+            kept,
+            tuple(model.foreign_keys),
+            tuple(notes),
+            is_cached=is_cached,
+            unfinished=table.unfinished,
+            definition_size=len(table.stored),
+            had_ttl=model.ttl is not None and model.ttl.enable,
+            had_full_counter=is_full,
         )
-        own = replace(own, unfinished=table.unfinished, definition_size=len(table.stored))
         chosen.append(_with_only_partitions(own, table, wanted) if wanted.partitions else own)
     return tuple(chosen)
 
@@ -207,8 +219,6 @@ def _describe_stripped_features(table: Table) -> Iterator[str]:
     policies = {table.policy, *(each.policy for each in table.partitions)} - {None}
     for name in sorted(each.name.text for each in policies if each):
         yield f"placement policy {name!a} is not set on the restored table"
-    if table.ttl is not None and table.ttl.enable:
-        yield ("TTL_ENABLE is OFF on the restored table, so that TiDB does not delete expired rows")
     if table.tiflash_replica:
         yield "the table's TiFlash replicas are not restored"
     for index in table.indexes:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
 
 from bkctl.restore.tidb.next_ids import with_ids_in_use
+from bkctl.restore.tidb.references import Reference, above_children
 from bkctl.tidb.schema.allocators import overflows_shard_bits
-from bkctl.tidb.schema.table_info import read_model
+from bkctl.tidb.schema.table_info import Name, read_model
 from bkctl.verify.rows.counters import counters_of
 from tests.tidb.made import column, table_info
 
@@ -70,3 +72,19 @@ def test_auto_random_ignores_shard_bits_and_negative_values():
 def test_only_default_shard_bits_let_the_counter_reach_them(most, next_id, overflows):
     table = heap(ShardRowIDBits=4, max_shard_row_id_bits=most, auto_inc_id=next_id)
     assert overflows_shard_bits(table) is overflows
+
+
+def test_only_orphans_raise_a_lowered_counter():
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.executescript(
+            "CREATE TABLE parent (id); INSERT INTO parent VALUES (1), (2147483647);"
+            "CREATE TABLE child (id); INSERT INTO child VALUES (1500), (2147483647), (NULL)"
+        )
+
+        def rows(query, *values):
+            return [] if values else database.execute(query.replace("LOW_PRIORITY", "")).fetchall()
+
+        key = Mock(cols=[Name("id")], ref_cols=[Name("id")])
+        children = [Reference(("main", "child"), key, ("main", "parent"))]
+        raised = above_children(Mock(rows=rows), "parent", keyed(515, auto_inc_id=1000), children)
+    assert raised.auto_inc_id == 1501

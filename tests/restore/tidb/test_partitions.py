@@ -130,11 +130,13 @@ def put_back_sql(*columns, **options):
         ([(7, "new"), (8, "row 1")], False),
         ([(7, "updated"), (7, "row 2999")], True),
         ([(7, None)], True),
+        ([*[(7, "newer")] * 2000, (7, "row 1")], True),
+        ([(None, "first")], True),
         ([*[(6, "of a merged partition")] * 2000, (7, "row 1")], True),
     ],
 )
 def test_no_statements_double_the_rows_that_another_cluster_still_has(live, is_doubled):
-    copy = [(7, None), *((7, f"row {n}") for n in range(3000))]
+    copy = [(7, None), (None, "first"), *((7, f"row {n}") for n in range(3000))]
     columns = [column(1, "id"), column(2, "a")]
     with closing(sqlite3.connect(":memory:")) as db:
         for name, rows in ("t_P0", copy), ("t_P1", live), ("u_P1", copy):
@@ -148,7 +150,15 @@ def test_no_statements_double_the_rows_that_another_cluster_still_has(live, is_d
         put_back = put_back_of(columns, columns, answer=answer)
         assert bool(put_back.statements()) != is_doubled
     (note,) = put_back.notes
-    assert ("still has rows" if is_doubled else "assumed to have none") in note
+    assert ("still has rows" if is_doubled else "No live row equals") in note
+
+
+def test_all_partitions_are_compared_if_one_may_have_taken_over_the_rows():
+    queries = []
+    copy = ChosenTable(("a", "t"), ("a", "u"), {}, ranged(9, 20, 100), partition_ids=(20,))
+    sql = SimpleNamespace(rows=lambda query: queries.append(query) or [(1,)])
+    assert not PutBack(sql, copy, "u", ranged(9, 100), is_same_cluster=True)._doubles_no_rows()
+    assert "FROM `a`.`t` WHERE" in queries[0]
 
 
 def test_equal_ids_in_another_cluster_match_neither_columns_nor_rows():

@@ -142,7 +142,8 @@ def test_a_table_of_many_regions_is_written_by_several_processes(
         (tmp_path / "password").chmod(0o600)
         login = ["--tidb", sql.address, "--tidb-password-file", tmp_path / "password"]
         done = process(*command, *login, *options)
-        assert (done.returncode, done.stderr) == (0, "")
+        comparing = "bkctl: the tables are loaded; comparing the restored data with the backup\n"
+        assert (done.returncode, done.stderr) == (0, comparing)
         new_id = tidb.tables["shop", "orders"]["id"]
         assert rows_of(cluster.contents()) == rows_of(before) | expected_orders(new_id)
         begins = {region.start for region in cluster.state.regions}
