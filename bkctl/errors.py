@@ -101,6 +101,12 @@ class DamagedBackupError(CorruptionError):
     exit_code = 5
 
 
+class WrongBackupError(BkctlError):
+    """A check has recorded that a backup has wrong data, so it was not used."""
+
+    exit_code = 5
+
+
 class NoBaseError(BkctlError):
     """An incremental backup is impossible for some keys, so they need a full backup.
 

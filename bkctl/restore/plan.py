@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import FetchSettings, PlannedFile, plan_parts
 from bkctl.process.folders import PrivateFolder
 from bkctl.regions.keyspace import Keyspace
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import ChainHole
 from bkctl.repository.catalog.file_stats import file_column_family
@@ -28,6 +29,7 @@ from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_damage import ChainDamage, chain_damage, keys_to_take
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
 from bkctl.repository.read.chain_salvage import ChainSalvage
+from bkctl.repository.read.gate import ReadGate
 from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss, losses_within
 from bkctl.repository.read.repaired_chain import Repairs, Replacement
 from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end, tables_named_in
@@ -53,6 +55,8 @@ class RestoreRequest(Struct, frozen=True):
     - `skips_damaged`: restore what survives in corrupt files.
     - `replay_seconds`: how long it took to apply a log backup.
     - `overrules`: raises or records the refusals that `--overrule` can overrule.
+    - `tell_of_choice`: gets the plan's `damaged_newer` and the warnings about the choice of the
+      backup, before anything is written.
     """
 
     backup: BackupChoice
@@ -66,6 +70,7 @@ class RestoreRequest(Struct, frozen=True):
     skips_damaged: bool = False
     replay_seconds: float = 0.0
     overrules: Overrules = field(default_factory=Overrules)
+    tell_of_choice: Callable[[Sequence[str], Sequence[str]], None] = lambda corrupt, warnings: None
 
     def started_at(self) -> float:
         """Return the monotonic time that counts as the start, if the restore starts now."""
@@ -91,7 +96,7 @@ class RestorePlan(Struct, frozen=True):
     - `losses`: all known damage of the chain, also outside those keys.
     - `loaded`, `repairs`: the chain as it is read, and what replaces its damaged files.
     - `schemas`: the same chain, without TiDB's meta keys if backupmeta has better schemas.
-    - `overrules`: those of the request.
+    - `gate`: the gate that has admitted the chain.
     """
 
     chain: tuple[BackupSummary, ...]
@@ -111,7 +116,7 @@ class RestorePlan(Struct, frozen=True):
     requested: KeySet = ALL_KEYS
     losses: ChainDamage = ChainDamage()
     repairs: Repairs | None = None
-    overrules: Overrules = field(default_factory=Overrules)
+    gate: ReadGate = field(default_factory=ReadGate)
 
     @property
     def listed_damage(self) -> ChainDamage:
@@ -165,7 +170,8 @@ def make_restore_plan(
     With `salvage_dir`, the needed files are read, and damaged ones are replaced by copies of their
     surviving records in that directory.
 
-    Raise UsageError for an unusable backup or key range, and StorageError if the storage fails.
+    Raise UsageError for an unusable backup or key range, WrongBackupError for one with wrong data,
+    and StorageError if the storage fails.
     """
     name, at, store_id = request.backup.name, request.backup.at, request.backup.store_id
     catalog = read_catalog_for(storage, lambda each: each.resolve(name, at, store_id=store_id))
@@ -175,6 +181,10 @@ def make_restore_plan(
     loaded, findings = load_checked_chain(storage, chain, verify=request.fetching.verify)
     loaded.check_key(request.backup.cipher)
     plaintext = loaded.check_plaintext(request.backup.cipher)
+    passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
+    warnings = *catalog.choice_warnings(chain[-1], name, at, store_id=store_id), *plaintext
+    request.tell_of_choice(passed_over, warnings)
+    request.backup.gate.note_choice(passed_over, warnings)
     coverage = loaded.coverage
     requested = KeySet.of([request.keys])
     salvage, lost, file_findings = None, list[Loss](), list[Finding]()
@@ -185,6 +195,9 @@ def make_restore_plan(
     if request.tables is not None and not findings:
         selected, unfinished, lost = _select_tables(storage, request, loaded, salvage)
         requested &= selected
+    if not findings:
+        read = requested if request.tables is None else requested | SCHEMA_KEYS
+        request.backup.gate.admit(request.backup.storage, loaded, read, catalog)
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         if corrupt := next((each for each in chain if each.report_damage), None):
@@ -224,22 +237,29 @@ def make_restore_plan(
         tuple(findings),
         loaded,
         schemas,
-        catalog.passed_over(chain, name, at, store_id=store_id),
+        passed_over,
         holes,
         (coverage.uncovered & requested) - (NO_KEYS if request.tables else coverage.excluded),
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
-        warnings=(
-            *catalog.choice_warnings(chain[-1], name, at, store_id=store_id),
-            *plaintext,
-            *unfinished,
-        ),
+        warnings=(*warnings, *unfinished),
         lost=tuple(lost),
         damage=() if salvage is None else tuple(salvage.warnings),
         requested=requested,
         losses=chain_damage(loaded, unreadable),
         repairs=None if salvage is None else salvage.repairs,
-        overrules=request.overrules,
+        gate=request.backup.gate,
     )
+
+
+def admit_backup(request: RestoreRequest) -> None:
+    """Pass the requested keys through the gate, for a restore that has no plan."""
+    choice, keys = request.backup, KeySet.of([request.keys])
+    with open_storage(choice.storage) as storage:
+        reader = choice.open(storage)
+        if request.tables is not None:
+            ids = (each for table in reader.tables(request.tables) for each in table.physical_ids)
+            keys = (keys & keys_of_ids(ids)) | SCHEMA_KEYS
+        reader.admit(choice.gate, choice.storage, keys)
 
 
 def _select_tables(

@@ -13,6 +13,7 @@ Options are query parameters with br's names, in which `_` and `-` are equivalen
 from __future__ import annotations
 
 import os
+import posixpath
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -163,6 +164,12 @@ def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
         storage = OverlayStorage(storage, holder, folder.name)
     storage.meta_cipher, storage.salvages_reports = spec.meta_cipher, spec.salvages_reports
     return storage
+
+
+def split_url(spec: StorageSpec) -> tuple[StorageSpec, str]:
+    """Return the parent of a storage's directory, and the directory's name."""
+    parent, name = posixpath.split((spec.path or spec.prefix).rstrip("/"))
+    return replace(spec, path=parent) if spec.path else replace(spec, prefix=parent), name
 
 
 class OpenedStorage:

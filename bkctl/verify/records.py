@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from bkctl.keys import ALL_KEYS, KeyRange
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.summary import BackupSummary
@@ -30,7 +31,10 @@ def record_backup(records: CheckRecords, backup: BackupSummary, found: Verificat
         count, is_whole = found.differences.total, not (found.errors or found.differences.since)
         if count or is_whole:
             message = f"it differs from the stores (keys: {count:,})"
-            _record_count(records, backup, FindingKind.STORE, count, message)
+            # Keys would reveal an encrypted backup's data.
+            is_limited = found.differences.keys and is_whole and backup.facts.mode == "txn"
+            keys = found.differences.keys if is_limited and not backup.facts.key_check else ALL_KEYS
+            _record_count(records, backup, FindingKind.STORE, count, message, keys=keys.span)
     if found.damages or found.errors:
         return
     if found.rows is not None:
@@ -87,8 +91,13 @@ def _record_count(
     count: int,
     message: str,
     *,
+    keys: KeyRange = ALL_KEYS.span,
     is_undecided: bool = False,
 ) -> None:
     before = [each for each in backup.findings if each.kind is kind]
-    found = [OpenFinding(kind, message, time.time(), is_undecided=is_undecided)] if count else []
+    found = (
+        [OpenFinding(kind, message, time.time(), keys=keys, is_undecided=is_undecided)]
+        if count
+        else []
+    )
     records.update(backup.subject, found, before, backup.former_subjects)

@@ -108,7 +108,9 @@ class StoreComparison:
         request = request.with_replicas(self._compare_replicas(request, context))
         # A comparison stores nothing, so the source may repeat all of it if a host is lost.
         with opened_stores(request, context, compare) as results:
-            found = add_up(CauseCount(result.differing, result.differences) for result in results)
+            found = add_up(
+                CauseCount(e.differing, e.differences, e.last_difference) for e in results
+            )
         if chain is None:
             return Compared(replace(found, alone=why_alone), results, request.replicas)
         counted = [result.causes for result in results]

@@ -249,7 +249,7 @@ run.DraftChain.pairs, second_scan.SecondScan.__call__, run.scanned = pairs, scan
     assert shop.run("pin", full).code == shop.run("prune", "--keep-last", 1).code == 0
     for name, is_doubted in (full, True), ("latest", False):
         done = shop.run("restore", name, "--to", shop.repository.with_name(name), "--jobs", 1)
-        assert (done.code, "may have wrong data" in done.stderr) == (0, is_doubted)
+        assert (done.code, "may have wrong data" in done.stderr) == (8 * is_doubted, is_doubted)
 
 
 def test_a_changing_answer_is_an_import(shop, monkeypatch):

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.commands.options.overrule import with_overruled
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.repository.overrules import Overrule, Overrules
+from bkctl.repository.read.gate import ReadGate
 
 
 def test_only_the_named_kind_is_overruled():
     overrules = Overrules([Overrule.CHANGEFEED])
     with pytest.raises(DamagedBackupError, match=r"^wrong\. Use b\. .* --overrule findings$"):
         overrules.refuse(Overrule.FINDINGS, DamagedBackupError("wrong"), "Use b")
-    assert (overrules.fields(), with_overruled(0, overrules)) == ({}, 0)
+    assert (overrules.fields(), ReadGate(overrules).exit_code()) == ({}, 0)
     for _ in range(2):
         overrules.refuse(Overrule.CHANGEFEED, UsageError("missed"), "Use --tidb")
     assert overrules.fields() == {"overruled": [{"kind": "changefeed", "reason": "missed"}]}
-    assert [with_overruled(code, overrules) for code in (0, 1, 5, 7)] == [8, 1, 5, 8]
+    assert [ReadGate(overrules).exit_code(code) for code in (0, 1, 5, 7)] == [8, 1, 5, 8]

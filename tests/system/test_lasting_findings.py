@@ -82,7 +82,7 @@ def test_a_difference_lasts_until_the_next_backup_starts_a_new_chain(wrong_chain
 def test_a_copy_and_a_merged_backup_inherit_a_difference(wrong_chain, tmp_path):
     _, repo = wrong_chain
     assert bkctl("copy", repo, tmp_path / "copy").code == 0
-    assert bkctl("merge", "--storage", repo, "--name", "merged").code == 0
+    assert bkctl("merge", "--storage", repo, "--name", "merged", "--overrule", "findings").code == 8
     bkctl("prune", "--storage", repo, "--keep-last", 1)
     assert names(repo) == ["db-8", "merged"]
     assert status(repo) == status(tmp_path / "copy") == "inconsistent"

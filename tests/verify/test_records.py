@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
+from bkctl.keys import NO_KEYS
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.storage.local import LocalStorage
@@ -77,7 +78,7 @@ def test_a_comparison_with_the_stores_replaces_only_its_own_finding(records, cou
     own = [OpenFinding(FindingKind.STORE, "it differs from the stores (keys: 3)", 99.0)] * bool(
         count
     )
-    found = result(differences=SimpleNamespace(total=count, since=None))
+    found = result(differences=SimpleNamespace(total=count, since=None, keys=NO_KEYS))
     assert after(records, [ROWS, STORE], found) == ([ROWS, *own], {"sha256": 99.0})
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, cast
 
 from msgspec import structs
@@ -16,6 +17,7 @@ from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.history.selection import TransactionNotFoundError, TransactionStart
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.log_backup import LogOptions
+from bkctl.commands.options.overrule import OverruleFindings
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import Dbs, SourceAccess
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
@@ -23,6 +25,7 @@ from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.commands.runtime.point_in_time import state_log_assumption
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.errors import BkctlError, GcPassedError, UsageError
 from bkctl.history.sources.safe_point import OLDER_SOURCES, STOP_GC, Collected
 from bkctl.process.events import Routine
@@ -34,6 +37,7 @@ if TYPE_CHECKING:
     from bkctl.history.sources.cluster import ClusterHistory
     from bkctl.history.sources.stores import StoreHistory
     from bkctl.pitr.log.backup import LogBackup
+    from bkctl.repository.read.chain_reader import ChainReader
     from bkctl.source.model.request import SourceRequest
 
 # TiDB holds GC back for a running transaction for at most a day (tidb_gc_max_wait_time).
@@ -77,6 +81,7 @@ class HistorySources(OptionGroup, frozen=True):
     tls: TlsOptions = TlsOptions()
     backups: Backups = Backups()
     encryption: Encryption = Encryption()
+    overrule: OverruleFindings = None
     log: LogOptions = LogOptions()
     access: SourceAccess = SourceAccess()
     hosts: TopologyOptions = TopologyOptions()
@@ -189,7 +194,7 @@ def _open_source(
     if sources.backups.storage is not None and not sources.db:
         if sources.log.log_url is None:
             return _backup_history(sources, start_ts, end_ts, rules)
-        return _log_history(sources, start_ts, end_ts)
+        return _log_history(sources, start_ts, end_ts, rules)
     start_ts, end_ts = int(start_ts), None if end_ts is None else int(end_ts)
     if sources.db or sources.hosts.topology is not None:
         return _store_history(sources, start_ts, end_ts)
@@ -292,6 +297,29 @@ def _cluster_history(
     )
 
 
+def _admit(
+    sources: HistorySources, rules: Sequence[str] | None, history: History, chain: ChainReader
+) -> None:
+    """Pass the keys of the tables that `rules` select through the command's gate."""
+    from bkctl.history.schemas import physical_tables
+    from bkctl.keys import ALL_KEYS
+    from bkctl.repository.backup_dir.table_scope import keys_of_ids
+    from bkctl.repository.read.gate import ReadGate
+    from bkctl.tidb.table_filter import TableFilter
+    from bkctl.tidb.tablecodec import SCHEMA_KEYS
+
+    spec, keys = sources.backups.spec(chain.cipher), ALL_KEYS
+    if rules:
+        # Finding the tables reads the history's DDL, which is rarely needed here.
+        (trial := ReadGate(only_shows=True)).admit(spec, chain.chain, keys, chain.catalog)
+        if not trial.exit_code():
+            return
+        wanted = TableFilter.parse(rules)
+        ids = (each.id for each in physical_tables(history, wanted) if each.matches(wanted))
+        keys = SCHEMA_KEYS | keys_of_ids(ids)
+    current_gate().admit(spec, chain.chain, keys, chain.catalog)
+
+
 @contextlib.contextmanager
 def _backup_history(
     sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None
@@ -306,14 +334,22 @@ def _backup_history(
     with (
         sources.backups.open(cipher) as storage,
         backup_history(
-            storage, start_ts, end_ts, cipher=cipher, store_id=store_id, tables=tables
+            storage,
+            start_ts,
+            end_ts,
+            cipher=cipher,
+            store_id=store_id,
+            tables=tables,
+            admit=partial(_admit, sources, rules),
         ) as history,
     ):
         yield history
 
 
 @contextlib.contextmanager
-def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> Iterator[History]:
+def _log_history(
+    sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None
+) -> Iterator[History]:
     """Yield the row changes in a log backup, followed with --pd by the cluster's newer changes.
 
     If the cluster still has the entire time range, it is the only source, because it also has the
@@ -359,6 +395,7 @@ def _log_history(sources: HistorySources, start_ts: int, end_ts: int | None) -> 
             store_id=sources.backups.store_id,
             work_dir=sources.access.work_dir,
             cluster=stack.enter_context(running_cluster(sources.pd, tls, log)),
+            admit=partial(_admit, sources, rules),
         )
         earlier = stack.enter_context(opened)
         state_log_assumption()

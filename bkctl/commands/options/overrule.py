@@ -1,4 +1,4 @@
-"""Declare `--overrule`, and report the refusals that it has overruled."""
+"""Declare `--overrule`, whose values the command's gate reads."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from typing import Annotated
 import typer
 
 from bkctl.commands.framework.declare import only_if_given
-from bkctl.repository.overrules import Overrule, Overrules
-from bkctl.ui.terminal import log
+from bkctl.repository.overrules import Overrule
 
 # A configured value would turn the refusals off for every later run.
 OverruleOption = Annotated[
@@ -24,15 +23,15 @@ OverruleOption = Annotated[
         ),
     ),
 ]
-
-
-def overrules_of(kinds: list[Overrule] | None) -> Overrules:
-    """Return the state of a run with these values of `--overrule`."""
-    return Overrules(map(Overrule, kinds or ()))
-
-
-def with_overruled(code: int, overrules: Overrules) -> int:
-    """Name each overruled refusal, and return the exit code of a run that ended with `code`."""
-    for kind, reason in overrules.passed:
-        log.warning("overruled", f"overruled {kind.value}: {reason}", kind=kind.value)
-    return 8 if overrules.passed and code in (0, 7) else code
+OverruleFindings = Annotated[
+    list[Overrule] | None,
+    typer.Option(
+        "--overrule",
+        metavar="WHAT",
+        callback=only_if_given,
+        help=(
+            "With findings, use a backup although a check has found wrong data in it, and exit "
+            "with 8. This option is read only from the command line."
+        ),
+    ),
+]

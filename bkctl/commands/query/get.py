@@ -16,6 +16,7 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.runtime.point_in_time import replayed
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import keyspace_key_range
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.repository.read.chain_reader import ChainReader
     from bkctl.repository.read.row_decoder import RowReader
+    from bkctl.storage.url import StorageSpec
     from bkctl.tidb.schema.named_keys import NamedKeys
 
 HELP = """\
@@ -56,9 +58,10 @@ Example:
 \b
 Exit codes: 0 found; 1 not found (stderr and --json say why), or failure (--json
 prints nothing); 2 no such backup, or invalid option; 3 the backup does not cover
-the key; 5 the backup is corrupt; 129/130/143 interrupted.
+the key; 5 the backup is corrupt; 7 the key was backed up without a Raft quorum;
+8 the answer is uncertain, or a check has found wrong data; 129/130/143 interrupted.
 """
-NOT_FOUND, NOT_COVERED = 1, 3
+NOT_FOUND, NOT_COVERED, _UNCERTAIN = 1, 3, 8
 
 Key = Annotated[
     str,
@@ -149,11 +152,11 @@ def get(
                 recorded_keyspace_id(keyspace, reader), raw_key, b"", is_raw=is_raw
             )[0]
         answer = reader.get(raw_key)
-        _warn_if_uncertain(reader, raw_key)
+        code = _check_key(reader, backups.spec(reader.cipher), raw_key)
         is_found = answer.state is KeyState.FOUND
         if is_found and value_only:
             sys.stdout.buffer.write(answer.value or b"")
-            return
+            raise typer.Exit(code)
         entry = row_reader(reader).entry(answer)
     if output.json:
         print_json(answers.answer_document(entry, reader.end_ts))
@@ -162,18 +165,24 @@ def get(
     if not is_found:
         missing = answers.missing_line(answer, reader.backups, reader.end_ts)
         log.info(answer.state.value, missing)
-        raise typer.Exit(NOT_COVERED if answer.state is KeyState.NOT_COVERED else NOT_FOUND)
+        code = NOT_COVERED if answer.state is KeyState.NOT_COVERED else code or NOT_FOUND
+    if code:
+        raise typer.Exit(code)
 
 
-def _warn_if_uncertain(reader: ChainReader, raw_key: bytes) -> None:
+def _check_key(reader: ChainReader, spec: StorageSpec, raw_key: bytes) -> int:
+    """Warn of what is recorded against a key's answer, and return the exit code for that."""
     from bkctl.keys import KeyRange, KeySet
 
-    for each in reader.uncertain(KeySet.of([KeyRange(raw_key, raw_key + b"\0")])):
+    keys, gate = KeySet.of([KeyRange(raw_key, raw_key + b"\0")]), current_gate()
+    reader.admit(gate, spec, keys)
+    for each in (uncertain := reader.uncertain(keys)):
         log.warning(
             "note",
             f"the key is uncertain, so the answer may be wrong: {each.reason}. Compare it with "
             "another backup if you have one",
         )
+    return gate.exit_code(_UNCERTAIN if uncertain else 0)
 
 
 def check_choice(backup: str | None, at: int | None, log_backup: LogOptions) -> None:
@@ -207,7 +216,7 @@ def open_reader(
     from bkctl.storage.url import open_storage
 
     spec = backups.spec(cipher, skips_damaged=bool(skips_damaged))
-    backup = BackupChoice(spec, name, backups.at, backups.store_id, cipher)
+    backup = BackupChoice(spec, name, backups.at, backups.store_id, cipher, current_gate())
     with ExitStack() as stack:
         if log_backup.log_url is not None:
             from bkctl.pitr.replay.backup import ReplayRequest, select_keys

@@ -24,6 +24,7 @@ from bkctl.commands.query.get import (
     open_reader,
     row_reader,
 )
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.tidb.tablecodec import table_of
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
@@ -61,8 +62,9 @@ Example:
 
 \b
 Exit codes: 0 success; 1 failure; 2 no such backup, or invalid option; 3 the
-backup does not cover some of the keys; 5 the backup is corrupt; 8 keys are
-lost (--skip-damaged) or uncertain; 129/130/143 interrupted.
+backup does not cover some of the keys; 5 the backup is corrupt; 7 keys were
+backed up without a Raft quorum; 8 keys are lost (--skip-damaged) or uncertain,
+or a check has found wrong data; 129/130/143 interrupted.
 """
 
 Limit = Annotated[
@@ -126,6 +128,7 @@ def scan(
             _print_json(found)
         else:
             _print(found)
+        reader.admit(current_gate(), spec, found.scanned())
         for message in () if salvage is None else salvage.warnings:
             log.warning("note", message)
         for each in found.lost[:_MAX_SHOWN]:
@@ -210,10 +213,14 @@ class _LimitedScan:
 
     def uncertain(self) -> list[Loss]:
         """Return the scanned key ranges in which a partial backup may have wrong rows."""
+        return self._reader.uncertain(self.scanned())
+
+    def scanned(self) -> KeySet:
+        """Return the keys up to where the limit has stopped the scan."""
         from bkctl.keys import KeyRange, KeySet
 
         end = self._end if self.next_key is None else self.next_key
-        return self._reader.uncertain(KeySet.of([KeyRange(self._start, end)]))
+        return KeySet.of([KeyRange(self._start, end)])
 
     def not_covered(self) -> KeySet:
         """Return the scanned key ranges that no backup of the backup chain includes."""

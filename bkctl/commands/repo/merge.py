@@ -14,12 +14,14 @@ from bkctl.commands.framework import declare as options
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable, SstFiles
+from bkctl.commands.options.overrule import OverruleFindings
 from bkctl.commands.options.repository import Backups, WaitLock
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
 from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.table_names import load_table_names
@@ -58,7 +60,9 @@ Example:
 Exit codes: 0 merged, dry run completed, or nothing to merge; 1 failure; 2 no
 such chain, the chain cannot be merged, or invalid option; 3 some key ranges
 failed, and finished ranges are kept for --resume; 5 a backup in the chain is
-corrupt; 6 another run holds the repository lock; 129/130/143 interrupted.
+corrupt or known to be wrong; 6 another run holds the repository lock; 7 the
+chain was taken without a Raft quorum; 8 it may have wrong data;
+129/130/143 interrupted.
 """
 _MAX_SHOWN = 50
 
@@ -87,6 +91,7 @@ def merge(
     name: Name = None,
     resume: Resume = False,
     allow_gaps: options.AllowGaps = False,
+    overrule: OverruleFindings = None,
     dry_run: options.DryRun = False,
     wait_lock: WaitLock = None,
     files: SstFiles,
@@ -119,6 +124,7 @@ def merge(
         cipher=cipher,
         allow_gaps=allow_gaps,
         wait_lock=wait_lock or 0,
+        gate=current_gate(),
     )
     if dry_run:
         result = plan_merge(request)
@@ -175,7 +181,7 @@ def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool)
         )
         log.warning("gaps", message, gaps=len(result.chain.uncovered.ranges))
     tasks.record_result(
-        document := _document(result),
+        document := request.gate.fields() | _document(result),
         name=result.name,
         files=len(result.chain.files),
         size=result.chain.size,

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.fill import filled, locate_older
-from bkctl.commands.options.overrule import with_overruled
 from bkctl.commands.options.topology import host_workers, with_tiup_certificates
 from bkctl.commands.restore.options import RestoreOptions
 from bkctl.commands.restore.other_backups import naming_other_backup, typed_options
@@ -98,8 +97,10 @@ Example:
 
 \b
 Exit codes: 0 restored, or dry run completed; 1 failure; 2 no such backup,
-invalid option, or --to is not empty or was modified; 5 the backup is corrupt,
-or the restored data differs from it; 8 --tidb skipped tables that it cannot
+invalid option, or --to is not empty or was modified; 5 the backup is corrupt
+or known to be wrong, or the restored data differs from it; 7 the backup was
+taken without a Raft quorum; 8 the backup may be wrong or not the newest,
+--tidb skipped tables that it cannot
 restore, keys are lost (--skip-damaged) or older (--fill-from), damaged
 tables need repair, the backup lacks TiDB's accounts, or a refusal was
 overruled; 129/130/143 interrupted.
@@ -152,7 +153,7 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
     else:
         as_json = options.output.json
         code = into_directory(request, options.progress, as_json, dry_run=options.dry_run)
-    if code := with_overruled(code, request.overrules):
+    if code:
         raise typer.Exit(code)
 
 
@@ -224,6 +225,8 @@ def _into_running_cluster(
     --tidb creates new tables, and --as-new writes with a new commit timestamp. Otherwise the keys
     are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`.
     """
+    from bkctl.restore.plan import admit_backup
+
     tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
     if server is not None:
         return into_tidb(
@@ -236,6 +239,7 @@ def _into_running_cluster(
             empty_indexes=empty_indexes,
         )
     if options.cluster.as_new:
+        admit_backup(into.what)
         return put_back(into, options.progress, as_json, dry_run=dry_run)
     return into_cluster(into, options.progress, as_json, dry_run=dry_run)
 

@@ -46,15 +46,17 @@ def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
 
 
 def warn_of_scope(request: RestoreRequest, plan: RestorePlan) -> None:
-    """Warn if the backup may lack writes, or has only some tables and the restore selects none."""
+    """Warn if the backup may lack writes; tell if it has only some tables."""
     from bkctl.repository.catalog.restore_checks import missing_data
 
     newest = plan.chain[-1]
-    if (missing := missing_data(newest)) and not (plan.holes or plan.uncovered):
+    if (missing := missing_data(newest)) and not (
+        plan.holes or plan.uncovered or plan.gate.minority
+    ):
         message = f"{missing}; use another backup if you have one"
         log.warning("incomplete", message, name=newest.name)
     if request.tables is None and plan.loaded.coverage.excluded & plan.requested:
-        log.warning(
+        log.info(
             "limited",
             f"backup {newest.name} has only {newest.facts.scope.describe()}; restore other tables "
             "from another backup if you need them",
@@ -73,9 +75,9 @@ def report_corruption(request: RestoreRequest, findings: tuple[Finding, ...]) ->
 
 
 def ranges_document(plan: RestorePlan) -> dict[str, object]:
-    """Return a restore's non-empty JSON fields `lost`, `uncertain`, `older` and `overruled`.
+    """Return a restore's non-empty JSON fields `lost`, `uncertain` and `older`, and the gate's.
 
-    Three list the key ranges that are missing, possibly outdated, and filled in from an older
+    They list the key ranges that are missing, possibly outdated, and filled in from an older
     backup. Keys whose changes a damaged log backup may lack are in both `lost` and `uncertain`.
     """
     from bkctl.repository.read.chain_damage import keys_of
@@ -84,7 +86,7 @@ def ranges_document(plan: RestorePlan) -> dict[str, object]:
     lost = keys_of(plan.losses.lost)
     if of_log := [each for each in plan.lost if not lost.has(each.keys)]:
         listed["lost"] = (*listed.get("lost", ()), *of_log)
-    return plan.overrules.fields() | {
+    return plan.gate.fields() | {
         kind: [{**tables.document(each.keys), "reason": each.reason} for each in losses]
         for kind, losses in listed.items()
     }

@@ -28,8 +28,10 @@ from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
 from bkctl.commands.runtime.job_count import with_job_count_notice
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.commands.runtime.signals import stop_on_signal
+from bkctl.commands.runtime.skipped_backups import warn_once
 from bkctl.errors import CancelledError, CorruptionError, KeyIsLockedError
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.exports import export_document, print_export, without_names
@@ -76,9 +78,9 @@ Example:
 Exit codes: 0 exported; 1 failure; 2 invalid option, unreadable input or --to
 is not empty, nothing was started; 3 some key ranges failed, and finished ranges
 are kept for --resume; 4 like 3, but all ranges failed because of transaction
-locks; 5 the backup is corrupt; 6 another run is writing to --to; 7 some Regions
-had no Raft quorum (--allow-minority); 8 rows were skipped or are uncertain
-(--skip-damaged), or some tables have no schema or cannot be exported;
+locks; 5 the backup is corrupt or known to be wrong; 6 another run is writing to
+--to; 7 some Regions had no Raft quorum (--allow-minority); 8 rows were skipped
+(--skip-damaged) or may be wrong, or some tables have no schema or cannot be exported;
 129/130/143 interrupted.
 """
 
@@ -241,7 +243,7 @@ def print_report(report: ExportReport, *, as_json: bool) -> None:
     if redaction.is_on():
         report = without_names(report)
     _warn(report)
-    document = export_document(report)
+    document = current_gate().fields() | export_document(report)
     tasks.record_result(
         document,
         files=sum(table.files for table in report.tables),
@@ -260,12 +262,12 @@ def print_report(report: ExportReport, *, as_json: bool) -> None:
 
 def _warn(report: ExportReport) -> None:
     for note in (*report.unfinished, *report.notes[:_MAX_SHOWN]):
-        log.warning("note", note)
+        warn_once("note", note)
     if len(report.notes) > _MAX_SHOWN:
         log.warning("note", f"and {len(report.notes) - _MAX_SHOWN:,} more notes (see --json)")
     for table in report.left_out:
         log.error("table_left_out", str(table))
-    if report.minority:
+    if report.minority and not report.backups:  # The gate has warned of a backup.
         count = len(report.minority)
         log.warning(
             "minority",

@@ -27,6 +27,7 @@ from bkctl.commands.options.fill import FillFrom
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
+from bkctl.commands.options.overrule import OverruleFindings
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import CompareReplicas, Dbs, SourceAccess
@@ -236,6 +237,7 @@ class ExportOptions(OptionGroup, frozen=True):
     resume: Resume = False
     dry_run: DryRun = False
     allow_gaps: AllowGaps = False
+    overrule: OverruleFindings = None
     skip_damaged: SkipDamaged = False
     compare_replicas: CompareReplicas = False
     fill_from: FillFrom = None

@@ -14,6 +14,7 @@ from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.store import SourceAccess
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.restore.export_sources import stores_to_read
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.errors import BkctlError, CancelledError, UsageError
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ def read_schemas(
             cipher = encryption.cipher()
             spec = parse_storage_option(where, cipher)
             _check_apart(request, spec)
-            found = schemas_of_backup(spec, source.schemas_backup, cipher)
+            found = schemas_of_backup(spec, source.schemas_backup, cipher, current_gate())
     except CancelledError:
         raise
     except BkctlError as e:

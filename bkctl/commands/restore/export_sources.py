@@ -15,6 +15,7 @@ from bkctl.commands.framework.declare import notify
 from bkctl.commands.options.fill import check_without_log, filled, locate_older
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.runtime.point_in_time import replayed
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.errors import CancelledError, UsageError
 
 if TYPE_CHECKING:
@@ -58,14 +59,20 @@ def open_chain_contents(
             "/var/lib/tikv)"
         )
     check_without_log(fill_from, log_backup.log_url)
-    cipher = options.encryption.cipher()
+    cipher, gate = options.encryption.cipher(), current_gate()
     spec = backups.spec(cipher, skips_damaged=request.skips_damaged)
 
     def check(preview: ReplayedBackup) -> None:
         # A salvage would read the entire base backup once more.
         strict = structs.replace(request, skips_damaged=False)
         with chain_contents(
-            preview.storage, preview.name, None, strict, store_id=backups.store_id, cipher=cipher
+            preview.storage,
+            preview.name,
+            None,
+            strict,
+            store_id=backups.store_id,
+            cipher=cipher,
+            gate=gate,
         ) as contents:
             if not options.dry_run:
                 settings = {**request.settings(), **contents.settings}
@@ -81,7 +88,7 @@ def open_chain_contents(
             if request.resume:
                 name, at = _resumed_point(destination, name, at)
             select = select_keys(request.tables)
-            backup = BackupChoice(spec, name, at, backups.store_id, cipher)
+            backup = BackupChoice(spec, name, at, backups.store_id, cipher, gate)
             wanted = ReplayRequest(backup, select, Indexes.IGNORE, request.work_dir, preview=check)
             wanted = structs.replace(wanted, check=partial(_check_stop, stop), jobs=request.jobs)
             advice = "Select other tables with --filter, or pass --allow-gaps to export the rest"
@@ -108,7 +115,7 @@ def open_chain_contents(
                 name, _ = _resumed_point(destination, None, None)
             older = locate_older(fill_from, spec)
             fill = FillRequest(
-                BackupChoice(spec, name, at, backups.store_id, cipher),
+                BackupChoice(spec, name, at, backups.store_id, cipher, gate),
                 *older,
                 select_keys(request.tables),
                 request.skips_damaged,
@@ -125,6 +132,7 @@ def open_chain_contents(
                 request,
                 store_id=backups.store_id,
                 cipher=cipher,
+                gate=gate,
                 is_cancelled=stop.is_asked,
             )
         )

@@ -26,7 +26,7 @@ from bkctl.commands.options.key_range import KeysOfKeyspace
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
-from bkctl.commands.options.overrule import OverruleOption, overrules_of
+from bkctl.commands.options.overrule import OverruleOption
 from bkctl.commands.options.table_filter import Filter, Partition, partition_filter
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
@@ -35,6 +35,8 @@ from bkctl.commands.restore.to_cluster import IntoCluster
 from bkctl.commands.restore.to_directory import IntoDirectory
 from bkctl.commands.restore.to_tidb import IntoTidb
 from bkctl.commands.runtime.job_count import bounded_jobs
+from bkctl.commands.runtime.read_gate import current_gate
+from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -203,7 +205,7 @@ class RestoreOptions(OptionGroup, frozen=True):
         backup, cipher = self.backup or self.name, self.encryption.cipher()
         spec = backups.spec(cipher, skips_damaged=skips_damaged)
         request = RestoreRequest(
-            BackupChoice(spec, backup, backups.at, backups.store_id, cipher),
+            BackupChoice(spec, backup, backups.at, backups.store_id, cipher, current_gate()),
             target=Path() if pd is not None else required("--to", directory.to),
             update=directory.update,
             tables=partition_filter(self.tables, self.partition),
@@ -211,7 +213,8 @@ class RestoreOptions(OptionGroup, frozen=True):
             allow_gaps=self.allow_gaps,
             partial=damage.partial,
             skips_damaged=skips_damaged,
-            overrules=overrules_of(self.overrule),
+            overrules=current_gate().overrules,
+            tell_of_choice=warn_of_skipped,
         )
         _check_target_options(self.cluster, self.tidb, pd)
         self._warn_of_unused(ctx, pd)

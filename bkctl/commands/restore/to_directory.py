@@ -121,7 +121,7 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
     if plan.limited_to is not None:
         load_table_names(request.backup.storage, plan.chain[-1].name, request.backup.cipher)
         keys = KeySet((plan.limited_to,))
-        log.warning(
+        log.info(
             "limited",
             (
                 f"backup {plan.chain[-1].name} is limited to keys {keys}, so no other keys are "

@@ -19,16 +19,18 @@ from bkctl.tidb.tablecodec import POLICIES, SCHEMA_KEYS
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.repository.read.gate import ReadGate
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.workers import Executor
 
 
 def schemas_of_backup(
-    spec: StorageSpec, name: str | None, cipher: Cipher | None
+    spec: StorageSpec, name: str | None, cipher: Cipher | None, gate: ReadGate
 ) -> BorrowedSchemas:
     """Read the schemas of the backup `name` in `spec`, or of the newest backup if it is None."""
     with open_storage(spec) as storage:
         reader = open_chain(storage, name, cipher=cipher)
+        reader.admit(gate, spec, SCHEMA_KEYS)
         schemas = replace(schemas_at_end(reader), notes=tuple(reader.all_warnings))
         schemas = _with_damage(schemas, reader.damaged(SCHEMA_KEYS))
         origin = f"{spec} (backup {reader.backups[-1]})"

@@ -19,9 +19,11 @@ from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_
 from bkctl.export.sources.source import Contents, tables_to_export
 from bkctl.export.sources.zone_samples import sample_zones
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.process.events import Routine
 from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
+from bkctl.repository.read.gate import ReadGate
 from bkctl.repository.read.lost_keys import Loss, TablesByKey, advising_skip_damaged
 from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.source.chain import plan_chain
@@ -40,13 +42,14 @@ class ChainContents(Contents):
         spec: StorageSpec,
         reader: ChainReader,
         request: ExportRequest,
+        gate: ReadGate,
         salvage: ChainSalvage | None = None,
     ) -> None:
         """Select the tables and key ranges to export from the backup chain that `reader` reads.
 
         With `salvage`, the keys that damaged files have lost are skipped and listed in `lost`.
 
-        Raise UsageError if the chain does not have the requested data.
+        Raise UsageError if the chain does not have the requested data, and the errors of `gate`.
         """
         self._spec, self._request, self._reader = spec, request, reader
         meta, is_raw = reader.newest[1], reader.newest[1].is_raw_kv
@@ -73,10 +76,12 @@ class ChainContents(Contents):
             schemas, request, is_raw=is_raw, api_version=meta.api_version
         )
         self.schemas, self.backups = schemas, reader.backups
+        reader.admit(gate, spec, self.tables.keys | SCHEMA_KEYS if is_own else self.tables.keys)
+        self.minority = tuple(sorted(gate.minority))
         self.notes = [*reader.all_warnings, *self._gaps(reader)]
         if self._excluded:
             scope = reader.chain.summary(reader.chain.backups[-1]).facts.scope
-            self.notes.append(f"backup {reader.backups[-1]} has only {scope.describe()}")
+            self.notes.append(Routine(f"backup {reader.backups[-1]} has only {scope.describe()}"))
         unknown = (
             Loss(each.keys, f"{each.reason}; tables whose schemas were in these keys are unknown")
             for each in lost_schemas
@@ -141,6 +146,7 @@ def chain_contents(
     *,
     store_id: int | None = None,
     cipher: Cipher | None = None,
+    gate: ReadGate | None = None,
     is_cancelled: Callable[[], bool] = lambda: False,
 ) -> Iterator[ChainContents]:
     """Open a backup chain in the repository `spec`, and yield it as the source of an export.
@@ -156,7 +162,7 @@ def chain_contents(
             if request.skips_damaged
             else contextlib.nullcontext()
         ) as salvage:
-            yield ChainContents(spec, reader, request, salvage)
+            yield ChainContents(spec, reader, request, gate or ReadGate(), salvage)
 
 
 def _without_tables(schemas: Schemas, excluded: KeySet) -> Schemas:

@@ -6,7 +6,7 @@ As in the other sources, dropping or truncating a table changes its definition, 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -15,12 +15,13 @@ from msgspec.structs import replace
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.history.model import Doubt, History, KeyHistory, Schemas, Version
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.base import recovery_point
 from bkctl.pitr.log.schemas import base_records, has_meta_keys
 from bkctl.process.events import Routine
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.gate import minority_regions
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import (
@@ -55,12 +56,13 @@ def backup_history(
     cipher: Cipher | None = None,
     store_id: int | None = None,
     tables: TableFilter | None = None,
+    admit: Callable[[History, ChainReader], None] = lambda history, chain: None,
 ) -> Iterator[History]:
     """Yield the difference between the newest backups at or before `start_ts` and `end_ts`.
 
     An `end_ts` of None means the newest backup. The result's time range runs from one backup's
     timestamp to the other's. Backups with a table filter qualify if they have all of `tables`.
-    Raise UsageError unless there are two such backups of one cluster.
+    Raise UsageError unless there are two such backups of one cluster. `admit` may refuse either.
     """
     old, new = (
         open_chain(storage, at=ts, store_id=store_id, cipher=cipher, tables=tables)
@@ -68,7 +70,10 @@ def backup_history(
     )
     _check_comparable(storage.url, old, new)
     with contextlib.closing(ChainValues(storage, old)) as old_values:
-        yield _NetHistory(_ComparedChain(old), _ComparedChain(new), old_values)
+        history = _NetHistory(_ComparedChain(old), _ComparedChain(new), old_values)
+        for chain in old, new:
+            admit(history, chain)
+        yield history
 
 
 def _check_comparable(url: str, old: ChainReader, new: ChainReader) -> None:
@@ -97,7 +102,7 @@ def _describe(chain: ChainReader) -> str:
 def _completeness(chain: ChainReader) -> list[str]:
     """Return a note if a chain may lack writes from before its end."""
     point = recovery_point(chain)
-    if point >= chain.end_ts:
+    if point >= chain.end_ts or any(minority_regions(chain.chain, ALL_KEYS)):  # The gate warns.
         return []
     if point:
         return [Routine(f"{_describe(chain)} surely has all writes up to {format_ts(point)}")]

@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections import deque
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from functools import cached_property
 from operator import attrgetter
 from pathlib import Path
@@ -73,18 +73,22 @@ def log_history(
     store_id: int | None = None,
     work_dir: Path | None = None,
     cluster: Witness | None = None,
+    admit: Callable[[History, ChainReader], None] = lambda history, chain: None,
 ) -> Iterator[History]:
     """Yield the history of (`start_ts`, `end_ts`] from a log and the repository `storage`.
 
-    An `end_ts` of None means the log's checkpoint. `cluster` is the log's running cluster. Raise
-    UsageError if the log does not cover the time range, or does not reach back to a backup.
+    An `end_ts` of None means the log's checkpoint. `cluster` is the log's running cluster, and
+    `admit` may refuse the base backup. Raise UsageError if the log does not cover the time range,
+    or does not reach back to a backup.
     """
     end_ts = log.range.end_ts if end_ts is None else end_ts
     log.check_covers(start_ts, end_ts)
     log = log.needed_through(end_ts)
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
     with contextlib.closing(ChainValues(storage, chain)) as values, log.spooling(work_dir) as view:
-        yield _LogHistory(storage, chain, values, view, start_ts, end_ts, work_dir, cluster)
+        history = _LogHistory(storage, chain, values, view, start_ts, end_ts, work_dir, cluster)
+        admit(history, chain)
+        yield history
 
 
 def _whole_tables(keys: KeySet) -> KeySet:

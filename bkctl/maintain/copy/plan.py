@@ -171,7 +171,8 @@ def _latest_warnings(catalog: Catalog, request: CopyRequest) -> tuple[str, ...]:
     if LATEST not in request.names:
         return catalog.access_warnings
     latest = catalog.chains.find(LATEST, store_id=request.store_id)
-    return catalog.choice_warnings(latest, store_id=request.store_id)
+    wrong = catalog.wrong_data_warnings(latest)
+    return wrong + catalog.choice_warnings(latest, store_id=request.store_id)
 
 
 def _named(catalog: Catalog, request: CopyRequest) -> Iterator[BackupSummary]:

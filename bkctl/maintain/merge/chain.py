@@ -34,8 +34,10 @@ from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_excerpt import Excerpts
+from bkctl.repository.read.gate import ReadGate
 from bkctl.source.planning import UNCHANGED
 from bkctl.storage.base import Storage, UnreadableFileError
+from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.verify.files.chain import load_checked_chain
@@ -67,6 +69,7 @@ class MergeChain(Struct, frozen=True):
     - `keyspaces`: the API V2 keyspaces that the backups record.
     - `contents`: the digests and SST file states that the newest backup recorded.
     - `is_doubted`: a check has found wrong data in this chain, or in one that continues it.
+    - `wrong`, `doubt`, `minority`: what the gate has passed, and the merged backup inherits.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -91,6 +94,9 @@ class MergeChain(Struct, frozen=True):
     keyspaces: tuple[Keyspace, ...] = ()
     contents: tuple[ContentDigest, ...] = ()
     is_doubted: bool = False
+    wrong: str = ""
+    doubt: str = ""
+    minority: tuple[int, ...] = ()
 
     @property
     def is_raw(self) -> bool:
@@ -126,6 +132,8 @@ class MergeChain(Struct, frozen=True):
 
 def read_chain(
     storage: Storage,
+    spec: StorageSpec,
+    gate: ReadGate,
     name: str | None,
     cipher: Cipher | None = None,
     *,
@@ -138,8 +146,8 @@ def read_chain(
     files. If the chain has gaps, `allow_gaps` permits merging its complete key ranges. A single
     full backup is accepted as a chain of one.
 
-    Corruption is returned as findings. Raise UsageError if the chain cannot be merged, and
-    StorageError if the storage fails.
+    Corruption is returned as findings. Raise UsageError if the chain cannot be merged, StorageError
+    if the storage fails, and the errors of `gate`.
     """
     catalog = read_catalog(storage)
     backups = catalog.resolve(name, store_id=store_id)
@@ -157,6 +165,7 @@ def read_chain(
     excerpts = Excerpts(loaded, cipher)
     if findings:
         return MergeChain(tuple(backups), excerpts, (), (), tuple(findings))
+    gate.admit(spec, loaded, ALL_KEYS, catalog)
     coverage = loaded.coverage
     holes = tuple(map(str, coverage.holes))
     if holes and not allow_gaps:
@@ -194,6 +203,9 @@ def read_chain(
         loaded.keyspaces,
         loaded.links[-1].contents,
         bool(catalog.chains.doubt(backups[-1])),
+        next((reason for _, reason in gate.overrules.passed), ""),
+        next(iter(gate.doubts), "").partition(". ")[0],
+        tuple(sorted(gate.minority)),
     )
 
 

@@ -43,6 +43,7 @@ from bkctl.repository.backupmeta.names import check_new_name, default_backup_nam
 from bkctl.repository.catalog.summary import cache_summary
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.repository.locking.owner import Life, parse_holder
+from bkctl.repository.read.gate import ReadGate
 from bkctl.source.chain import ChainRef, PlannedChain
 from bkctl.source.checkpoints import claim_info, finished_span, keep_finished
 from bkctl.source.model.context import RunContext
@@ -87,6 +88,7 @@ class MergeRequest(Struct, frozen=True):
     allow_gaps: bool = False
     wait_lock: float = 0.0
     store_id: int | None = None
+    gate: ReadGate = field(default_factory=ReadGate)
 
     def __post_init__(self) -> None:
         if self.name is not None:
@@ -191,6 +193,8 @@ def merge(
 def _chain(request: MergeRequest, storage: Storage) -> MergeChain:
     return read_chain(
         storage,
+        request.storage,
+        request.gate,
         request.chain,
         request.cipher,
         store_id=request.store_id,
@@ -339,15 +343,17 @@ def _report(
         ),
         notes=(*chain.holes, *filter(None, [facts.later_commits])),
         lineages=chain.lineages,
+        minority=chain.minority,
         stopped=chain.stopped,
         unknown=facts.unknown,
         keyspaces=chain.keyspaces,
         filter=facts.filter_rules,
         contents=_contents(request, chain, result),
     )
-    difference = next(filter(None, (each.difference for each in chain.backups)), "")
+    difference = chain.wrong or chain.doubt
     if difference or chain.is_doubted:
-        inherited = Confirmation(difference=difference, ends_chain=True)
+        is_undecided = bool(chain.doubt) and not chain.wrong
+        inherited = Confirmation(difference=difference, ends_chain=True, is_undecided=is_undecided)
         report = structs.replace(report, confirmation=inherited)
     return with_statistics(report, result)
 

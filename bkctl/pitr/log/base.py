@@ -45,10 +45,12 @@ def open_base(
                 "repository with such a backup, or a later time"
             )
         # The log makes up for an older base, so one with known damage is the last resort.
-        intact = [e for e in usable if not catalog.chains.problem(e)]
+        intact = [
+            e for e in usable if not (catalog.chains.problem(e) or catalog.chains.difference(e))
+        ]
         chains = Catalog.of(catalog.url, usable).chains
         chosen = chains.select(ts, store_id=store_id)
-        if catalog.chains.problem(chosen):
+        if catalog.chains.problem(chosen) or catalog.chains.difference(chosen):
             key = series_key(chosen)
             chosen = chains.latest_of(e for e in intact if series_key(e) == key) or chosen
         return catalog.chains.chain_of(chosen)
@@ -57,7 +59,7 @@ def open_base(
         chain = choose(catalog := read_catalog_for(storage, choose))
         passed_over = catalog.passed_over(chain, at=ts, store_id=store_id)
         warnings = *catalog.report_warnings(chain[-1]), *catalog.access_warnings
-        return ChainReader(load_chain(storage, chain), cipher, passed_over, warnings)
+        return ChainReader(load_chain(storage, chain), cipher, passed_over, warnings, catalog)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 

@@ -264,6 +264,11 @@ class _Replayer:
         """Create the backup in a new directory below `parent`."""
         request, name, scope = self._request, f"{NAME_PREFIX}{self._log.end_ts}", self._scope()
         selected = request.select(self._tables) & scope
+        choice, base = request.backup, self._base
+        read = (
+            selected - _index_keys(self._tables) if request.indexes is Indexes.IGNORE else selected
+        )
+        choice.gate.admit(choice.storage, base.chain, read | SCHEMA_KEYS, base.catalog)
         self._warnings += check_cut_tables(self._log, selected)
         self._warnings += (
             f"table {each.full_name} was not checked for rows that the log lacks: {each.problem}"

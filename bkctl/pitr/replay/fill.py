@@ -13,7 +13,6 @@ new ID, and its older rows were deleted on purpose.
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -23,7 +22,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.tso import format_ts
-from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.errors import DamagedBackupError, UsageError, WrongBackupError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import PUT
 from bkctl.pitr.log.schemas import first_of_each
@@ -43,7 +42,7 @@ from bkctl.repository.read.chain_reader import BackupChoice, ChainReader, open_c
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.storage.base import Storage
-from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.storage.url import StorageSpec, open_storage, split_url
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import NOT_NULL, Column, Table, read_model
@@ -215,6 +214,7 @@ def filling(request: FillRequest) -> Iterator[Filled]:
                 raise UsageError(
                     f"{base.newest[0].where}: cannot fill a backup of RawKV data; omit --fill-from"
                 )
+            request.backup.gate.note_choice(base.passed_over, base.warnings)
             salvage = None
             if request.skip_damaged:
                 salvage = stack.enter_context(salvaging(base, request.work_dir))
@@ -230,7 +230,7 @@ def filling(request: FillRequest) -> Iterator[Filled]:
                     older = _open_older(request, base, older_storage, name)
                     filled = _Filler(request, base, salvage, older).write(folder)
                     break
-                except DamagedBackupError:  # A backup of the same chain can share the damage.
+                except (DamagedBackupError, WrongBackupError):  # A base can have the damage.
                     if name == names[-1]:
                         raise
                     with temp_file_errors(folder):
@@ -248,7 +248,7 @@ def _find_older(
     known = read_catalog(storage, may_be_brief=True).chains.oldest_first
     if len(known) == 1 and known[0].facts.start_ts:
         # The URL is that of an incremental backup, whose base backups are next to it.
-        spec, name = _split_url(request.older)
+        spec, name = split_url(request.older)
         return stack.enter_context(open_storage(spec)), [name]
     return storage, _choose_older(storage, base, is_same=request.older == request.backup.storage)
 
@@ -272,12 +272,6 @@ def _open_older(
             "of the same cluster with --fill-from"
         )
     return older
-
-
-def _split_url(spec: StorageSpec) -> tuple[StorageSpec, str]:
-    """Return the parent of a storage's directory, and the directory's name."""
-    parent, name = posixpath.split((spec.path or spec.prefix).rstrip("/"))
-    return replace(spec, path=parent) if spec.path else replace(spec, prefix=parent), name
 
 
 def _choose_older(storage: Storage, base: ChainReader, *, is_same: bool) -> list[str]:
@@ -339,11 +333,12 @@ class _Filler:
         match = match_tables(tables, older_tables, holes, self._fillable)
         self._omitted |= match.dropped
         filled = (holes & self._in_older) - match.refused
-        warnings = [*base.all_warnings, *match.reasons]
+        warnings = [*base.warnings, *match.reasons]
         if (holes - match.refused - self._in_older) & older.coverage.scope:
             warnings.append(f"backup {older.backups[-1]} does not have all of the lost keys")
         if not filled:
             return Filled(request.backup.storage, base.backups[-1], tuple(warnings))
+        older.admit(request.backup.gate, request.older, filled)
         with temp_file_errors(folder.parent):
             folder.mkdir()
         files = BackupFiles(folder, base.end_ts, request.check)

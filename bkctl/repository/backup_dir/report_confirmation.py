@@ -19,6 +19,7 @@ class Confirmation(Struct, frozen=True):
     - `share`: the part of the chain's data that TiKV has confirmed, from 0 to 1.
     - `not_compared`, `reason`: the part that was due but could not be compared, and why.
     - `difference`: describes the wrong data that the backup has, or is empty.
+    - `is_undecided`: whether that data only may be wrong.
     - `repaired`: the number of key ranges that a second scan has corrected.
     - `ends_chain`: whether the fault that was corrected may remain in keys that were not compared.
     - `doubts_bases`: whether no import explains a difference, which the base backups may have too.
@@ -41,6 +42,7 @@ class Confirmation(Struct, frozen=True):
     turns: tuple[Count, Count] = (0, 0)
     bytes_read: Count = 0
     seconds: Number = 0.0
+    is_undecided: bool = False
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the `confirmation` object of report.json, whose `postponed` is always empty."""

@@ -67,7 +67,8 @@ class OpenFinding(Struct, frozen=True, omit_defaults=True):
 
     - `file`: the corrupt file, or "" if only a check of all files can clear the finding.
     - `level`: the least thorough verification level, such as `sha256`, that detects the problem.
-    - `keys`, `stores`: the raw user keys in which these stores' replicas differ from the majority.
+    - `keys`: a range of raw user keys that has all differences.
+    - `stores`: the stores whose replicas differ from the majority.
     - `is_undecided`: whether a log differs from the backup, and either of them may be wrong.
     """
 

@@ -35,6 +35,7 @@ from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords, OpenFinding, same_backupmeta
 from bkctl.repository.catalog.clones import is_marked
 from bkctl.repository.catalog.latest import (
+    MayBeNewer,
     cluster_warnings,
     has_tables,
     recovery_point_warnings,
@@ -186,20 +187,17 @@ class Catalog(Struct, frozen=True):
         store_id: int | None = None,
         tables: TableFilter | None = None,
     ) -> tuple[str, ...]:
-        """Return warnings about `chosen`; for a named one, only about wrong data and access.
+        """Return warnings about `chosen`; for a named one, only about itself and access.
 
         The warnings name its known corruption, backups that cannot be read, backups of other data,
         and later backups with an earlier recovery point.
         """
-        difference = self.chains.difference(chosen)
-        wrong = (f"an earlier check found wrong data in {difference}",) if difference else ()
-        if not wrong and (later := self.chains.corrected_by(chosen)):
-            wrong = (
-                f"backup {chosen.name} may have wrong data: the later backup {later.name} has "
-                "found that their chain differed from TiKV, and no import explains that",
-            )
-        clone = (f"backup {chosen.name} is of a clone",) if chosen.is_clone else ()
-        own = *wrong, *clone, *chosen.clock_warnings, *self.report_warnings(chosen)
+        clone = (
+            (f"backup {chosen.name} is of a clone; check that you mean it",)
+            if chosen.is_clone
+            else ()
+        )
+        own = *clone, *chosen.clock_warnings, *self.report_warnings(chosen)
         if name not in (None, LATEST):
             return *own, *self.access_warnings
         candidates = [
@@ -212,15 +210,33 @@ class Catalog(Struct, frozen=True):
             and (backup.facts.end_ts or 0) <= (at or MAX_TS)
         ]
         is_enough = tables is not None and chosen.facts.tables and has_tables(chosen, tables)
+        newer = tuple(
+            f"backup {each.name} "
+            for each in self.backups
+            if each.state in (BackupState.UNREADABLE, BackupState.ENCRYPTED)
+            and _may_be_newer(each, chosen, at, store_id)
+            and (each.facts.end_ts or not 0 < each.created < chosen.created)
+        )
+        unread = *self.key_warnings, *self.access_warnings
         return (
             *own,
             *self._damage_warnings(chosen, candidates),
             *(() if is_enough else scope_warnings(chosen, candidates)),
             *recovery_point_warnings(chosen, candidates),
             *cluster_warnings(chosen, candidates),
-            *self.key_warnings,
-            *self.access_warnings,
+            *(MayBeNewer(each) if each.startswith(newer) else each for each in unread),
         )
+
+    def wrong_data_warnings(self, chosen: BackupSummary) -> tuple[str, ...]:
+        """Return a warning of wrong data, for a command that does not read the backup's keys."""
+        difference = self.chains.difference(chosen)
+        wrong = (f"an earlier check found wrong data in {difference}",) if difference else ()
+        if not wrong and (later := self.chains.corrected_by(chosen)):
+            wrong = (
+                f"backup {chosen.name} may have wrong data: the later backup {later.name} has "
+                "found that their chain differed from TiKV, and no import explains that",
+            )
+        return wrong
 
     def report_warnings(self, chosen: BackupSummary) -> Iterator[str]:
         """Yield a warning for each report in a backup's chain that is corrupt."""
@@ -257,15 +273,21 @@ class Catalog(Struct, frozen=True):
         """
         if name not in (None, LATEST):
             return ()
-        end_ts = chain[-1].facts.end_ts or 0
         return tuple(
             backup.name
             for backup in self.backups
             if backup.has_corrupt_metadata
             and backup not in chain
-            and (store_id is None or backup.facts.store_id in (None, store_id))
-            and (backup.facts.end_ts is None or end_ts < backup.facts.end_ts <= (at or MAX_TS))
+            and _may_be_newer(backup, chain[-1], at, store_id)
         )
+
+
+def _may_be_newer(
+    backup: BackupSummary, chosen: BackupSummary, at: int | None, store_id: int | None
+) -> bool:
+    end_ts = backup.facts.end_ts
+    is_later = end_ts is None or (chosen.facts.end_ts or 0) < end_ts <= (at or MAX_TS)
+    return is_later and (store_id is None or backup.facts.store_id in (None, store_id))
 
 
 def skipped_warning(name: str) -> str:
@@ -337,7 +359,19 @@ def read_catalog(
         replace(each, is_clone=is_marked(clones, each.facts.cluster_id, each.sites))
         for each in _with_findings(backups, findings)
     )
-    return replace(Catalog.of(storage.url, marked), clones=clones)
+    return _with_inherited(replace(Catalog.of(storage.url, marked), clones=clones))
+
+
+def _with_inherited(catalog: Catalog) -> Catalog:
+    """Give each merged backup the differences that were found in its sources after the merge."""
+    sources = {each.facts.sha256: each for each in catalog.backups if each.facts.sha256}
+    merged = []
+    for backup in catalog.backups:
+        line = catalog.chains.ancestry(sources.get(backup.facts.merged_sha256))
+        found = tuple(e for own in line for e in own.findings if e.is_difference)
+        if found and not backup.difference:
+            merged.append(replace(backup, findings=backup.findings + found))
+    return catalog.updated(merged) if merged else catalog
 
 
 def read_catalog_for(

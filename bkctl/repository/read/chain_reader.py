@@ -6,8 +6,8 @@
     no backup has the key                           not_found
 
 As in a restore, the chain's coverage determines which keys of each backup are used. Only the blocks
-that may contain a key are read. If a full backup is named, or is the only backup, the rest of the
-repository is not read.
+that may contain a key are read. Opening a chain checks no findings: a command that hands its
+data out calls `ChainReader.admit`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from enum import Enum
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, NoReturn
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
@@ -53,6 +53,7 @@ from bkctl.repository.read.backup_reader import (
     pairs_of_chain,
     version_in_chain,
 )
+from bkctl.repository.read.gate import ReadGate
 from bkctl.repository.read.lost_keys import Loss, losses_within
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.repository.read.repaired_chain import RepairedChain
@@ -103,7 +104,7 @@ class ChainReader:
     """Reads keys from a backup chain, as they would be after restoring the chain.
 
     `passed_over` names corrupt backups that may be newer than the chain. `warnings` are about other
-    backups that were skipped when this chain was chosen.
+    backups that were skipped when this chain was chosen, from the `catalog` if one was read.
     """
 
     def __init__(
@@ -112,10 +113,11 @@ class ChainReader:
         cipher: Cipher | None = None,
         passed_over: tuple[str, ...] = (),
         warnings: tuple[str, ...] = (),
+        catalog: Catalog | None = None,
     ) -> None:
         layers = chain.backups
         self.chain, self._layers, self.cipher = chain, layers, cipher
-        self.passed_over, self.warnings = passed_over, warnings
+        self.passed_over, self.warnings, self.catalog = passed_over, warnings, catalog
         self.backups = tuple(layer.backup_dir.name for layer in layers)
         self.end_ts = layers[-1].meta.end_version
         self.sha256 = hashlib.sha256(b"".join(layer.stored.sha256 for layer in layers)).hexdigest()
@@ -133,7 +135,12 @@ class ChainReader:
         Raise DamagedBackupError if files are only misplaced, because their keys are not lost.
         """
         self.require_in_place()
-        return ChainReader(chain, self.cipher, self.passed_over, self.warnings)
+        return ChainReader(chain, self.cipher, self.passed_over, self.warnings, self.catalog)
+
+    def admit(self, gate: ReadGate, spec: StorageSpec, keys: KeySet) -> None:
+        """Pass the `keys` of this chain, which is stored in `spec`, through a run's `gate`."""
+        gate.admit(spec, self.chain, keys, self.catalog)
+        gate.note_choice(self.passed_over, self.warnings)
 
     def keys_after(self, number: int, keys: KeyRange) -> Iterator[bytes]:
         """Yield in order the keys in `keys` that the chain's newer backups put or delete.
@@ -358,13 +365,14 @@ class ChainReader:
 
 
 class BackupChoice(Struct, frozen=True):
-    """Selects a backup in a repository, and has its key; the fields are those of `open_chain`."""
+    """Selects a backup in a repository, as `open_chain` does, and has the run's `gate`."""
 
     storage: StorageSpec
     name: str | None = None
     at: int | None = None
     store_id: int | None = None
     cipher: Cipher | None = None
+    gate: ReadGate = field(default_factory=ReadGate)
 
     def open(self, storage: Storage) -> ChainReader:
         """Open the backup's chain in `storage`, which the caller has opened from `self.storage`."""
@@ -404,7 +412,8 @@ def open_chain(
         passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
         warnings = catalog.choice_warnings(chain[-1], name, at, store_id=store_id, tables=tables)
         loaded = load_chain(storage, chain)
-        return ChainReader(loaded, cipher, passed_over, warnings + loaded.check_plaintext(cipher))
+        warnings += loaded.check_plaintext(cipher)
+        return ChainReader(loaded, cipher, passed_over, warnings, catalog)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 
@@ -425,9 +434,7 @@ def _load_standalone(storage: Storage, name: str | None) -> LoadedBackup | None:
         return None  # The catalog produces the better error message.
     if layer is None or layer.meta.start_version:
         return None
-    if (report := layer.report) and (
-        report.is_salvaged or report.later_commits or report.difference
-    ):
+    if (report := layer.report) and (report.is_salvaged or report.later_commits):
         return None
     # A partial backup is used only if it is named.
     is_named = name not in (None, LATEST) or isinstance(backup_dir, RootBackupDir)

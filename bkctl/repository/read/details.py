@@ -98,7 +98,8 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
         table_format=table_format,
         format_remark=remark,
         tables=named_tables(backup_dir, meta),
-        warnings=catalog.choice_warnings(summary, name, store_id=store_id),
+        warnings=catalog.wrong_data_warnings(summary)
+        + catalog.choice_warnings(summary, name, store_id=store_id),
     )
 
 

@@ -65,12 +65,13 @@ def _describe_ddl(row: Row) -> str:
         if job.has_succeeded:
             return (
                 f"DDL job {job_id} had already taken effect at the backup's time: {statement}. "
-                f"For the state before it, restore with --at {job.start_ts}"
+                f"For the state before it, restore with --log URL --at {job.start_ts}; without a "
+                "log backup, that selects an earlier backup and loses all commits since then"
             )
         return (
             f"TiDB will continue DDL job {job_id} when it starts: {statement}. To prevent that, "
-            f"restore with --at {job.start_ts}; or {_WITHOUT_OWNER}, and run ADMIN CANCEL DDL JOBS "
-            f"{job_id} {_ADVICE}"
+            f"{_WITHOUT_OWNER}, and run ADMIN CANCEL DDL JOBS {job_id}; or, if you have a log "
+            f"backup, restore with --log URL --at {job.start_ts} {_ADVICE}"
         )
     return ""
 

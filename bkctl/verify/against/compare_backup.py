@@ -45,12 +45,14 @@ class Comparison(Struct, frozen=True):
     - `findings`: the backup files that cannot be read, each with the reason.
     - `causes`: if a backup chain was compared, the differing keys grouped by cause. `total`
       and `first` are then not used.
+    - `last`: the last of the `total` keys.
     """
 
     total: int
     first: tuple[KeyDifference, ...]
     findings: tuple[Finding, ...] = ()
     causes: Counts = {}
+    last: bytes = b""
 
 
 def compare_segment(
@@ -82,13 +84,13 @@ def compare_segment(
         try:
             for user_key, what in differing_keys(backup, database, segment, snapshot, advance):
                 total += 1
+                # For RawKV data the compared key includes its timestamp.
+                key = user_key[:-TS_SIZE] if snapshot.has_versions else user_key
                 if len(first) < SHOWN_DIFFERENCES:
-                    # For RawKV data the compared key includes its timestamp.
-                    key = user_key[:-TS_SIZE] if snapshot.has_versions else user_key
                     first.append(KeyDifference(decode_user_key(key, snapshot), what))
         except BackupDamagedError as e:
             return Comparison(total, tuple(first), e.findings)
-    return Comparison(total, tuple(first))
+    return Comparison(total, tuple(first), last=decode_user_key(key, snapshot) if total else b"")
 
 
 def data_bounds(segment: ComparedRange, snapshot: SnapshotSpec) -> tuple[bytes, bytes]:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.verify.against.causes import (
     COLLECTED_BEFORE_END,
     COLLECTED_PAST_END,
@@ -31,10 +32,20 @@ class KeyDifference(Struct, frozen=True):
 
 
 class CauseCount(Struct, frozen=True):
-    """The number of keys that differ between backup and store for one cause, with examples."""
+    """The number of keys that differ between backup and store for one cause, with examples.
+
+    `last` is the last of them, or empty if it is unknown.
+    """
 
     total: int
     first: tuple[KeyDifference, ...]
+    last: bytes = b""
+
+    @property
+    def keys(self) -> KeyRange:
+        """A range of raw user keys that has all of these keys."""
+        last = self.first[-1].raw_key if len(self.first) == self.total else self.last
+        return KeyRange(self.first[0].raw_key, last and last + b"\0")
 
 
 Counts = dict[DifferenceCause, CauseCount]
@@ -45,6 +56,7 @@ class DifferenceCounter:
 
     def __init__(self) -> None:
         self._found: dict[DifferenceCause, tuple[int, list[KeyDifference]]] = {}
+        self._last: dict[DifferenceCause, bytes] = {}
 
     def add(self, found: KeyDifference) -> None:
         """Count a key that differs between backup and store; keys must be added in order."""
@@ -53,11 +65,13 @@ class DifferenceCounter:
         if len(first) < SHOWN_DIFFERENCES:
             first.append(found)
         self._found[cause] = total + 1, first
+        self._last[cause] = found.raw_key
 
     def counts(self) -> Counts:
         """Return the number of differing keys and the first few of them, for each cause."""
         return {
-            cause: CauseCount(total, tuple(first)) for cause, (total, first) in self._found.items()
+            cause: CauseCount(total, tuple(first), self._last[cause])
+            for cause, (total, first) in self._found.items()
         }
 
 
@@ -87,6 +101,7 @@ class Differences(Struct, frozen=True):
     - `since`: counts of keys that the store changed after the backup. They can no longer be
       compared, and are not differences.
     - `alone`: why an incremental backup was compared without its base backups.
+    - `keys`: ranges that have all differing keys.
     """
 
     total: int
@@ -94,6 +109,7 @@ class Differences(Struct, frozen=True):
     causes: dict[DifferenceCause, int] | None = None
     since: Since = Since()
     alone: str = ""
+    keys: KeySet = NO_KEYS
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the `differences` object of `verify --json`."""
@@ -118,11 +134,13 @@ def add_up(alone: Iterable[CauseCount]) -> Differences:
 
     The first few keys are kept as examples.
     """
-    total, first = 0, list[KeyDifference]()
+    total, first, keys = 0, list[KeyDifference](), list[KeyRange]()
     for count in alone:
+        if count.total:
+            keys.append(count.keys if count.first else ALL_KEYS.span)
         total += count.total
         first += count.first[: SHOWN_DIFFERENCES - len(first)]
-    return Differences(total, tuple(first))
+    return Differences(total, tuple(first), keys=KeySet.of(keys))
 
 
 def add_up_chain(
@@ -139,18 +157,21 @@ def add_up_chain(
         is_collected = any(DifferenceCause.CHANGED_SINCE in counts for counts in counted)
     by_safe_point = COLLECTED_PAST_END if is_collected else COLLECTED_BEFORE_END
     totals, first = Counter({DifferenceCause.UNKNOWN: alone.total}), list(alone.first)
+    keys = list(alone.keys.ranges)
     for counts in counted:
         for found, count in counts.items():
             cause = by_safe_point.get(found, found)
             totals[cause] += count.total
             if cause not in SINCE:
                 first += (replace(each, cause=cause) for each in count.first)
+                keys.append(count.keys)
     causes = {
         cause: totals[cause] for cause in DifferenceCause if totals[cause] and cause not in SINCE
     }
     first.sort(key=_difference_key)
     since = Since(*(totals[cause] for cause in SINCE))
-    return Differences(sum(causes.values()), tuple(first[:SHOWN_DIFFERENCES]), causes, since)
+    shown = tuple(first[:SHOWN_DIFFERENCES])
+    return Differences(sum(causes.values()), shown, causes, since, keys=KeySet.of(keys))
 
 
 def _difference_key(difference: KeyDifference) -> bytes:

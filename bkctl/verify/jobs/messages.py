@@ -91,6 +91,7 @@ class JobResult(Struct, frozen=True):
     - `kvs`, `plain_bytes`: the key-value pairs and uncompressed bytes that were checked.
     - `differing`, `differences`: the number of keys that differ from the store, and the first
       few of those keys.
+    - `last_difference`: the last of those keys.
     - `error`: why the check could not finish, if it could not.
     - `causes`: the differing keys by cause. When a backup chain is compared, differences are
       reported only here.
@@ -110,6 +111,7 @@ class JobResult(Struct, frozen=True):
     replayed: ReplayCounts | None = None
     log_damage: str = ""
     obstacle: str = ""
+    last_difference: bytes = b""
     is_denied: bool = False
     """Whether the `error` is that the storage refuses to read a file of the checked backup."""
 

@@ -178,6 +178,7 @@ def _compare(job: CompareJob, meter: _Meter) -> JobResult:
         meter.plain_bytes,
         differing=found.total,
         differences=found.first,
+        last_difference=found.last,
         causes=found.causes,
     )
 

@@ -46,8 +46,28 @@ def test_a_backup_without_a_quorum_is_never_reported_as_complete(
     following = json.loads(out)
     assert (code, following["base"], following["complete_through"]) == (7, "b", 0), err
     assert all(each["compared"] for each in following["covered"])
-    merged = bkctl("merge", "--storage", repository, "--json", "--progress", "none").document
-    assert merged["complete_through"] == 0
+    done = bkctl("merge", "--storage", repository, "--json", "--progress", "none", "--name", "m")
+    merged = done.document
+    assert (done.code, merged["complete_through"]) == (7, 0)
+    for name in "c", "m":
+        for command in (
+            ("restore", name, "--to", tmp_path / "db", "--dry-run"),
+            ("export", name, "--to", tmp_path / "rows", "--dry-run"),
+            ("scan", name, "--limit", 1),
+            ("get", "74", name),
+        ):
+            done = bkctl(*command, "--storage", repository)
+            assert (done.code, done.stderr.count("without a Raft quorum")) == (7, 1), done.stderr
     full = ("--end-ts", END + 1, "--allow-minority")
     code, out, err = back_up(stores[2:], tmp_path / "other", *full)
     assert (code, figures(merged)) == (7, figures(json.loads(out))), err
+
+
+def test_a_later_complete_backup_ends_the_doubt(unpacked: Unpacked, tmp_path: Path) -> None:
+    stores, repository = unpacked("txn-three"), tmp_path / "repository"
+    code, out, _ = back_up(stores[2:], repository, "--end-ts", END, "--allow-minority")
+    assert code == 7
+    caught_up = "--store-id", json.loads(out)["store_id"], "--region-map", "none"
+    code, _, err = back_up(stores[:1], repository, "--end-ts", END + 1, "--incremental", *caught_up)
+    assert code == 0, err
+    assert bkctl("scan", "--storage", repository).code == 0

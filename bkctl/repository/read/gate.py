@@ -1,0 +1,201 @@
+"""Decide from what bkctl has recorded whether a command may use a backup chain's data.
+
+    known about the keys that are read                  result
+    a check has found wrong data                        refused with 5, or 8 if that is overruled
+    the data may be wrong, or is not the newest         8
+    the data was read without a Raft quorum             7
+
+Corrupt files need no gate, because every read checks them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.errors import WrongBackupError
+from bkctl.keys import ALL_KEYS, KeySet
+from bkctl.repository.backupmeta.names import CHECKS_FOLDER
+from bkctl.repository.catalog.checks import FindingKind
+from bkctl.repository.catalog.file_stats import parse_origin
+from bkctl.repository.catalog.latest import MayBeNewer, series_key
+from bkctl.repository.catalog.listing import Catalog, read_catalog, skipped_warning
+from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
+from bkctl.repository.overrules import Overrule, Overrules
+from bkctl.storage.base import DeniedError, NotFoundError
+from bkctl.storage.url import open_storage, split_url
+
+if TYPE_CHECKING:
+    from bkctl.repository.catalog.summary import BackupSummary
+    from bkctl.storage.url import StorageSpec
+
+_MINORITY, _UNCERTAIN = 7, 8
+
+
+class _Flaw(Struct, frozen=True):
+    keys: KeySet
+    message: str
+    is_certain: bool = False
+
+
+class ReadGate:
+    """Admits the chains that one run reads, and keeps what decides its exit code.
+
+    `warn` gets an event name and a message. A run that `only_shows` data is never refused.
+    """
+
+    def __init__(
+        self,
+        overrules: Overrules | None = None,
+        warn: Callable[[str, str], None] = lambda event, message: None,
+        *,
+        only_shows: bool = False,
+    ) -> None:
+        self.overrules, self._warn, self._only_shows = overrules or Overrules(), warn, only_shows
+        self.doubts: list[str] = []
+        self.minority: set[int] = set()
+
+    def admit(
+        self,
+        spec: StorageSpec,
+        chain: LoadedChain,
+        keys: KeySet,
+        catalog: Catalog | None = None,
+    ) -> None:
+        """Raise WrongBackupError if a chain in `spec` has wrong data in `keys`; record doubts.
+
+        `catalog` is that of `spec`, if it has been read.
+        """
+        stored = [e for e in chain.backups if not e.backup_dir.storage.is_overlay(e.name)]
+        catalog = _catalog_with_findings(spec, stored[0], catalog)
+        for flaw in _flaws(chain, stored, catalog):
+            if flaw.keys & keys:
+                advice = _advice(chain.summary(stored[-1]), catalog)
+                if flaw.is_certain and not self._only_shows:
+                    self.overrules.refuse(Overrule.FINDINGS, WrongBackupError(flaw.message), advice)
+                else:
+                    self._doubt("wrong_data", f"{flaw.message}. {advice}")
+        for name, regions in minority_regions(chain, keys):
+            if not self.minority:
+                self._warn(
+                    "minority",
+                    f"backup {name} read some of these keys without a Raft quorum (a majority of "
+                    "voters), so acknowledged writes may be missing; back up the cluster's other "
+                    "stores too if you have them",
+                )
+            self.minority |= regions
+
+    def note_choice(self, passed_over: Iterable[str], warnings: Iterable[str]) -> None:
+        """Record a doubt for each skipped backup that may be newer than the chosen one."""
+        for name in passed_over:
+            self._doubt("damaged_backup", skipped_warning(name))
+        for warning in warnings:
+            if isinstance(warning, MayBeNewer):
+                self._doubt("scope", str(warning))
+
+    def _doubt(self, event: str, message: str) -> None:
+        if message not in self.doubts:
+            self.doubts.append(message)
+            self._warn(event, message)
+
+    def exit_code(self, code: int = 0) -> int:
+        """Return the exit code of a run that would otherwise end with `code`."""
+        if code in (0, _MINORITY) and (self.doubts or self.overrules.passed):
+            return _UNCERTAIN
+        return code or (_MINORITY if self.minority else 0)
+
+    def fields(self) -> dict[str, object]:
+        """Return the non-empty JSON fields `overruled`, `doubts` and `minority`."""
+        own = {"doubts": self.doubts, "minority": sorted(self.minority)}
+        return self.overrules.fields() | {name: each for name, each in own.items() if each}
+
+
+def minority_regions(chain: LoadedChain, keys: KeySet) -> Iterator[tuple[str, set[int]]]:
+    """Yield each backup whose Regions without a quorum still affect `keys`, with their IDs."""
+    for number, backup in enumerate(chain.backups):
+        if backup.report is None or not backup.report.minority:
+            continue
+        # Such a Region has no recovery point, until a later backup is compared with it.
+        own = KeySet.of(each.keys for each in chain.links[number].covered if not each.through)
+        if affected := (own & keys & chain.coverage.usable[number]) - chain.coverage.through.keys:
+            ids, meeting, others = set(backup.report.minority), set[int](), set[int]()
+            for file in backup.meta.files:
+                if origin := parse_origin(file.name):
+                    (meeting if affected.meets(file.keys) else others).add(origin.region_id)
+            yield backup.name, (ids - (others - meeting)) or ids
+
+
+def _catalog_with_findings(
+    spec: StorageSpec, first: LoadedBackup, catalog: Catalog | None
+) -> Catalog:
+    """Return the catalog of a chain's repository, which is the parent of a backup's own URL."""
+    if not first.backup_dir.object_name("") and (split := split_url(spec))[1]:
+        with open_storage(replace(split[0], overlay="")) as parent:
+            try:
+                has_checks = next(parent.list(CHECKS_FOLDER), None) is not None
+            except (DeniedError, NotFoundError):  # Access is often limited to the backup itself.
+                has_checks = False
+            if has_checks:
+                return read_catalog(parent, trusts_cache=True, may_be_brief=True)
+    return catalog or read_catalog(first.backup_dir.storage, trusts_cache=True, may_be_brief=True)
+
+
+def _flaws(chain: LoadedChain, stored: Sequence[LoadedBackup], catalog: Catalog) -> Iterator[_Flaw]:
+    """Yield what is recorded against the `stored` backups, which are the first ones of `chain`."""
+    hashes = [each.stored.sha256 for each in stored]
+    for number, backup in enumerate(stored):
+        for flaw in _own_flaws(backup, catalog, is_newest=backup is stored[-1]):
+            # The keys that a later backup has in full are not read from this one.
+            replaced = KeySet.of(k for e in chain.links[number + 1 :] for k in e.in_full.ranges)
+            yield replace(flaw, keys=flaw.keys - replaced)
+    for later in (each for each in catalog.backups if each.facts.doubts_bases):
+        line = [each.facts.sha256 in hashes for each in catalog.chains.ancestry(later)]
+        if any(line) and not line[0]:
+            yield _Flaw(
+                ALL_KEYS,
+                f"backup {stored[-1].name} may have wrong data: the later backup {later.name} has "
+                "found that their chain differed from TiKV, and no import explains that",
+            )
+            return
+
+
+def _own_flaws(backup: LoadedBackup, catalog: Catalog, *, is_newest: bool) -> Iterator[_Flaw]:
+    def flaw(keys: KeySet, what: str, is_certain: bool) -> _Flaw:
+        verdict = "found wrong data in" if is_certain else "found that there may be wrong data in"
+        return _Flaw(keys, f"an earlier check {verdict} backup {backup.name}: {what}", is_certain)
+
+    if (found := backup.report and backup.report.confirmation) and found.difference:
+        yield flaw(ALL_KEYS, found.difference, not found.is_undecided)
+    for summary in catalog.backups:
+        if summary.facts.sha256 != backup.stored.sha256:
+            continue
+        if summary.name in catalog.suspects:
+            yield _Flaw(ALL_KEYS, f"backup {backup.name} may have findings that cannot be read")
+        for each in summary.findings:
+            if each.is_difference or (is_newest and each.kind is FindingKind.ROWS):
+                yield flaw(KeySet((each.keys,)), each.message, each.kind is FindingKind.STORE)
+
+
+def _advice(backup: BackupSummary, catalog: Catalog) -> str:
+    """Name the newest backup of the same data that has no finding."""
+    chains, facts = catalog.chains, backup.facts
+    clean = [
+        each
+        for each in catalog.backups
+        if (each.facts.cluster_id, each.facts.mode) == (facts.cluster_id, facts.mode)
+        and each.facts.sha256 != facts.sha256
+        and (series_key(each) == series_key(backup) or each.facts.scope.is_unlimited)
+        and each.facts.store_id in (None, facts.store_id)
+        and not (each.is_clone or chains.problem(each) or chains.difference(each))
+        and all(finding.kind is not FindingKind.ROWS for finding in each.findings)
+    ]
+    if (newest := chains.latest_of(clean)) is None:
+        return "There is no other backup without a finding; take a new one if you can"
+    earlier = chains.latest_of(each for each in clean if each.as_of <= backup.as_of)
+    advice = f"The newest backup without a finding is {newest.name}"
+    if earlier is None or earlier is newest:
+        return advice
+    return f"{advice}, and the newest earlier one is {earlier.name}"
