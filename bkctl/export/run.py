@@ -124,7 +124,7 @@ def export(
             schemas = SchemaFiles(
                 [*contents.databases, database], [*supported, *by_id], contents.schemas.policies
             )
-        is_loadable = request.files.file_format == "sql" and not result.cancelled
+        is_loadable = request.files.file_format != "parquet" and not result.cancelled
         zones = contents.sample_zones(is_cancelled) if is_loadable and not result.failures else {}
         report = replace(
             _report(request, contents, _counts(run.tables, files), zones),
@@ -134,6 +134,8 @@ def export(
         )
         report = replace(report, lost=(*report.lost, *result.lost))
         report = replace(report, notes=(*report.notes, *schemas.notes))
+        if report.is_whole and schemas.ttl_remark:
+            report = replace(report, remarks=(schemas.ttl_remark, *report.remarks))
         report = _with_schema_losses(report, request, contents, by_id)
         if report.is_whole:
             pairs = contents.tables.pairs
@@ -220,8 +222,8 @@ class _ExportRun:
 
     def _without_sums(self, files: Iterable[BackupFile]) -> list[str]:
         """Return the files of a resumed export that an earlier release wrote without checksums."""
-        tables = self.tables.tables if self._request.files.file_format == "sql" else ()
-        stems = {each.stem for each in tables if needs_sums(WriteRules(each.model))}
+        kind = self._request.files.file_format
+        stems = {e.stem for e in self.tables.tables if needs_sums(WriteRules(e.model), kind)}
         return [e.name for e in files if e.cf in stems and e.total_kvs and not e.crc64xor]
 
     def _run_once(
@@ -344,20 +346,12 @@ def _report(
         notes=(
             *contents.schemas.notes,
             *contents.notes,
-            *_computed(request, contents),
-            *_table_notes(contents),
-            *filter(
-                None,
-                (describe_time_zone(request, e, zones) for e in contents.tables.tables if e.ids),
-            ),
+            *(f"table {e.shown_name}: {note}" for e in contents.tables.tables for note in e.notes),
         ),
+        remarks=tuple(_remarks(request, contents, zones)),
         backups=contents.backups,
         minority=contents.minority,
-        left_out=tuple(
-            LeftOutTable(each.database, each.name, each.refusal)
-            for each in contents.tables.tables
-            if each.refusal
-        ),
+        left_out=tuple(_left_out(request, contents)),
         lost=(*contents.source.omitted, *contents.source.lost),
         uncertain=tuple(contents.source.uncertain),
         known_tables=TablesByKey(names, exported),
@@ -365,20 +359,25 @@ def _report(
     )
 
 
-def _table_notes(contents: Contents) -> Iterator[str]:
+def _remarks(request: ExportRequest, contents: Contents, zones: ZoneSamples) -> Iterator[str]:
     for table in contents.tables.tables:
-        for note in (*table.notes, *describe_read_time(table.model, contents.source.scope.end_ts)):
-            yield f"table {table.shown_name}: {note}"
+        end_ts = contents.source.scope.end_ts
+        for remark in (*table.remarks, *describe_read_time(table.model, end_ts)):
+            yield f"table {table.shown_name}: {remark}"
+        if table.ids and not zones.get(table.stem) and (zone := describe_time_zone(request, table)):
+            yield zone
 
 
-def _computed(request: ExportRequest, contents: Contents) -> Iterator[str]:
-    if request.files.file_format != "sql":
-        for table in contents.tables.tables:
-            if table.is_computed:
-                yield (
-                    f"table {table.shown_name}: all of its columns are generated, so its rows can "
-                    "be exported only with --format sql"
-                )
+def _left_out(request: ExportRequest, contents: Contents) -> Iterator[LeftOutTable]:
+    for table in contents.tables.tables:
+        if table.refusal:
+            yield LeftOutTable(table.database, table.name, table.refusal)
+        elif table.is_computed and request.files.file_format != "sql":
+            reason = (
+                "all of its columns are generated, so its rows can be exported only with "
+                "--format sql"
+            )
+            yield LeftOutTable(table.database, table.name, reason)
 
 
 def _finish(

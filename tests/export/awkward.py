@@ -22,6 +22,11 @@ LONG_DATABASE = "a database with a long name"
 LATIN1 = [b"\xe9\xff\\'\"", "é中".encode(), b"plain", None]
 TEXTS = ['中文\\"', "\\N", "NULL", "a\r\nb\0\x1a\t ", ""]
 LARGEST_FLOAT = struct.unpack("<f", b"\xff\xff\x7f\x7f")[0]
+FLOATS = [
+    *(LARGEST_FLOAT, -LARGEST_FLOAT, 2.0**-149, -(2.0**-149), 2.0**-126),
+    *(1.234567807609214e20, 1.234567791249604e-20, 7.038530691851209e-26),
+]
+"""The last one becomes its neighbor if its shortest text is first parsed as a DOUBLE."""
 DOUBLES = [1.2345678901234567e-15, 0.1 + 0.2, 1.7976931348623157e308, 5e-324]
 PAID = "2026-10-25 00:30:00"
 SEQUENCES = {
@@ -43,6 +48,7 @@ _DOCUMENT = {
     "datetime": Special(DATETIME, struct.pack("<Q", _MIDNIGHT | 3 << 36), ""),
     "time": Special(TIME, struct.pack("<qI", -5 * 10**9, 6), ""),
     "bytes": Special(OPAQUE, b"\xfd\x02\x00\xff", ""),
+    "fixed": Special(OPAQUE, b"\xfe\x02\x00\xff", ""),
 }
 
 
@@ -68,12 +74,15 @@ def _write(tidb: MadeTidb) -> None:
         details=(_type(JSON), [stored_json(_DOCUMENT)]),
         paid=(_type(TIMESTAMP), [struct.pack("<Q", paid), b"\0"]),
     )
+    ttl = {"column": name_of("at"), "interval_expr": "1", "interval_time_unit": 5, "enable": True}
+    expiring = _table(tidb, "expiring", at=(_type(TIMESTAMP), [struct.pack("<Q", paid)]))
+    _redefine(tidb, expiring, ttl_info=ttl)
     _table(tidb, "latin", v=(_type(VARCHAR, "latin1"), LATIN1))
     _table(tidb, "bits", v=(_type(BIT, Flen=8), [b"1", b"\0", b"\\", b"\xff", b"B"]))
     _table(
         tidb,
         "reals",
-        f=(_type(FLOAT, Flen=12, Decimal=-1), [_real(LARGEST_FLOAT), _real(-LARGEST_FLOAT)]),
+        f=(_type(FLOAT, Flen=12, Decimal=-1), list(map(_real, FLOATS))),
         d=(_type(DOUBLE, Flen=22, Decimal=-1), list(map(_real, DOUBLES))),
     )
     names = _type(ENUM, "utf8mb4", Elems=["2", "1", "é"])

@@ -61,5 +61,5 @@ def test_indexes_on_the_day_have_all_rows_after_a_load(release, tmp_path):
             command = ["bash", tmp_path / "out/load.sh", client, *login]
             done = subprocess.run(command, capture_output=True, text=True, check=False)
             assert done.returncode == 0, done.stderr
-            assert done.stderr.count("which reproduces all") == len(TABLES), done.stderr
+            assert done.stdout.count("which reproduces all") == len(TABLES), done.stdout
             assert entries(sql) == original

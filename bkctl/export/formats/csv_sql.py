@@ -11,7 +11,7 @@ TiDB Lightning can import both formats; LOAD DATA reads the CSV, and the mysql c
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -22,9 +22,10 @@ from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.export.formats import value_sums
 from bkctl.export.formats.arrow import binary_array, is_bytes
+from bkctl.export.formats.load_risks import Risk, Risks
 from bkctl.export.formats.sql_comments import for_tidb
 from bkctl.export.formats.sql_literals import holds_unchecked_bytes, json_wrapper
-from bkctl.export.formats.time_zone import repeats_in_some_zone
+from bkctl.export.formats.time_zone import ZoneConverter, repeats_in_some_zone
 from bkctl.export.formats.transaction_size import TRANSACTION_BYTES, memory_beyond_text
 from bkctl.export.model.row_batch import RowBatch
 from bkctl.tidb.rewrite.write_rules import (
@@ -42,7 +43,7 @@ from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import Column, Name, Table
 from bkctl.tidb.values import decode_column as kinds
-from bkctl.tidb.values.json_text import json_for_loading
+from bkctl.tidb.values.json_text import TypedValue, has_replaced_bytes, json_for_loading
 from bkctl.tidb.values.table_decoder import ColumnCells
 
 _STATEMENT_BYTES = 1 << 20
@@ -51,11 +52,7 @@ _STATEMENT_BYTES = 1 << 20
 ZONE_VARIABLE, MODE_VARIABLE = "@bkctl_time_zone", "@bkctl_sql_mode"
 """The variables by which `load.sh` replaces the server's time zone, and the strict SQL mode."""
 
-_LARGEST_FLOAT = (b"3.4028235e38", b"3.4028234e38")
-"""The shortest text of the largest FLOAT, which is out of range, and one that is within range."""
-
-Zone = Callable[[kinds.Moments], kinds.Moments]
-"""Converts TIMESTAMP values from UTC to the local time of a time zone."""
+_UTF8_SEQUENCE = r"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xf4][\x80-\xbf]{2}"
 
 
 class TextRows(ABC):
@@ -64,22 +61,24 @@ class TextRows(ABC):
     The constructor takes:
     - `table`: the table's name.
     - `columns`: the columns to write.
-    - `zone`: a function that converts TIMESTAMP values from UTC, or None to keep UTC.
+    - `zone`: the converter of TIMESTAMP values from UTC, or None to keep UTC.
     - `rules`: the table's rules for a session that loads the rows.
 
-    `sums` are the checksums of the rows so far, or 0 if the load needs none.
+    `sums` are the checksums of the rows so far, or 0 if the load needs none. `risks` tell which of
+    their values a load may change.
     """
 
     def __init__(
         self,
         table: str,
         columns: Sequence[Column],
-        zone: Zone | None = None,
+        zone: ZoneConverter | None = None,
         rules: WriteRules | None = None,
     ) -> None:
         self._table, self._columns, self._zone = table, columns, zone
         self._rules = rules or WriteRules(Table(0, Name(table), cols=list(columns)))
         self.sums = 0
+        self.risks: Risks = set()
 
     @property
     @abstractmethod
@@ -91,17 +90,55 @@ class TextRows(ABC):
         """Format table rows as CSV or SQL text, and yield the text in chunks of bytes."""
 
     def _texts(self, column: Column, cells: ColumnCells) -> pa.Array:
-        """Return a column's values as SQL displays them, without quotes."""
+        """Return a column's values as text that loads as the same values, without quotes."""
         kind, values = column.type.kind, cells.values
         if kind in kinds.INTEGER_TYPES:
             mask = cells.is_null if cells.is_null.any() else None
             numbers = pa.array(kinds.decode_integers(column, values), mask=mask)
             return numbers.cast(pa.string()).cast(pa.binary())
-        if kind == kinds.TIMESTAMP and self._zone is not None:
+        if kind == kinds.JSON:
+            return self._json_texts(column, cells)[0]
+        if kind in kinds.REALS:
+            is_single = kind == kinds.FLOAT
+            formatted = kinds.real_texts(kinds.reals(values), is_single=is_single, is_short=False)
+        elif kind == kinds.TIMESTAMP and self._zone is not None:
             formatted = kinds.moment_texts(column, self._zone(kinds.moments(values)))
+            if self._zone.repeats(_minutes(cells)):
+                self.risks.add((Risk.REPEATED_HOUR, column.id))
         else:
             formatted = kinds.texts(column, values)
-        return binary_array(formatted, cells.is_null, pa.binary())
+        texts = binary_array(formatted, cells.is_null, pa.binary())
+        if holds_unchecked_bytes(column) and (
+            pc.match_substring_regex(texts, _UTF8_SEQUENCE).true_count
+        ):
+            self.risks.add((Risk.UTF8_IN_LATIN1, column.id))
+        return texts
+
+    def _json_texts(
+        self, column: Column, cells: ColumnCells
+    ) -> tuple[pa.Array, dict[int, list[TypedValue]]]:
+        """Return the text of each document, and by row the values whose types it does not show."""
+        texts, typed_in = [], {}
+        for row, stored in enumerate(cells.values.tolist()):
+            try:
+                text, typed = json_for_loading(stored) if stored else ("", [])
+            except CorruptionError as e:
+                raise DamagedRowError(row, str(e)) from None
+            texts.append(text.encode())
+            if has_replaced_bytes(text):
+                self.risks.add((Risk.INEXPRESSIBLE_JSON, column.id))
+            if typed:
+                typed_in[row] = typed
+                self.risks.update(
+                    (Risk.TYPED_JSON if each.expression else Risk.INEXPRESSIBLE_JSON, column.id)
+                    for each in typed
+                    if not each.is_number
+                )
+        return binary_array(ByteStrings.of(texts), cells.is_null, pa.binary()), typed_in
+
+    def _add_sums(self, rows: RowBatch, file_format: str) -> None:
+        if value_sums.needs_sums(self._rules, file_format):
+            self.sums = value_sums.added([self.sums, value_sums.sums_of(self._rules, rows)])
 
 
 class CsvRows(TextRows):
@@ -127,6 +164,7 @@ class CsvRows(TextRows):
                 pieces.append(texts.fill_null(b"\\N") if texts.null_count else texts)
         pieces.append(b"\n")
         joined = _concatenate(pieces, len(rows))
+        self._add_sums(rows, "csv")
         yield _data(joined, 0, len(joined))
 
 
@@ -170,8 +208,7 @@ class SqlRows(TextRows):
             pieces += literals
         pieces.append(b"),\n")
         joined = _concatenate(pieces, len(rows))
-        if value_sums.needs_sums(self._rules):
-            self.sums = value_sums.added([self.sums, value_sums.sums_of(self._rules, rows)])
+        self._add_sums(rows, "sql")
         memory = memory_beyond_text(self._rules, rows)
         if not (zones := self._own_zones(rows)):
             yield from self._in_modes(joined, memory, has_invalid_enum)
@@ -249,7 +286,7 @@ class SqlRows(TextRows):
         if is_bytes(column):
             return _hexadecimal(column, cells)
         if column.type.kind == kinds.JSON:
-            return self._json_literals(cells)
+            return self._json_literals(column, cells)
         texts = self._texts(column, cells)
         literals = self._strings(texts)
         if holds_unchecked_bytes(column):
@@ -262,32 +299,14 @@ class SqlRows(TextRows):
     def _strings(self, texts: pa.Array) -> list[pa.Array | bytes]:
         return _enclosed(_escaped(texts, self._escapes), b"'", b"'", b"NULL")
 
-    def _json_literals(self, cells: ColumnCells) -> list[pa.Array | bytes]:
-        texts, wrappers = [], {}
-        for row, stored in enumerate(cells.values.tolist()):
-            try:
-                text, typed = json_for_loading(stored) if stored else ("", [])
-            except CorruptionError as e:
-                raise DamagedRowError(row, str(e)) from None
-            texts.append(text.encode())
-            if typed:
-                wrappers[row] = json_wrapper(typed)
-        literals = self._strings(binary_array(ByteStrings.of(texts), cells.is_null, pa.binary()))
-        if not wrappers:
+    def _json_literals(self, column: Column, cells: ColumnCells) -> list[pa.Array | bytes]:
+        texts, typed_in = self._json_texts(column, cells)
+        literals = self._strings(texts)
+        if not typed_in:
             return literals
-        before, after = zip(
-            *(wrappers.get(row, (b"", b"")) for row in range(len(texts))), strict=True
-        )
+        wrappers = (json_wrapper(typed_in.get(row, [])) for row in range(len(texts)))
+        before, after = zip(*wrappers, strict=True)
         return [pa.array(before, pa.binary()), *literals, pa.array(after, pa.binary())]
-
-    def _texts(self, column: Column, cells: ColumnCells) -> pa.Array:
-        if column.type.kind in kinds.REALS:  # keep all digits, so that values round-trip
-            is_single = column.type.kind == kinds.FLOAT
-            numbers = kinds.reals(cells.values)
-            formatted = kinds.real_texts(numbers, is_single=is_single, is_short=False)
-            texts = binary_array(formatted, cells.is_null, pa.binary())
-            return _escaped(texts, [_LARGEST_FLOAT]) if is_single else texts
-        return super()._texts(column, cells)
 
 
 def session_settings(time_zone: str) -> str:

@@ -31,7 +31,7 @@ def json_wrapper(typed: list[TypedValue]) -> tuple[bytes, bytes]:
     Both parts are in comments that only TiDB runs, because TiDB Lightning accepts only literals,
     and MariaDB stores JSON as text.
     """
-    if not typed:
+    pairs = ",".join(f"{string_literal(e.path)},{e.expression}" for e in typed if e.expression)
+    if not pairs:
         return b"", b""
-    pairs = ",".join(f"{string_literal(each.path)},{each.expression}" for each in typed)
     return for_tidb("JSON_REPLACE(").encode(), for_tidb(f",{pairs})").encode()

@@ -44,24 +44,24 @@ def sql_time_zone(text: str) -> str:
     return "+00:00" if text in _UTC else text
 
 
-def is_fixed_offset(text: str) -> bool:
-    """Return whether a valid --time-zone is UTC or an offset, and so has no ambiguous times."""
-    return text in _UTC or _OFFSET.fullmatch(text) is not None
-
-
 @lru_cache(maxsize=1)
-def time_zone_converter(text: str) -> Callable[[Moments], Moments] | None:
-    """Return a function that converts UTC TIMESTAMPs to the time zone `text`, or None for UTC."""
-    if text in _UTC:
-        return None
-    zone = parse_zone(text)
+def time_zone_converter(text: str) -> ZoneConverter | None:
+    """Return the converter of UTC TIMESTAMPs to the time zone `text`, or None for UTC."""
+    return None if text in _UTC else ZoneConverter(parse_zone(text))
 
-    def shift(found: Moments) -> Moments:
+
+class ZoneConverter:
+    """Converts TIMESTAMP values from UTC to the local time of a time zone."""
+
+    def __init__(self, zone: tzinfo) -> None:
+        self._zone = zone
+
+    def __call__(self, found: Moments) -> Moments:
         is_real = found.is_real
         seconds = np.where(is_real, found.days * _DAY + found.second, 0)
         # No zone changes its offset within a minute.
         minutes, places = np.unique(seconds // 60, return_inverse=True)
-        offsets = np.array([_offset(zone, each) for each in minutes.tolist()], np.int64)
+        offsets = np.array([_offset(self._zone, each) for each in minutes.tolist()], np.int64)
         local = seconds + offsets[places.ravel()]
         months = (local // _DAY).astype("datetime64[D]").astype("datetime64[M]")
         number = months.astype(np.int64)
@@ -76,14 +76,20 @@ def time_zone_converter(text: str) -> Callable[[Moments], Moments] | None:
             )
         )
 
-    return shift
+    def repeats(self, minutes: I64) -> bool:
+        """Return whether the local time of any of the Unix times, in minutes, occurs twice."""
+        return bool(_are_repeated(minutes, partial(_repeated_in, self._zone)).any())
 
 
 def repeats_in_some_zone(minutes: I64) -> Mask:
     """Mark the Unix times, in minutes, whose local time occurs twice in any known time zone."""
+    return _are_repeated(minutes, _repeated)
+
+
+def _are_repeated(minutes: I64, spans_in: Callable[[int], set[tuple[int, int]]]) -> Mask:
     periods = np.unique(minutes[minutes >= 0] // _PERIOD).tolist()
     near = sorted({each + step for each in periods for step in (-1, 0, 1)})
-    spans = np.array([e for period in near for e in _repeated(period)], np.int64).reshape(-1, 2)
+    spans = np.array([e for period in near for e in spans_in(period)], np.int64).reshape(-1, 2)
     begun, ended = (np.searchsorted(np.sort(each), minutes, "right") for each in spans.T)
     found: Mask = (begun > ended) & (minutes >= 0)
     return found
@@ -96,14 +102,17 @@ def _all_zones() -> list[tzinfo]:
 
 @cache
 def _repeated(period: int) -> set[tuple[int, int]]:
-    """Return the spans of minutes around the moments in a period at which a clock is set back."""
-    spans, minutes = set(), range(period * _PERIOD, (period + 1) * _PERIOD + 1)
-    for zone in _all_zones():
-        before, after = _offset(zone, minutes[0]), _offset(zone, minutes[-1])
-        if after < before:
-            at = minutes[-bisect_right(minutes[::-1], after, key=partial(_offset, zone))]
-            spans.add((at - (before - after) // 60, at + (before - after) // 60))
-    return spans
+    return {span for zone in _all_zones() for span in _repeated_in(zone, period)}
+
+
+def _repeated_in(zone: tzinfo, period: int) -> set[tuple[int, int]]:
+    """Return the span of minutes around the moment in a period at which the clock is set back."""
+    minutes = range(period * _PERIOD, (period + 1) * _PERIOD + 1)
+    before, after = _offset(zone, minutes[0]), _offset(zone, minutes[-1])
+    if after >= before:
+        return set()
+    at = minutes[-bisect_right(minutes[::-1], after, key=partial(_offset, zone))]
+    return {(at - (before - after) // 60, at + (before - after) // 60)}
 
 
 def _offset(zone: tzinfo, minute: int) -> int:

@@ -22,8 +22,10 @@ _NUMBERED = frozenset({kinds.ENUM, kinds.BIT})
 _OPAQUE = kinds.REALS | {kinds.JSON, kinds.VECTOR}
 
 
-def needs_sums(rules: WriteRules) -> bool:
-    """Return whether a table's rows can be loaded in a lenient SQL mode, or outside UTC."""
+def needs_sums(rules: WriteRules, file_format: str) -> bool:
+    """Return whether a load can change a table's values without an error or a warning."""
+    if file_format != "sql":
+        return file_format == "csv" and bool(rules.zoned_columns)
     has_enum = any(each.type.kind == kinds.ENUM for each in rules.written)
     return has_enum or rules.needs_lenient_mode or rules.needs_zone
 

@@ -2,7 +2,13 @@
 
 It runs the files in dependency order, and checks what the servers do not treat as errors: the
 warnings of LOAD DATA, and each table's row count and checksums. A table that fails does not stop
-the others. Names appear only as quoted arguments, never in comments or as commands.
+the others. The exit code is 1 after a failure, and 8 if the export lacks rows or a value has
+changed.
+
+The client's option files are read, because they have the login. Options after the user's own
+reset what else they can change, and an answer of an unexpected form is an error.
+
+Names appear only as quoted arguments, never in comments or as commands.
 
 A CSV file mixes UTF-8 text with raw bytes, so it is read with CHARACTER SET binary. For MySQL and
 MariaDB, text is then labeled as UTF-8, column by column, so that they convert it to the column's
@@ -14,12 +20,13 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
-from bkctl.export.formats import value_sums
+from bkctl.export.formats import load_risks, value_sums
 from bkctl.export.formats.arrow import is_bytes
 from bkctl.export.formats.csv_sql import MODE_VARIABLE, CsvRows, session_settings
+from bkctl.export.formats.load_risks import Risk
 from bkctl.export.formats.sql_comments import for_tidb
 from bkctl.export.formats.sql_literals import holds_unchecked_bytes
-from bkctl.export.formats.time_zone import is_fixed_offset, sql_time_zone
+from bkctl.export.formats.time_zone import sql_time_zone
 from bkctl.export.formats.zone_conditions import OFFSETS
 from bkctl.export.loading.schema_files import SchemaFiles
 from bkctl.export.model.request import ExportRequest
@@ -28,7 +35,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.tidb.rewrite.write_rules import SERVER_ZONE, UTC, WriteRules
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.partial_indexes import NO_INDEX
-from bkctl.tidb.schema.table_info import AUTO_INCREMENT, Column
+from bkctl.tidb.schema.table_info import AUTO_INCREMENT, Column, Table
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import data_columns
 
@@ -56,8 +63,12 @@ done
 client=("$@" --batch --skip-column-names --skip-force --binary-mode --default-character-set=utf8mb4)
 client+=(--comments) # A view can have optimizer hints.
 client+=(--max-allowed-packet=1G) # With escapes, one row can exceed the client's default.
+client+=(--skip-{table,vertical,auto-vertical-output,html,xml,column-type-info,tee})
+client+=(--skip-{show-warnings,safe-updates,named-commands,reconnect} --delimiter=';')
+# This follows the client's init-command, which is kept because it may select a role.
+session="SET NAMES utf8mb4; SET sql_mode = '', sql_select_limit = 9223372036854775807; COMMIT;"
 directory=$(dirname -- "${BASH_SOURCE[0]}")
-failures=0
+failures=0 differences=0 unfinished=0 create_settings=''
 # The schema files that have run, the table that this run is filling, and those that it left wrong.
 created=() filling='' incomplete=()
 
@@ -69,6 +80,13 @@ fail() {
   return 1
 }
 
+# differs MESSAGE: reports data that is not as in the source, although the load has worked.
+differs() {
+  [ "$mode" = --schema-only ] && return
+  printf 'error: %s\n' "$1" >&2
+  differences=$((differences + 1))
+}
+
 is_among() {
   local each
   for each in "${@:2}"; do [ "$each" = "$1" ] && return; done
@@ -78,11 +96,29 @@ is_among() {
 # wanted NAME: succeeds unless --table selects other tables.
 wanted() {
   filling='' table_zone=$zone
-  [ ${#chosen[@]} = 0 ] || { is_among "$1" "${chosen[@]}" && seen+=("$1"); }
+  [ ${#chosen[@]} = 0 ] || { is_among "$1" "${chosen[@]}" && seen+=("$1"); } || return
+  unfinished=$((unfinished + 1))
 }
 
+# finished: ends the steps that began with `wanted`.
+finished() { unfinished=$((unfinished - 1)); }
+
 # sql DATABASE [OPTION]...: runs the statements on the standard input. DATABASE is in backticks.
-sql() { { printf '%s' "${1:+USE $1; }" && cat; } | "${client[@]}" "${@:2}"; }
+# No option turns off what --verbose and --tee add to the answers, so that is removed.
+sql() {
+  { printf '%s' "${1:+$session USE $1; }" && cat; } | "${client[@]}" "${@:2}" |
+    LC_ALL=C sed -E -e '/^-{14}$/,/^-{14}$/d' -e '/^(Bye)?$/d' \
+      -e '/^(Logging to file|Query OK|Records:|Empty set|[0-9]+ rows? in set)/d'
+}
+
+# expect PATTERN ANSWER: fails unless the client's answer has the given form.
+expect() {
+  [[ $2 =~ ^$1$ ]] && return
+  echo "The client has printed '${2:0:200}' instead of numbers. Remove options such as" \
+    'execute, one-database or -vvv from the command line and the option files (~/.my.cnf).' >&2
+  return 1
+}
+number='[0-9]+' two_numbers=$'[0-9]+\t[0-9]+'
 
 contents() {
   case $1 in
@@ -96,7 +132,8 @@ contents() {
 create() {
   filling=''
   [ "$mode" = --check-only ] && return
-  contents "$3" | sql "$1" || fail "cannot create $2 from $3; see the error above" || return
+  { printf '%s' "$create_settings" && contents "$3"; } | sql "$1" ||
+    fail "cannot create $2 from $3; see the error above" || return
   created+=("$3") filling=$2
 }
 
@@ -118,13 +155,24 @@ infer_zone() {
       best=$found table_zone=$each shown="the time zone $each"
   done
   if [ "$best" = "$2" ]; then
-    warn "table $1: its generated values are computed in $shown, which reproduces all $2 sampled \
-values. If other rows were written in another one, specify it with load.sh --time-zone."
+    echo "table $1: its generated values are computed in $shown, which reproduces all $2 sampled \
+values."
   else
-    warn "table $1: its generated values are computed in $shown, which reproduces only $best of \
+    differs "table $1: its generated values are computed in $shown, which reproduces only $best of \
 $2 sampled values, so some will differ from the source. The writers used several time zones, or \
 one with daylight saving time; specify its name with load.sh --time-zone."
   fi
+}
+
+# check_zone NAME SAMPLES SETTINGS QUERY ASSUMPTION: like infer_zone, for the zone of CSV files.
+check_zone() {
+  local found
+  [ "$mode" = --schema-only ] && return
+  found=$(printf '%s\n' "$3 $4" | sql '')
+  [[ $found =~ ^[0-9]+$ ]] || { warn "$5" && return; }
+  [ "$found" = "$2" ] || differs "table $1: the time zone of the CSV files reproduces only $found \
+of $2 sampled values, so its generated values, index entries or partitions differ from the source. \
+Export it with --format sql."
 }
 
 # load DATABASE NAME ROWS COUNT_QUERY MYSQL_LOAD_DATA TIDB_LOAD_DATA SETTINGS [FILE]...
@@ -139,7 +187,8 @@ load() {
         contents "$file"; } | sql "$database"
     else
       output=$(contents "$file" |
-        sql "$database" --local-infile=1 3<&0 < <(printf '%s\n' "$statement")) && {
+        sql "$database" --local-infile=1 3<&0 < <(printf '%s\n' "$statement")) &&
+        expect "$number" "${output##*$'\n'}" && {
         warnings=$((warnings + ${output##*$'\n'}))
         [ "$output" = 0 ] || shown=$(head -n 3 <<<"${output%$'\n'*}")
       }
@@ -147,7 +196,7 @@ load() {
 If it is too large for one transaction, export with --format sql or a smaller --file-size.}" ||
       return
   done
-  output=$(printf '%s\n' "$query" | sql "$database") ||
+  output=$(printf '%s\n' "$query" | sql "$database") && expect "$two_numbers" "$output" ||
     fail "cannot count the rows of table $name; see the error above" || return
   # The error value of an ENUM is loaded correctly, but causes a warning.
   local found=${output%$'\t'*} expected_warnings=${output#*$'\t'}
@@ -158,7 +207,7 @@ An export with --format sql also loads the rows that only a lenient SQL mode acc
   [ "$found" = "$rows" ] || fail "table $name has $found rows, but the export has $rows"
 }
 
-# compare DATABASE NAME QUERY CHECKSUM GENERATED_CHECKSUM: checks the values of a loaded table.
+# compare DATABASE NAME QUERY CHECKSUM GENERATED_CHECKSUM REMEDY: checks a loaded table's values.
 compare() {
   local found
   [ "$mode" = --schema-only ] && return
@@ -167,7 +216,12 @@ compare() {
   [ "${found%$'\t'*}" = "$4" ] || fail "table $2 has other values than the export. To see which \
 ones a strict SQL mode rejects, empty it, and run its data files with the client" || return
   [ "${found#*$'\t'}" = "$5" ] || fail "table $2 has all rows, but other values in a stored \
-generated column. If they were written in another time zone, specify it with --time-zone"
+generated column. If they were written in another time zone, $6"
+}
+
+# has_typed_json DATABASE QUERY: succeeds if a JSON column has kept its dates, times and bytes.
+has_typed_json() {
+  [ "$is_tidb" = 1 ] && { [ "$mode" != --check-only ] || [ "$(sql "$1" <<<"$2")" = 1 ]; }
 }
 
 # setting NAME: prints the value of a global variable, or nothing if the server does not have it.
@@ -194,23 +248,32 @@ Run SET GLOBAL tidb_enable_check_constraint = ON; and then run this script again
 check_foreign_keys() {
   [ "$mode" = --check-only ] || [ "$is_tidb" = 0 ] ||
     [ "$(setting tidb_enable_foreign_key)" = ON ] ||
-    warn 'TiDB will not enforce the foreign keys, because tidb_enable_foreign_key is not ON.'
+    warn 'TiDB will not enforce the foreign keys. To have them enforced, set
+tidb_enable_foreign_key to ON, and load the tables again.'
+}
+
+# A table is loaded as it was, also into a server that requires a primary key of new tables.
+allow_tables_without_key() {
+  [ "$mode" = --check-only ] || [ "$(setting sql_require_primary_key)" != ON ] ||
+    create_settings='SET SESSION sql_require_primary_key = OFF; '
 }
 
 """
 _CONNECTING = f"""offsets=({" ".join(OFFSETS)})
 is_tidb=$(echo 'SELECT {for_tidb("1 +")} 0' | sql '') ||
   fail 'cannot connect to the server; check the client and its options' || exit 1
+expect '[01]' "$is_tidb" || fail 'nothing was loaded; see the error above' || exit 1
 
 """
 _END = r"""
 filling=''
 for name in damaged-rows.txt left-out-tables.txt; do
-  [ ! -e "$directory/$name" ] || warn "the export itself is missing the data listed in $name."
+  [ ! -e "$directory/$name" ] || differs "the export itself is missing the data listed in $name."
 done
 for name in "${chosen[@]}"; do
   is_among "$name" "${seen[@]}" || fail "--table $name: the export has no such table"
 done
+[ "$failures" != 0 ] || [ "$unfinished" = 0 ] || fail "the script did not finish $unfinished tables"
 if [ "$failures" != 0 ]; then
   echo "error: the load is incomplete (errors: $failures). For each table named above, correct" \
     'the cause, and run this script again with --table DB.TABLE. A table or view that already' \
@@ -219,7 +282,10 @@ if [ "$failures" != 0 ]; then
     printf 'First drop the table %s, which this run has created.\n' "${incomplete[@]}" >&2
   exit 1
 fi
-if [ "$mode" = --schema-only ]; then
+if [ "$differences" != 0 ]; then
+  echo 'error: all exported rows are loaded, but the data named above differs from the source.' >&2
+  exit 8
+elif [ "$mode" = --schema-only ]; then
   echo 'The schema was created.'
 else
   echo 'Each loaded table has as many rows as the export.'
@@ -244,6 +310,8 @@ def load_script(
         lines.append("require_check_constraints")
     if any(table.model.foreign_keys for table in schemas.tables):
         lines.append("check_foreign_keys")
+    if any(_lacks_primary_key(table.model) for table in schemas.tables):
+        lines.append("allow_tables_without_key")
     lines += [_command("create", "", "a database or policy", name) for name in schemas.setup_files]
     for table in sorted(schemas.tables, key=lambda table: table.model.sequence is None):
         commands = _table_commands(request, schemas, table, files.get(table.stem, ()), zones)
@@ -252,8 +320,15 @@ def load_script(
         if (name := schemas.view_files.get(table.stem)) is not None:
             # The view's file drops the table with its name, which must be our placeholder.
             is_ours = _command("has_run", schemas.table_files[table.stem])
-            lines.append(_if_wanted(table, is_ours, _create(table, name)))
+            lines.append(_if_wanted(table, f"{{ ! {is_ours} || {_create(table, name)}; }}"))
+    if schemas.ttl_remark:
+        lines.append(f'[ "$is_tidb" = 0 ] || {_command("echo", f"{schemas.ttl_remark}.")}')
     return _BEGINNING + _CONNECTING + "".join(f"{line}\n" for line in lines) + _END
+
+
+def _lacks_primary_key(model: Table) -> bool:
+    is_table = model.view is None and model.sequence is None
+    return is_table and not (model.pk_is_handle or any(e.is_primary for e in model.indexes))
 
 
 def _create(table: ExportedTable, file: str) -> str:
@@ -266,7 +341,7 @@ def _if_wanted(table: ExportedTable, *commands: str) -> str:
     The code skips the commands if the script's `--table` option does not select `table`. Otherwise
     it runs them in order, and stops at the first failure.
     """
-    return " &&\n  ".join((_command("wanted", table.shown_name), *commands))
+    return " &&\n  ".join((_command("wanted", table.shown_name), *commands, "finished"))
 
 
 def _table_commands(
@@ -297,24 +372,28 @@ def _table_commands(
     arguments = quoted(table.database), table.shown_name, rows, _count_query(table), *statements
     rules = WriteRules(table.model)
     lenient = f"SET {MODE_VARIABLE} = '{rules.lenient_mode}'; " * rules.needs_lenient_mode
-    note = describe_time_zone(request, table, {})
+    note = describe_time_zone(request, table)
     if files and (samples := zones.get(table.stem)):
         settings = f"SET sql_mode = '{rules.lenient_mode}'; "
-        settings += f"{for_tidb(f'SET time_zone = {SERVER_ZONE}')};"
+        if is_csv:
+            settings += f"SET time_zone = {string_literal(sql_time_zone(request.files.time_zone))};"
+        else:
+            settings += f"{for_tidb(f'SET time_zone = {SERVER_ZONE}')};"
         query = f"SELECT {' + '.join(f'(({each}) IS TRUE)' for each in samples)} AS matches;"
-        count = str(len(samples))
-        yield _command("infer_zone", table.shown_name, count, settings, query, f"{note}.")
+        step, count = "check_zone" if is_csv else "infer_zone", str(len(samples))
+        yield _command(step, table.shown_name, count, settings, query, f"{note}.")
     elif files and note:
         warning = _command("warn", f"{note}.")
         yield warning if is_csv else f'{{ [ -n "$zone" ] || {warning}; }}'
     yield _command("load", *arguments, lenient, *(file.name for file in files))
-    if files and not is_csv and value_sums.needs_sums(rules):
+    if files and value_sums.needs_sums(rules, request.files.file_format):
         query = (
             f"SET time_zone = '{UTC}', sql_mode = '{rules.lenient_mode}'; SELECT "
             f"{', '.join(value_sums.sum_expressions(rules))} FROM {_source(table)};"
         )
         sums = value_sums.unpacked(value_sums.added(file.crc64xor for file in files))
-        yield _command("compare", *arguments[:2], query, *map(str, sums))
+        remedy = "export with --format sql" if is_csv else "specify it with --time-zone"
+        yield _command("compare", *arguments[:2], query, *map(str, sums), remedy)
     if table.model.cache_table_status:
         remedy = f"ALTER TABLE {quoted(table.database, table.name)} CACHE"
         warning = _command("warn", f"table {table.shown_name} is no longer cached; run: {remedy}")
@@ -323,21 +402,16 @@ def _table_commands(
         lacks = f"table {table.shown_name} lacks the partial indexes {names}, which need TiDB."
         yield f'{{ [ "$is_tidb" = 1 ] || {_command("warn", lacks)}; }}'
     if table.unfinished:
-        yield _command("warn", f"{table.unfinished}.")
-    if is_csv and table.is_computed:
-        yield _command("warn", f"table {table.shown_name} is empty: {_ALL_GENERATED}")
-    if files:
-        yield from _warnings(request, table)
+        yield _command("differs", f"{table.unfinished}.")
+    yield from _changed_values(table, files, is_csv=is_csv)
 
 
-def describe_time_zone(request: ExportRequest, table: ExportedTable, zones: ZoneSamples) -> str:
+def describe_time_zone(request: ExportRequest, table: ExportedTable) -> str:
     """Return which time zone a load assumes, or "" if nothing in the table depends on it."""
     if request.files.file_format == "parquet" or not WriteRules(table.model).needs_zone:
         return ""
     zone, remedy = "the server's time zone", "specify it with load.sh --time-zone"
-    if zones.get(table.stem):
-        zone = "the time zone that fits a sample of the stored values"
-    elif request.files.file_format == "csv":
+    if request.files.file_format == "csv":
         zone, remedy = f"the time zone {sql_time_zone(request.files.time_zone)}", "use --format sql"
     return (
         f"table {table.shown_name}: load.sh computes its generated values, partitions and CHECK "
@@ -369,34 +443,34 @@ def _source(table: ExportedTable) -> str:
     return quoted(table.name) + NO_INDEX * any(each.condition for each in table.model.indexes)
 
 
-_ALL_GENERATED = "all of its columns are generated. Export it with --format sql to load its rows."
-_CSV_LIMITS = {
-    kinds.JSON: "CSV has JSON as text, in which 10.0 is an integer and a date is a string",
-    kinds.FLOAT: "CSV has only six digits of a FLOAT from 1e15 up or below 1e-15",
+_CHANGES = {
+    Risk.TYPED_JSON: "dates, times or binary values in its documents have become strings. To keep "
+    "them, export with --format sql, and load the rows into TiDB with load.sh",
+    Risk.INEXPRESSIBLE_JSON: "its documents had values from BLOB or VARBINARY columns, which have "
+    "become strings, or text that is not UTF-8. To keep them, use bkctl restore",
+    Risk.REPEATED_HOUR: "some times are in the hour that repeats after daylight saving time, and "
+    "can be an hour off. To keep them, export without --time-zone",
+    Risk.UTF8_IN_LATIN1: "the bytes are unchanged, but some are UTF-8, which this server reads as "
+    "other characters than TiDB did. Read them with CONVERT(BINARY name USING utf8mb4)",
 }
-_AMBIGUOUS_TIMES = {
-    kinds.TIMESTAMP: "local times in the hour that repeats after daylight saving time are ambiguous"
-}
-_UNCONVERTED = "the bytes are loaded as TiDB stored them, and are not converted from UTF-8"
 
 
-def _warnings(request: ExportRequest, table: ExportedTable) -> Iterator[str]:
-    """Yield the commands of `load.sh` that warn about columns whose values may change when loaded.
-
-    An example is a JSON column in a CSV export, where dates become strings.
-    """
-    columns = data_columns(table.model)
-    where = f"table {table.shown_name}, column"
-    if names := [each.name.text for each in columns if holds_unchecked_bytes(each)]:
-        warning = _command("warn", f"{where} {', '.join(names)}: {_UNCONVERTED}.")
-        yield f'{{ [ "$is_tidb" = 1 ] || {warning}; }}'
-    if request.files.file_format != "csv":
-        return
-    limits = _CSV_LIMITS | ({} if is_fixed_offset(request.files.time_zone) else _AMBIGUOUS_TIMES)
-    for kind, limit in limits.items():
-        if names := [each.name.text for each in columns if each.type.kind == kind]:
-            remedy = "Export with --format sql to keep such values."
-            yield _command("warn", f"{where} {', '.join(names)}: {limit}. {remedy}")
+def _changed_values(
+    table: ExportedTable, files: Sequence[BackupFile], *, is_csv: bool
+) -> Iterator[str]:
+    """Yield the commands of `load.sh` that report the columns whose values the load has changed."""
+    names = {each.id: each.name.text for each in table.model.columns}
+    for risk, column_id in sorted(load_risks.unpacked(file.content for file in files)):
+        name = names[column_id]
+        report = _command("differs", f"table {table.shown_name}, column {name}: {_CHANGES[risk]}.")
+        if risk is Risk.UTF8_IN_LATIN1:
+            yield f'{{ [ "$is_tidb" = 1 ] || {report}; }}'
+        elif risk is Risk.TYPED_JSON and not is_csv:
+            is_typed = f"{quoted(name)} <> CAST(CONCAT({quoted(name)}) AS JSON)"
+            query = f"SELECT 1 FROM {_source(table)} WHERE {is_typed} LIMIT 1;"
+            yield f"{{ {_command('has_typed_json', quoted(table.database), query)} || {report}; }}"
+        else:
+            yield report
 
 
 def _command(name: str, *arguments: str) -> str:

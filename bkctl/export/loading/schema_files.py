@@ -3,6 +3,9 @@
 A CREATE TABLE statement is adapted so that MariaDB can store the rows that TiDB had. TiDB reads
 the changed statement as it reads the original one.
 
+A table is created with its TTL off, because TiDB would at once delete the rows that have expired
+since the snapshot. A separate file has the statements that turn it on.
+
 A sequence continues after its last allocated value through ALTER SEQUENCE … RESTART, which moves it
 in either direction. SETVAL does not: on a new sequence, TiDB compares the value with 0 and ignores
 it if it seems to be used already.
@@ -11,6 +14,8 @@ it if it seems to be used already.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+
+from msgspec.structs import replace
 
 from bkctl.errors import UsageError
 from bkctl.export.formats.sql_comments import (
@@ -21,7 +26,7 @@ from bkctl.export.formats.sql_comments import (
     with_client_safe_comments,
 )
 from bkctl.export.loading.placement_policy import create_policies, policies_of
-from bkctl.export.model.file_names import stem
+from bkctl.export.model.file_names import ENABLE_TTL, stem
 from bkctl.export.model.tables import ExportedTable
 from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.schema.counters import MAX_SIGNED
@@ -57,6 +62,7 @@ class SchemaFiles:
     - `setup_files`: the files that create placement policies and databases, in that order.
     - `table_files`: the file that creates each table, by the table's file name prefix.
     - `view_files`: the file that creates each SQL view, by the view's file name prefix.
+    - `ttl_tables`: the tables whose TTL was on, and is off in their schema files.
 
     An SQL view is also in `table_files`, because it is first created as a placeholder table.
     """
@@ -75,6 +81,7 @@ class SchemaFiles:
         self.setup_files: list[str] = []
         self.table_files: dict[str, str] = {}
         self.view_files: dict[str, str] = {}
+        self.ttl_tables: list[ExportedTable] = []
         self._foreign_keys: set[tuple[str, str]] = set()
         for name, statement in create_policies(policies, policies_of(tables)):
             self._add_setup(f"{stem(name)}-placement-policy-create.sql", statement)
@@ -82,6 +89,19 @@ class SchemaFiles:
             self._add_database(database)
         for table in tables:
             self._add_table(table)
+        if self.ttl_tables:
+            names = (quoted(each.database, each.name) for each in self.ttl_tables)
+            self._add(ENABLE_TTL, *(f"ALTER TABLE {name} TTL_ENABLE='ON'" for name in names))
+
+    @property
+    def ttl_remark(self) -> str:
+        """The line that tells how to turn TTL on after a load, or "" if no table needs that."""
+        if not (count := len(self.ttl_tables)):
+            return ""
+        return (
+            f"TTL is off in the schema of {count:,} {'table' if count == 1 else 'tables'}, so that "
+            f"TiDB keeps expired rows. To turn it on after the load, run the SQL in {ENABLE_TTL}"
+        )
 
     def add_pairs(self, table: ExportedTable) -> None:
         """Add the schema files that create `table`, normally `tikv.pairs`, and its database.
@@ -105,6 +125,9 @@ class SchemaFiles:
         self.tables.append(table)
         name = quoted(table.name)
         model = self._without_columnar(table)
+        if model.ttl is not None and model.ttl.enable:
+            model = replace(model, ttl=replace(model.ttl, enable=False))
+            self.ttl_tables.append(table)
         try:
             statement = create_statement(model, name, self._constraints(table))
         except UsageError as e:
@@ -118,8 +141,10 @@ class SchemaFiles:
             self._add(file, *sequence_statements(model, name, statement))
         elif model.view is not None:
             # A placeholder table lets other views refer to this view before it is created.
-            columns = ",".join(f"{quoted(each.name.text)} int" for each in model.columns)
-            self._add(file, f"CREATE TABLE {name} ({columns})")
+            # It has a primary key, which the server may require.
+            names = [quoted(each.name.text) for each in model.columns]
+            parts = *(f"{each} int" for each in names), *(f"PRIMARY KEY ({e})" for e in names[:1])
+            self._add(file, f"CREATE TABLE {name} ({','.join(parts)})")
             drops = f"DROP TABLE IF EXISTS {name}", f"DROP VIEW IF EXISTS {name}"
             self.view_files[table.stem] = f"{table.stem}-schema-view.sql"
             self._add(self.view_files[table.stem], *drops, statement)
@@ -138,7 +163,7 @@ class SchemaFiles:
             return table.model
         self.notes.append(
             f"table {table.shown_name}: the exported CREATE TABLE omits the indexes "
-            f"{', '.join(lost)}, because they require TiFlash"
+            f"{', '.join(lost)}, because they require TiFlash; add them after the load"
         )
         return table.model.without_columnar_indexes()
 

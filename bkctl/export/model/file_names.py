@@ -5,6 +5,7 @@
     {db}.{table}-schema-sequence.sql
     {db}.{table}.{range:9}{file:4}.csv        or .sql, .parquet; .gz or .zst may follow
     load.sh, lightning.toml                   only with CSV and SQL; Dumpling has no such files
+    enable-ttl.txt                            not .sql, so that no loader runs it
     metadata                                  written last; an export without it is incomplete
 
 Characters in database and table names that are unsafe in file names are escaped as %XX, in UTF-8.
@@ -18,6 +19,7 @@ import re
 
 METADATA = "metadata"
 LOAD_SCRIPT, LIGHTNING_CONFIG = "load.sh", "lightning.toml"
+ENABLE_TTL = "enable-ttl.txt"
 
 _SPECIAL = re.compile(r'[\x00-\x1f%"*./:<>?\\|]|-(?=schema)', re.IGNORECASE)
 _MOST_BYTES = 200

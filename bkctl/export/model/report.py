@@ -39,6 +39,7 @@ class ExportReport(Struct, frozen=True):
     - `end_ts`: the timestamp as of which the data was read.
     - `failures`: the key ranges that could not be exported.
     - `notes`: warnings for the user.
+    - `remarks`: lines of the summary, which need no action.
     - `damaged`: descriptions of the corrupt rows that were skipped.
     - `backups`: the names of the source backups; empty if stores were read.
     - `minority`: the IDs of the Regions for which the stores read have no Raft quorum.
@@ -66,6 +67,7 @@ class ExportReport(Struct, frozen=True):
     known_tables: TablesByKey = field(default_factory=lambda: TablesByKey({}))
     read_on: ReadPlace | None = None
     unfinished: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
 
     @property
     def is_whole(self) -> bool:

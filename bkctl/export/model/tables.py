@@ -53,6 +53,7 @@ class ExportedTable(Struct, frozen=True):
     - `refusal`: why bkctl cannot export the table. If set, `ids` and `model` are empty.
     - `fields`: for a table without a schema, the fields of its rows (see `rows_by_id`).
     - `unfinished`: a warning if the table was still being loaded.
+    - `remarks`: like `notes`, but they need no action.
     """
 
     database: str
@@ -64,6 +65,7 @@ class ExportedTable(Struct, frozen=True):
     refusal: str = ""
     fields: frozenset[int] = frozenset()
     unfinished: str = ""
+    remarks: tuple[str, ...] = ()
 
     @property
     def is_computed(self) -> bool:
@@ -209,7 +211,7 @@ def chosen_tables(
         table = _exported(info, model, models, check_names.setdefault(info.database.id, set()))
         if wanted is not None and wanted.partitions:
             note = f"only these partitions are exported: {', '.join(wanted.partitions)}"
-            table = replace(table, ids=info.selected_ids(wanted), notes=(*table.notes, note))
+            table = replace(table, ids=info.selected_ids(wanted), remarks=(*table.remarks, note))
         yield info, table
 
 
@@ -219,7 +221,7 @@ def _exported(
     """Prepare one table for export: change its definition, `model`, so that it can be loaded again.
 
     Foreign keys that could not be loaded are removed, and CHECK constraints get unique names. The
-    result has a warning for each change.
+    result has a message for each change.
 
     `models` has the definitions of all exported tables. `check_names` has the CHECK constraint
     names already used in the database; this table's names are added to it.
@@ -231,14 +233,12 @@ def _exported(
     model, notes = with_loadable_foreign_keys(name, model, models)
     model, renamed = with_unique_check_names(model, info.name, check_names)
     check_names.update(each.name.folded for each in model.constraints)
-    notes += [
-        *renamed,
-        *describe_omissions(info.document),
-        *describe_full_counter(model, quoted(*name)),
-    ]
+    notes += [*describe_omissions(info.document), *describe_full_counter(model, quoted(*name))]
     if info.document.get("cache_table_status"):
         model = replace(model, cache_table_status=1)
-    return ExportedTable(*name, model, ids, notes=tuple(notes), unfinished=info.unfinished)
+    return ExportedTable(
+        *name, model, ids, notes=tuple(notes), unfinished=info.unfinished, remarks=tuple(renamed)
+    )
 
 
 def pairs_as_table(

@@ -16,6 +16,7 @@ import numpy as np
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError, LowSpaceError
+from bkctl.export.formats import load_risks
 from bkctl.export.formats.arrow import TooNarrowError
 from bkctl.export.formats.csv_sql import CsvRows, SqlRows
 from bkctl.export.formats.time_zone import time_zone_converter
@@ -329,6 +330,7 @@ class RowFiles:
         plain_bytes, brange = file.plain_bytes, self._range
         self._saved_bytes += plain_bytes
         sums = file.text.sums if isinstance(file, TextFile) else 0
+        risks = load_risks.packed(file.text.risks) if isinstance(file, TextFile) else b""
 
         def describe(finished: FinishedSst) -> BackupFile:
             return BackupFile(
@@ -343,6 +345,7 @@ class RowFiles:
                 total_bytes=plain_bytes,
                 cf=table,
                 size=finished.size,
+                content=risks,
             )
 
         self._files.append(self._saver.save(file, describe))

@@ -18,6 +18,7 @@ Reals = npt.NDArray[np.floating]
 _LEAST_PLAIN, _MOST_PLAIN = 1e-15, 1e15
 _MOST_PLACES = 12
 _MOST, _MOST_SINGLE = 1e15, float(1 << 24)
+_LARGEST_SINGLE = float(np.finfo(np.float32).max)
 _BEHIND_SINGLE, _HALF_OF_SINGLE = np.uint64((1 << 29) - 1), np.uint64(1 << 28)
 _POWERS = 10 ** np.arange(_MOST_PLACES + 1, dtype=np.int64)
 
@@ -35,15 +36,16 @@ def plain_texts(numbers: Reals) -> ByteStrings:
 def sql_texts(numbers: Reals, *, is_rounded: bool) -> ByteStrings:
     """Format floats as SQL does, with exponents for very large and very small numbers.
 
-    With `is_rounded`, numbers with an exponent have six digits. NaN and infinity become 0.
+    With `is_rounded`, numbers with an exponent have six digits. Otherwise, a server reads each text
+    as the same number. NaN and infinity become 0.
     """
     formatted, others = _short_texts(numbers)
     numbers = numbers[others]
     sizes, kind = np.abs(numbers), numbers.dtype.type
     is_plain = (sizes >= kind(_LEAST_PLAIN)) & (sizes < kind(_MOST_PLAIN)) | (sizes == 0)
-    texts = []
+    texts, written = [], _written(numbers) if is_rounded else _loadable(numbers)
     for number, text, has_no_exponent in zip(
-        numbers.tolist(), _written(numbers), is_plain.tolist(), strict=True
+        numbers.tolist(), written, is_plain.tolist(), strict=True
     ):
         if has_no_exponent:
             texts.append(positional(text))
@@ -59,6 +61,20 @@ def _written(numbers: Reals) -> Iterable[str]:
     """Return Python's shortest representation of each number."""
     is_single = numbers.dtype == np.float32
     return numbers.astype("U32").tolist() if is_single else map(repr, numbers.tolist())
+
+
+def _loadable(numbers: Reals) -> list[str]:
+    """Return short texts that a server, which first parses a FLOAT as a DOUBLE, reads unchanged.
+
+    It would reject the shortest text of the largest FLOAT, and round 7.038531e-26 to a neighbor.
+    """
+    texts = list(_written(numbers))
+    if numbers.dtype == np.float32:
+        parsed = np.array(list(map(float, texts)))
+        is_changed = (parsed.astype(np.float32) != numbers) | (np.abs(parsed) > _LARGEST_SINGLE)
+        for place in np.flatnonzero(is_changed).tolist():
+            texts[place] = repr(float(numbers[place]))
+    return texts
 
 
 def _replaced(formatted: ByteStrings, places: I64, texts: Iterable[str]) -> ByteStrings:

@@ -37,18 +37,25 @@ _INT64, _UINT64, _DOUBLE = struct.Struct("<q"), struct.Struct("<Q"), struct.Stru
 _SPECIAL = re.compile('["\\\\\x00-\x1f\u2028\u2029\ud800-\udfff]')
 _ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 _SQL_TYPES = {_DATE: "DATE", _DATETIME: "DATETIME(6)", _TIMESTAMP: "DATETIME(6)", _TIME: "TIME(6)"}
-_VAR_STRING = 253
-"""The type of the opaque value that TiDB creates from a hexadecimal literal."""
+_VAR_STRING, _STRING = 253, 254
+"""The types of the opaque values that TiDB creates from a hexadecimal literal, and from BINARY."""
+_REPLACEMENT = re.compile(r"(?<!\\)(?:\\\\)*\\ufffd")
 
 
 class TypedValue(NamedTuple):
     """A date, time, binary or unsigned value in a JSON document, whose type text cannot express.
 
-    `path` is its JSON path, and `expression` is SQL that evaluates to the value.
+    `path` is its JSON path, and `expression` is SQL that evaluates to the value, or "" if there is
+    no such SQL.
     """
 
     path: str
     expression: str
+
+    @property
+    def is_number(self) -> bool:
+        """Whether the value's text is read as an equal number, and not as a string."""
+        return self.expression.endswith(" AS UNSIGNED)")
 
 
 def json_text(stored: bytes) -> str:
@@ -78,6 +85,17 @@ def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
         raise CorruptionError(
             "a stored JSON value is corrupt: the JSON document is truncated"
         ) from None
+
+
+def has_replaced_bytes(text: str) -> bool:
+    """Return whether a document's text has U+FFFD in place of bytes that are not UTF-8."""
+    return "\\ufffd" in text and _REPLACEMENT.search(text) is not None
+
+
+def _opaque_expression(kind: int, value: bytes) -> str:
+    if kind == _STRING and value:
+        return f"CAST(x'{value.hex()}' AS BINARY({len(value)}))"
+    return f"x'{value.hex()}'" if kind == _VAR_STRING else ""
 
 
 def real_text(number: float) -> str:
@@ -142,8 +160,8 @@ class _Document:
                 yield TypedValue(path, f"CAST('{output}' AS {_SQL_TYPES[kind]})")
             elif kind == UINT and (number := _INT64.unpack_from(data, at)[0]) >= 0:
                 yield TypedValue(path, f"CAST({number} AS UNSIGNED)")
-            elif kind == _OPAQUE and data[at] == _VAR_STRING:
-                yield TypedValue(path, f"x'{self._text(at + 1).hex()}'")
+            elif kind == _OPAQUE:
+                yield TypedValue(path, _opaque_expression(data[at], self._text(at + 1)))
             elif kind in (OBJECT, ARRAY) and (count := _COUNT.unpack_from(data, at)[0]):
                 if kind == OBJECT:
                     steps = [f".{name.lstrip('{, ')[:-2]}" for name in self._names(at, count)]

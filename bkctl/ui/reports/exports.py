@@ -42,7 +42,7 @@ def export_document(report: ExportReport) -> dict[str, object]:
             }
             for each in report.tables
         ],
-        "notes": [*report.unfinished, *report.notes],
+        "notes": [*report.unfinished, *report.notes, *report.remarks],
         "damaged_rows": list(report.damaged),
         **{
             kind: range_documents(ranges, report.known_tables)
@@ -88,6 +88,7 @@ def without_names(report: ExportReport) -> ExportReport:
         tables=tuple(replace(each, database=MARK, table=MARK) for each in report.tables),
         known_tables=TablesByKey({}),
         notes=tuple(map(hidden, report.notes)),
+        remarks=tuple(map(hidden, report.remarks)),
         unfinished=tuple(map(hidden, report.unfinished)),
         left_out=tuple(replace(each, database=MARK, table=MARK) for each in report.left_out),
         damaged=tuple(map(hidden, report.damaged)),
@@ -110,6 +111,10 @@ def print_export(page: Page, report: ExportReport) -> None:
         page.line(f"and {len(report.damaged) - _MAX_SHOWN:,} more rows (see damaged-rows.txt)")
     for line in damage_lines(report.lost, report.uncertain, report.known_tables):
         page.line(line)
+    for line in report.remarks[:_MAX_SHOWN]:
+        page.line(line)
+    if len(report.remarks) > _MAX_SHOWN:
+        page.line(f"and {len(report.remarks) - _MAX_SHOWN:,} more notes (see --json)")
     for line in read_place_lines(report.read_on):
         page.line(line)
     as_of = f"as of {format_ts(report.end_ts)}" if report.end_ts else "as of the backup"

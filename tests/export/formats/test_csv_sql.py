@@ -53,9 +53,10 @@ def test_rows_with_only_generated_columns_are_exported_only_as_sql(
         for handle in range(2):
             tidb.insert(table_id, handle, b"")
         store.set_regions([(2, b"", b"", 5)])
-    done = export(tmp_path / "out", "--db", tmp_path / "store", "--format", kind)
+    code = 0 if kind == "sql" else 8
+    done = export(tmp_path / "out", "--db", tmp_path / "store", "--format", kind, code=code)
     files = list((tmp_path / "out").glob("shop.sums.0*"))
-    told = "table shop.sums: all of its columns are generated" in done.stderr
+    told = "table shop.sums is not exported: all of its columns are generated" in done.stderr
     assert (told, len(files)) == ((False, 1) if kind == "sql" else (True, 0))
     if kind == "sql":
         assert "ALLOW_INVALID_DATES" in files[0].read_text()  # which TiDB may have

@@ -31,6 +31,7 @@ RECIPES = pytest.mark.parametrize(
 )
 SERVERS = pytest.mark.parametrize("server", ["mariadb", "tidb"], indirect=True)
 FORMATS = pytest.mark.parametrize("kind", ["sql", "csv"])
+TTL = "Tables with a TTL"
 NOT_IN_MARIADB = {
     "edge.list_default",
     "shop.by_list",
@@ -94,40 +95,45 @@ def test_unusual_values_and_names_load_unchanged(
     if heading == LIGHTNING:  # The manual's remedy for the error value of an ENUM.
         config = out / "lightning.toml"
         config.write_text(config.read_text("utf-8").replace("STRICT_ALL_TABLES,", ""), "utf-8")
-    warnings = run(recipe(heading), out, server)
+    is_exact = server.is_tidb and (kind, heading) == ("sql", SCRIPT)
+    errors = run(recipe(heading), out, server, code=0 if is_exact else 8)
+    changed = ["orders, column details"] * (not is_exact)
+    changed += ["latin, column v"] * (not server.is_tidb)
+    assert sorted(re.findall(r"^error: table shop\.(.*?):", errors, re.M)) == sorted(changed)
     check_orders(server)
     assert server.column("SELECT BINARY v FROM shop.latin ORDER BY id") == awkward.LATIN1
     assert server.column("SELECT v + 0 FROM shop.bits ORDER BY id") == b"49 0 92 255 66".split()
     enums = server.column("SELECT v + 0 FROM shop.enums ORDER BY id")
     assert enums == [b"1", b"0", b"2", b"3", None]
     doubles = server.column("SELECT d FROM shop.reals ORDER BY id")
-    assert [float(each or 0) for each in doubles] == awkward.DOUBLES
+    assert [float(each or 0) for each in doubles[: len(awkward.DOUBLES)]] == awkward.DOUBLES
     hostile = quoted(awkward.HOSTILE.replace("\n", ""), awkward.HOSTILE)
     assert server.column(f"SELECT {quoted(awkward.HOSTILE)} FROM {hostile}") == [b"x"]
     for name, (*_, following) in awkward.SEQUENCES.items():
         values = [server.column(f"SELECT NEXTVAL(shop.{name})")[0] for _ in following]
         assert values == [b"%d" % each for each in following], name
-    if kind == "sql":
-        floats = server.column("SELECT ABS(f + 0e0) FROM shop.reals WHERE id < 2")
-        assert [float(each or 0) for each in floats] == [awkward.LARGEST_FLOAT] * 2
-        expected = [b"DOUBLE", b"INTEGER"]
-        assert json_types(server, "$.double", "$.integer") == expected
-    else:
-        assert "table shop.orders, column details: CSV has JSON as text" in warnings
-        assert "table shop.reals, column f: CSV has only six digits" in warnings
+    floats = server.column("SELECT f + 0e0 FROM shop.reals ORDER BY id")
+    assert [float(each or 0) for each in floats] == awkward.FLOATS
+    assert json_types(server, "$.double", "$.integer") == [b"DOUBLE", b"INTEGER"]
     if server.is_tidb:
         long = quoted(awkward.LONG_DATABASE, awkward.LONG)
         assert server.column(f"SELECT v FROM {long}") == [b"y"]
         assert server.rows("SELECT * FROM shop.random") == [(b"0", b"z")]
         assert "AUTO_RANDOM(5)" in definition(server, "shop.random")
         assert "NONCLUSTERED" in definition(server, "shop.heap")
-    if server.is_tidb and (kind, heading) == ("sql", SCRIPT):
+    if is_exact:
+        run(f"bash /srv/saved/load.sh --check-only {CLIENT}", out, server)
+        fixed = server.column("SELECT details->'$.fixed' FROM shop.orders WHERE id = 0")
+        assert fixed == [b'"base64:type254:AP8="']
         types = json_types(server, "$.datetime", "$.time", "$.bytes")
         assert types == [b"DATETIME", b"TIME", b"BLOB"]
         assert server.column(
             "SELECT JSON_TYPE(JSON_EXTRACT(JSON_EXTRACT(details, '$.*'), '$[0][0]')) "
             "FROM shop.orders WHERE id = 0"
         ) == [b"DATE"]
+        server.rows("UPDATE shop.orders SET details = CONCAT(details)")  # as Lightning loads it
+        errors = run(f"bash /srv/saved/load.sh --check-only {CLIENT}", out, server, code=8)
+        assert "column details: dates, times or binary values" in errors
 
 
 @SERVERS
@@ -161,6 +167,77 @@ def test_views_partitions_and_non_table_keys_are_loaded(
     pairs = server.rows("SELECT `key`, value FROM tikv.pairs ORDER BY `key`")
     assert pairs == shop.others(shop.second)
     assert (b"empty",) in server.rows("SHOW DATABASES")
+
+
+CLIENT_OPTIONS = [
+    *("table", "vertical", "auto-vertical-output", "html", "xml", "verbose", "verbose", "force"),
+    *("safe-updates", "select-limit=0", "max-join-size=1", "show-warnings", "column-type-info"),
+    *("column-names", "binary-as-hex", "skip-comments", "named-commands", "raw"),
+    *("ignore-spaces", "quick", "delimiter=//", "default-character-set=latin1", "local-infile=0"),
+    *("pager=false", "tee=copy", "database=information_schema", "max-allowed-packet=4096"),
+    "init-command=SET NAMES latin1, autocommit = 0, sql_select_limit = 1, sql_mode = 'ANSI'",
+]
+
+
+@SERVERS
+@FORMATS
+@pytest.mark.parametrize("place", ["file", "command line"])
+def test_options_of_the_client_do_not_change_the_load(
+    shop: Shop, tmp_path: Path, server: Server, kind: str, place: str
+) -> None:
+    out, config = tmp_path / "out", tmp_path / "my.cnf"
+    export(out, "--db", shop.path, "--at", shop.second, "--format", kind, "--file-size", 500)
+    config.write_text("\n".join(["[mysql]", *CLIENT_OPTIONS * (place == "file"), ""]))
+    options = [f"--{each}" for each in CLIENT_OPTIONS * (place != "file")]
+    client = CLIENT.replace("mysql", f"mariadb {shlex.quote(f'--defaults-file={config}')}")
+    errors = run(f"bash /srv/saved/load.sh {client} {shlex.join(options)}", out, server)
+    assert "error" not in errors
+    for name, rows in shop.tables(shop.second).items():
+        assert sorted(server.rows(f"SELECT * FROM {quoted(*name)}"), key=repr) == rows
+
+
+@pytest.mark.parametrize("server", ["tidb"], indirect=True)
+def test_views_and_tables_without_a_key_load_where_a_key_is_required(
+    tidb85: tuple[Path, dict[str, Any]], shop: Shop, tmp_path: Path, server: Server
+) -> None:
+    export(tmp_path / "out", "--db", shop.path, "--at", shop.second, "--filter", "shop.*")
+    schema = tmp_path / "out/shop.seen-schema.sql"
+    assert "PRIMARY KEY" in schema.read_text()
+    keyless = [
+        name
+        for name, table in tidb85[1]["tables"].items()
+        if table["kind"] == "BASE TABLE" and "PRIMARY KEY" not in table["create"]
+    ]
+    export(tmp_path / "keyless", "--db", tidb85[0], "--format", "sql", "--filter", keyless[0])
+    server.rows("SET GLOBAL sql_require_primary_key = ON")
+    try:
+        run(recipe(SCRIPT), tmp_path / "out", server)
+        run(recipe(SCRIPT), tmp_path / "keyless", server)
+    finally:
+        server.rows("SET GLOBAL sql_require_primary_key = OFF")
+    assert server.rows("SELECT COUNT(*) FROM shop.seen") == [(b"210",)]
+
+
+@pytest.mark.parametrize("server", ["tidb"], indirect=True)
+@FORMATS
+def test_ttl_is_off_until_the_saved_statements_run(
+    store: Path, tmp_path: Path, server: Server, kind: str
+) -> None:
+    done = export(tmp_path / "out", "--db", store, "--format", kind, "--filter", "shop.expiring")
+    assert ("enable-ttl.txt" in done.stdout, "warning" in done.stderr) == (True, False)
+    run(recipe(SCRIPT), tmp_path / "out", server)
+    assert "TTL_ENABLE='OFF'" in definition(server, "shop.expiring")
+    run(recipe(TTL), tmp_path / "out", server)
+    assert "TTL_ENABLE='ON'" in definition(server, "shop.expiring")
+
+
+@pytest.mark.parametrize(("zone", "is_reported"), [("Europe/Berlin", True), ("US/Eastern", False)])
+def test_only_times_in_a_repeated_hour_are_reported(
+    make_store: Callable[[], Path], tmp_path: Path, zone: str, is_reported: bool
+) -> None:
+    export(tmp_path, "--db", make_store(), "--filter", "shop.orders", "--time-zone", zone)
+    script = (tmp_path / "load.sh").read_text()
+    assert ("differs 'table shop.orders, column paid: some times" in script) == is_reported
 
 
 @SERVERS
@@ -197,7 +274,8 @@ def test_lost_or_changed_rows_fail_only_the_affected_table(
     if server.is_tidb:  # Only TiDB can store text that is not valid in its character set.
         assert server.column("SELECT BINARY v FROM shop.invalid") == [b"a\xffb"]
         tables.remove("shop.invalid")
-    assert set(re.findall(r"^error: .*?table (shop\.\w+)", errors, re.M)) == set(tables[:-1])
+    failed = re.findall(r"^error: .*?table (shop\.\w+)\b(?!, column)", errors, re.M)
+    assert set(failed) == set(tables[:-1])
     assert set(re.findall(r"^First drop the table (shop\.\w+),", errors, re.M)) <= set(tables[:-1])
     assert "First drop the table shop.bits," in errors
     assert "table shop.bits has 0 rows, but the export has 5" in errors
@@ -205,7 +283,8 @@ def test_lost_or_changed_rows_fail_only_the_affected_table(
 
     schema.write_text(original)
     server.rows("DROP TABLE shop.latin")
-    run(f"bash /srv/saved/load.sh --table shop.latin {CLIENT}", out, server)
+    again = f"bash /srv/saved/load.sh --table shop.latin {CLIENT}"
+    run(again, out, server, code=0 if server.is_tidb else 8)
     assert server.column("SELECT BINARY v FROM shop.latin ORDER BY id") == awkward.LATIN1
     errors = run(f"bash /srv/saved/load.sh --table shop.none {CLIENT}", out, server, code=1)
     assert "--table shop.none: the export has no such table" in errors
@@ -253,7 +332,9 @@ def test_tidb_8_tables_load_with_the_same_rows(
         schema.write_text(re.sub(index, r"\1", schema.read_text("utf-8")), "utf-8")
         table = tables["shop.globals"]
         tables["shop.globals"] = table | {"create": re.sub(index, r"\1", table["create"])}
-    errors = run(recipe(heading), tmp_path / "out", server, code=0 if server.is_tidb else 1)
+    is_exact = (kind, heading) == ("sql", SCRIPT)  # Other loads lose the types in a JSON column.
+    code = (0 if is_exact else 8) if server.is_tidb else 1
+    errors = run(recipe(heading), tmp_path / "out", server, code=code)
     refused = set(re.findall(r"^error: cannot create (\S+) from", errors, re.M))
     assert refused == (set() if server.is_tidb else NOT_IN_MARIADB)
     tables = {name: table for name, table in tables.items() if name not in refused}
@@ -263,6 +344,7 @@ def test_tidb_8_tables_load_with_the_same_rows(
     server.rows("INSERT INTO edge.big_ids (v) VALUES (2)")
     assert server.column("SELECT id > 1e19 FROM edge.big_ids WHERE v = 2") == [b"1"]
     if server.is_tidb:
+        run(recipe(TTL), tmp_path / "out", server)
         for name, table in tables.items():
             loaded = definition(server, quoted(table["db"], table["name"]))
             assert features(loaded) == features(table["create"]), name

@@ -27,11 +27,17 @@ esac
 
 
 def create_schema(directory: Path, setting: str, **more: Any) -> subprocess.CompletedProcess[str]:
+    return run_script(directory, CLIENT, "--schema-only", "bash", "client.sh", setting, **more)
+
+
+def run_script(
+    directory: Path, client: str, *arguments: str, **more: Any
+) -> subprocess.CompletedProcess[str]:
     schemas = SchemaFiles([SHOP], [table("t", **({"cache_table_status": 0} | more))])
     script = load_script(ExportRequest(parse_storage(str(directory))), schemas, {}, {})
-    for name, text in (schemas.texts | {"load.sh": script, "client.sh": CLIENT}).items():
+    for name, text in (schemas.texts | {"load.sh": script, "client.sh": client}).items():
         (directory / name).write_text(text, "utf-8")
-    command = ["bash", "load.sh", "--schema-only", "bash", "client.sh", setting]
+    command = ["bash", "load.sh", *arguments]
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
 
 
@@ -62,6 +68,29 @@ def test_foreign_keys_that_tidb_will_not_enforce_are_reported(tmp_path: Path, se
     done = create_schema(tmp_path, setting, fk_info=[foreign_key("t") | {"version": 1}])
     assert done.returncode == 0
     assert ("will not enforce the foreign keys" in done.stderr) == (setting != "ON")
+
+
+def answering(probe: str, count: str) -> str:
+    """Return a client with the given answers to the first query, and to a count of rows."""
+    return f"case $(cat) in *'1 +'*) printf '{probe}' ;; *COUNT*) printf '{count}' ;; esac"
+
+
+@pytest.mark.parametrize(
+    ("probe", "count"), [("| 1 |", r"0\t0"), ("", r"0\t0"), ("1", "0"), ("1", r"+--+\n0\t0")]
+)
+def test_an_answer_of_another_form_is_an_error(tmp_path: Path, probe: str, count: str) -> None:
+    done = run_script(tmp_path, answering(probe, count), "bash", "client.sh")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "option file" in done.stderr
+
+
+@pytest.mark.parametrize("name", ["damaged-rows.txt", "left-out-tables.txt"])
+def test_the_load_of_a_partial_export_is_partial(tmp_path: Path, name: str) -> None:
+    arguments = answering("1", r"0\t0"), "bash", "client.sh"
+    assert run_script(tmp_path, *arguments).returncode == 0
+    (tmp_path / name).touch()
+    done = run_script(tmp_path, *arguments)
+    assert (done.returncode, name in done.stderr) == (8, True)
 
 
 def test_tidb_receives_a_bit_value_as_a_number() -> None:

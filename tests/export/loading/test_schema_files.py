@@ -52,6 +52,16 @@ def test_foreign_keys_are_inline_and_have_unique_names() -> None:
     assert "SET FOREIGN_KEY_CHECKS=0" in texts["shop.a-schema.sql"]
 
 
+def test_ttl_is_off_and_only_a_ttl_that_was_on_is_turned_on_again() -> None:
+    ttl = {"column": name_of("id"), "interval_expr": "1", "interval_time_unit": 5}
+    on, off = (table(name, ttl_info=ttl | {"enable": name == "on"}) for name in ("on", "off"))
+    texts = SchemaFiles([SHOP], [on, off]).texts
+    assert [name for name, text in texts.items() if "TTL_ENABLE='ON'" in text] == ["enable-ttl.txt"]
+    assert "TTL_ENABLE='OFF'" in texts["shop.on-schema.sql"]
+    assert texts["enable-ttl.txt"].endswith("*/;\nALTER TABLE `shop`.`on` TTL_ENABLE='ON';\n")
+    assert "enable-ttl.txt" not in SchemaFiles([SHOP], [off]).texts
+
+
 def test_only_referenced_placement_policies_are_exported() -> None:
     policies = [
         {"id": 1, "name": name_of("near"), "regions": "eu,us", "followers": 4, "state": 5},
@@ -74,7 +84,7 @@ def test_unsupported_indexes_and_column_types_produce_warnings() -> None:
     assert "fast" not in files.texts["shop.t-schema.sql"]
     assert files.notes == [
         "table shop.t: the exported CREATE TABLE omits the indexes fast, because they require "
-        "TiFlash",
+        "TiFlash; add them after the load",
         "table shop.odd: the table has a column of type 99 (a numeric type code in TiDB's "
         "metadata), which is unknown to bkctl, so the "
         "export has no CREATE statement for it",

@@ -90,13 +90,24 @@ def test_each_table_is_loaded_in_the_zone_of_its_writers(
 ) -> None:
     tidb.clear()
     export(tmp_path, "--storage", repository, "--format", "sql")
-    lines = run(LOAD.format(""), tmp_path, tidb).splitlines()
+    lines = run(LOAD.format(">&2"), tmp_path, tidb, code=8).splitlines()
     zones = {"utc": "+00:00", "east": "+08:00", "india": "+05:30", "stored": "-05:00"}
     for table, zone in zones.items():
         check_in(tidb, table, zone)
         [line] = (each for each in lines if f"shop.{table}:" in each)
         assert f"{'time zone' if table == 'east' else zone}, which reproduces all" in line
     assert any("shop.mixed:" in each and "reproduces only" in each for each in lines)
+
+
+def test_csv_files_in_another_zone_than_the_writers_are_reported(
+    tidb: Server, repository: Path, tmp_path: Path
+) -> None:
+    tidb.clear()
+    assert "warning" not in export(tmp_path, "--storage", repository).stderr
+    errors = run(LOAD.format(""), tmp_path, tidb, code=1)
+    assert "table shop.stored has all rows, but other values" in errors
+    assert "table shop.east: the time zone of the CSV files reproduces only" in errors
+    assert "shop.utc" not in errors
 
 
 def test_the_option_overrides_the_evidence(tidb: Server, repository: Path, tmp_path: Path) -> None:
@@ -110,7 +121,7 @@ def test_without_evidence_the_assumption_is_printed(repository: Path, tmp_path: 
     source = "--db", repository.parent / "store", "--filter", "shop.utc"
     done = bkctl("export", *source, "--to", tmp_path, "--format", "sql", *QUIET)
     assert done.code == 0
-    for text in (done.stderr, (tmp_path / "load.sh").read_text().replace("'\"'\"'", "'")):
+    for text in (done.stdout, (tmp_path / "load.sh").read_text().replace("'\"'\"'", "'")):
         assert "constraints in the server's time zone" in text
 
 
@@ -124,7 +135,7 @@ def test_a_lost_index_file_costs_only_the_evidence(repository: Path, tmp_path: P
     done = bkctl("export", "--storage", copy, *options, *QUIET)
     assert done.code == 0, done.stderr
     assert "cannot read the evidence of its time zone" in done.stderr
-    assert "constraints in the server's time zone" in done.stderr
+    assert "constraints in the server's time zone" in done.stdout
 
 
 def test_a_signal_ends_the_sampling(

@@ -125,6 +125,8 @@ def load(server: RealServer, files: dict[str, bytes], notes: Iterable[str]) -> l
     names = [name for ending in endings for name in files if name.endswith(ending)]
     names += [name for name in files if re.search(r"\.\d{13,}\.sql$", name)]
     errors = [f"{name}: {error}" for name in names if (error := server.try_run(files[name]))]
+    if enabling := files.get("enable-ttl.txt"):
+        server.run(enabling.decode().replace(quote(SOURCE), quote(COPY)))
     server.run("SET NAMES utf8mb4, SESSION sql_mode = ''")
     for note in notes:
         if statement := note.partition("after loading, run: ")[2]:
