@@ -1,9 +1,14 @@
 """Tests that healthy runs of `changes` and `undo` do not warn, and that doubts set the code."""
 
+import json
+
 import pytest
 
+from bkctl.codec.tso import compose
+from tests.source.test_prover import write_raft_logs
 from tests.support.console import bkctl
-from tests.tidb.made import number, row_key, row_v2
+from tests.support.fake_cluster.cluster import Cluster
+from tests.tidb.made import meta_key, name_of, number, row_key, row_v2, table_info
 from tests.tidb.stores import opened
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -45,6 +50,23 @@ def test_missing_safe_point_is_a_doubt_only_if_regions_are_missing(tmp_path, las
     outcome = bkctl(*changes)
     assert (outcome.code, "warning" in outcome.stderr) == (code, bool(code)), outcome.stderr
     assert bkctl(*changes, "--gc-safe-point", start).code == 0
+
+
+def test_store_without_a_quorum_sets_exit_code_7(tmp_path):
+    with Cluster(tmp_path, stores=3, replicas=3, has_raft=True) as cluster:
+        for key, document in (
+            (meta_key(b"DBs", b"DB:2"), {"id": 2, "db_name": name_of("shop"), "state": 5}),
+            (meta_key(b"DB:2", b"Table:9"), table_info(9, "t")),
+        ):
+            cluster.commit(key, 1, 2, json.dumps(document).encode())
+        txn = cluster.now() - compose(60_000)
+        cluster.commit(row_key(9, number(1)), txn, txn + 1, row_v2({2: b"x"}))
+        write_raft_logs(cluster)
+    for command in ("changes", "undo"):
+        words = command, "--db", cluster.store_path(1), "--txn", txn
+        assert bkctl(*words).code == 3
+        outcome = bkctl(*words, "--allow-minority")
+        assert (outcome.code, "no Raft quorum" in outcome.stderr) == (7, True), outcome.stderr
 
 
 def test_partial_undo_says_how_to_keep_the_rows_together(shop):
