@@ -355,8 +355,19 @@ class PdClient:
             retry_limit=3,
             skip_store_limit=True,
         )
-        answer = self._ask(lambda pd, timeout: pd.ScatterRegion(request, timeout=timeout))
-        return answer.finished_percentage >= 100
+
+        def send(pd: PDStub, timeout: float) -> pdpb_pb2.ScatterRegionResponse:
+            is_forwarded = self._route != self._leader
+            answer: pdpb_pb2.ScatterRegionResponse = pd.ScatterRegion(request, timeout=timeout)
+            # Since 8.3, a member looks for the leader's state before it forwards this request.
+            if is_forwarded and answer.header.error.type == pdpb_pb2.NOT_BOOTSTRAPPED:
+                raise ClusterError(
+                    f"only PD's leader accepts that request, and this machine does not reach it at "
+                    f"{self._leader}; next time, add an address of the leader to --pd"
+                )
+            return answer
+
+        return self._ask(send).finished_percentage >= 100
 
     def scattering_of(self, region_id: int) -> Scattering:
         """Return the state of PD's scatter operator for a Region."""

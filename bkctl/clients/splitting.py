@@ -14,6 +14,7 @@ from bkctl.clients.release import SCATTER_PANIC
 from bkctl.clients.tikv import DEADLINE_SECONDS, StoreClient
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
+from bkctl.process.events import Routine
 
 _AT_ONCE = 64
 _MOVING_SECONDS = 180.0
@@ -126,8 +127,10 @@ def _scatter_regions(
     except ClusterError as e:
         problem = str(e)
     warn(
-        f"cannot scatter the Regions evenly over the stores: {problem}. The restore continues, and "
-        "PD balances them later"
+        Routine(
+            f"cannot scatter the Regions evenly over the stores: {problem}. The restore continues, "
+            "and PD balances them later"
+        )
     )
 
 

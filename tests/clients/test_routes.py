@@ -228,3 +228,10 @@ def test_a_restore_does_not_retry_uploads_to_a_blocked_store(tmp_path, refused):
         done = process("restore", "latest", "--pd", new.pd_address, *common)
     assert done.returncode == 1
     assert done.stderr.count(f"cannot connect to store {follower} at {refused} (") == 2, done.stderr
+
+
+def test_a_follower_that_does_not_scatter_is_not_asked_again(tmp_path):
+    with Cluster(tmp_path, stores=2, pds=2) as cluster, closed_port("refused") as closed:
+        follower, cluster.placement.members[0] = cluster.placement.members[1], closed
+        with PdClient(follower) as pd, pytest.raises(ClusterError, match="only PD's leader"):
+            pd.scatter([pd.region_of(b"").id], "group")

@@ -170,6 +170,12 @@ class PlacementService(PDServicer):
     def ScatterRegion(
         self, request: pdpb_pb2.ScatterRegionRequest, context: grpc.ServicerContext
     ) -> pdpb_pb2.ScatterRegionResponse:
+        if self._place != self._placement.leader:  # Since 8.3, this precedes the forwarding.
+            error = pdpb_pb2.Error(
+                type=pdpb_pb2.NOT_BOOTSTRAPPED, message="cluster is not bootstrapped"
+            )
+            header = pdpb_pb2.ResponseHeader(cluster_id=CLUSTER_ID, error=error)
+            return pdpb_pb2.ScatterRegionResponse(header=header)
         self._check("ScatterRegion", request.header, context)
         failed = []
         with self._state.lock:
