@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from bkctl.clients.tikv import StoreClient
+from bkctl.process.events import Routine
 from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted
 from bkctl.remote.dask.messages import Refused
@@ -117,6 +118,7 @@ def choose_route(
     if pool is None:
         return ReadPlace(), None
     work, repairs = HostWork(request, pool, stores, layout, fence), plan.repairs
+    problem = ""
     if repairs is not None and any(repairs.replacements):
         reason = "only it has the repaired copies of the damaged files"
     elif problem := pool.keep_readers(
@@ -133,5 +135,6 @@ def choose_route(
             reason = "it checks the files for --skip-damaged"
         return ReadPlace(pool.hosts, reason), work
     pool.close()
-    warn(f"the data passes through this machine, because {reason}")
+    message = f"the data passes through this machine, because {reason}"
+    warn(f"{message}; fix that for a faster restore" if problem else Routine(message))
     return ReadPlace(reason=reason), None

@@ -31,17 +31,18 @@ def check_keyspaces(
     keys: KeySet,
     warn: Callable[[str], None],
     overwritten: Reader | None = None,
-) -> None:
+) -> bool:
     """Raise UsageError if restoring `keys` changes a keyspace that has another name or ID in PD.
 
     `warn` receives the keyspaces to create, and those that cannot be checked. `overwritten` reads
-    the cluster if the restore also deletes the keys that the backup does not have.
+    the cluster if the restore also deletes the keys that the backup does not have. Return whether
+    clients can open the restored keyspaces by name, if need be after they are created.
     """
     meta, recorded = chain.newest[1], chain.chain.keyspaces
     is_raw = meta.is_raw_kv
     keys = keys.within(non_default_keys(is_raw=is_raw))
     if meta.api_version != API_V2 or not keys:
-        return
+        return True
 
     def is_changed(ranges: KeySet) -> bool:
         return any(_has_data(chain, overwritten, each) for each in ranges.ranges)
@@ -57,7 +58,7 @@ def check_keyspaces(
         )
     selected = [each for each in recorded if keys.within(each.key_range(is_raw=is_raw))]
     if not selected:
-        return
+        return True
     try:
         existing = fetch_keyspaces(request.pd, request.tls)
     except UsageError as e:
@@ -87,6 +88,7 @@ def check_keyspaces(
             f"the cluster is missing keyspace {_join(missing)}; any keyspace that gets such an ID "
             f"also gets the restored data. {_advise(free, last_id, missing[-1].id)}"
         )
+    return not passed
 
 
 def _has_data(chain: ChainReader, cluster: Reader | None, keys: KeyRange) -> bool:

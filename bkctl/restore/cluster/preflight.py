@@ -204,9 +204,7 @@ def check_empty(
     mark = KeySet.of([unfinished_mark(is_raw_v2=layout.is_raw and not layout.has_plain_keys)])
     windows = [each for keys in windows for each in (KeySet.of([keys]) - mark).ranges]
     if layout.is_raw or layout.api_version == API_V2:
-        # The ranges of other keyspaces may be in use, and locked.
-        spans = [KeySet.of(own) for _, own in groupby(windows, lambda keys: keys.start_key[:4])]
-        windows = [keys for own in spans for keys in _with_keys(own.ranges, reader.pairs, bytes)]
+        windows = [*_with_visible_keys(windows, reader)]
     else:
         scans = (partial(_raw_pairs, raw, family) for family in (WRITE, "lock"))
         windows = [keys for scan in scans for keys in _with_keys(windows, scan, stores.region_key)]
@@ -220,6 +218,21 @@ def check_empty(
             if parse_write(value).write_type in (PUT, DELETE):
                 committed = key[:-TS_SIZE].hex().upper()
                 raise _not_empty(f"still has MVCC versions of deleted key {committed}")
+
+
+def check_not_deleted(
+    pd: PdClient, layout: Layout, windows: Sequence[KeyRange], end_ts: int
+) -> None:
+    """Raise UsageError if empty key ranges of transactional API V2 data had keys at `end_ts`.
+
+    Their delete records would hide the restored keys. API V2 allows no scan of the records.
+    """
+    if layout.is_raw or layout.api_version != API_V2:
+        return
+    reader = Reader(layout, pd, end_ts)
+    for keys in _with_visible_keys(windows, reader):
+        for key, _ in reader.pairs(keys.start_key, keys.end_key):
+            raise _not_empty(f"still has MVCC versions of deleted key {key.hex().upper()}")
 
 
 def has_other_data(stores: StoreClient, layout: Layout, windows: Sequence[KeyRange]) -> bool:
@@ -245,6 +258,12 @@ def shares_keyspace(pd: PdClient, layout: Layout, windows: Sequence[KeyRange]) -
 
 def _raw_pairs(raw: StoreClient, family: str, start: bytes, end: bytes) -> Pairs:
     return pairs_of(raw_pages(raw, family, start, end))
+
+
+def _with_visible_keys(ranges: Sequence[KeyRange], reader: Reader) -> Iterator[KeyRange]:
+    # The ranges of other keyspaces may be in use, and locked.
+    for _, own in groupby(ranges, lambda keys: keys.start_key[:4]):
+        yield from _with_keys(KeySet.of(own).ranges, reader.pairs, bytes)
 
 
 def _with_keys(

@@ -67,6 +67,7 @@ from bkctl.restore.cluster.preflight import (
     check_clock,
     check_empty,
     check_layout,
+    check_not_deleted,
     choose_split_keys,
     has_other_data,
     planned_key_ranges,
@@ -104,6 +105,7 @@ class ClusterResult(Struct, frozen=True):
     - `pairs_read`: the number of key-value pairs read back, or None without a read-back.
     - `settings`: the outcome for TiDB settings such as resource groups; None unless TiDB's meta
       keys are restored.
+    - `has_unusable_data`: a keyspace cannot get its ID, or TiDB will refuse a table.
     - `run_id`: identifies the cluster and what is restored into it.
     - `repair`: the tables that lost, uncertain or older keys affect.
     - `route`: whether the cluster's hosts or this machine read the backup.
@@ -128,6 +130,7 @@ class ClusterResult(Struct, frozen=True):
     space: SpaceEstimate | None = None
     missing: MissingTables = MissingTables()
     run_id: str = ""
+    has_unusable_data: bool = False
 
     @property
     def has_failed_settings(self) -> bool:
@@ -223,12 +226,11 @@ class _ClusterRestore:
         if plan.losses and not self._layout.is_raw:
             self._repair = IndexRepair(plan, self._chain, self._is_in_cluster)
         self._settings: SettingsRestore | None = None
+        self._has_unfinished_tables = False
         if self._table_ids.has_counter:
-            self._settings = SettingsRestore(
-                read_settings(self._chain, self._windows, pd, request.what.overrules),
-                pd,
-                PdConfig(request.pd, request.tls),
-            )
+            settings = read_settings(self._chain, self._windows, pd, request.what.overrules)
+            self._settings = SettingsRestore(settings, pd, PdConfig(request.pd, request.tls))
+            self._has_unfinished_tables = bool(settings.unfinished_tables)
         self._checkpoint = stack.enter_context(
             open_file_checkpoint(pd.cluster_id, plan, request, warn)
         )
@@ -239,6 +241,7 @@ class _ClusterRestore:
         self._queued_jobs: list[str] = []
         self._commands = Commands(request, plan)
         self._incomplete: list[str] = []
+        self._is_unreachable = False
 
     @cached_property
     def _chain(self) -> ChainReader:
@@ -305,7 +308,8 @@ class _ClusterRestore:
         self._bypassed = self._check_ingestion()
         self._check_space(warn)
         if not self._table_ids.has_ids:
-            warn_of_other_application(self._chain, self._plan.requested, warn)
+            tell = warn if self._request.into_nonempty else lambda text: warn(Routine(text))
+            warn_of_other_application(self._chain, self._plan.requested, tell)
         if self._table_ids.has_ids and self._table_ids.counted_at:
             self._queued_jobs = describe_queued_jobs(self._chain, KeySet.of(self._windows))
         self._incomplete = [*self._missing.describe(self._commands)]
@@ -342,7 +346,8 @@ class _ClusterRestore:
         warn_of_unknown_release(self._pd, warn)
         if self._layout.api_version == API_V2:
             keys = self._plan.requested & self._plan.loaded.coverage.complete_keys
-            check_keyspaces(self._request, self._chain, keys | KeySet.of(self._windows), warn)
+            keys |= KeySet.of(self._windows)
+            self._is_unreachable = not check_keyspaces(self._request, self._chain, keys, warn)
         self._table_ids.check(self._pd, self._layout, self._advise_on_schemas)
         if self._request.resume:
             if not is_started():
@@ -352,6 +357,7 @@ class _ClusterRestore:
             return
         try:
             check_empty(self._pd, self._stores, self._layout, self._windows)
+            check_not_deleted(self._pd, self._layout, self._windows, self._plan.end_ts)
         except UsageError as not_empty_error:
             if is_started():
                 raise UsageError(
@@ -523,6 +529,7 @@ class _ClusterRestore:
             space=self._estimate,
             missing=self._missing,
             run_id=self._checkpoint.name,
+            has_unusable_data=self._is_unreachable or self._has_unfinished_tables,
         )
 
     def _prepare_regions(self) -> AbstractContextManager[None]:

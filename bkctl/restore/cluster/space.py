@@ -78,7 +78,10 @@ class Space:
             self._fetch()
             replicas = PdConfig(self._request.pd, self._request.tls).max_replicas()
         except UsageError as e:
-            warn(f"cannot check the stores' free space, so it is assumed to suffice: {e}")
+            warn(
+                f"cannot check the stores' free space, so it is assumed to suffice: {e}. Watch "
+                "their disks during the restore"
+            )
             return SpaceEstimate(size, None, 1)
         # After its own start, PD calls all stores down.
         ids = [id for id, each in self._stores.items() if not each.is_leaving] or [*self._stores]
@@ -90,9 +93,9 @@ class Space:
             return sum(min(room, size) for room in rooms) >= size * replicas
 
         if not fits(size):
-            facts = f"{estimate}; {self._describe(min(ids, key=self._room))}"
+            facts = f"{estimate}; {self._describe(min(ids, key=self._room))}. {_REMEDY}"
             if not fits(least()):
-                raise UsageError(f"cannot restore: the data does not fit: {facts}. {_REMEDY}")
+                raise UsageError(f"cannot restore: the data does not fit: {facts}")
             warn(f"the data may not fit, in which case the restore stops early: {facts}")
         return estimate
 

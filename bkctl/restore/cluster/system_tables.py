@@ -82,7 +82,10 @@ class MissingTables(Struct, frozen=True):
     def describe(self, commands: Commands) -> Iterator[str]:
         """Yield warnings that say what TiDB will lack, and what to run."""
         if self.problem:
-            yield f"cannot check that TiDB gets the system tables that it needs: {self.problem}"
+            yield (
+                f"cannot check that TiDB gets the system tables that it needs: {self.problem}; "
+                "check the backup with bkctl verify"
+            )
         if self.is_unusable:
             names = tuple(each for each in self.absent if each in _ESSENTIAL)
             yield (
@@ -141,6 +144,7 @@ def describe_empty_tables(plan: RestorePlan, chain: ChainReader) -> Iterator[str
             "TiDB will show the tables that the backup's --filter left out, but without rows: "
             + ", ".join(names[:_MOST_NAMES])
             + f" and {more:,} more" * (more > 0)
+            + "; drop them, or restore them from another backup with --tidb"
         )
 
 

@@ -64,6 +64,7 @@ class ClusterSettings(Struct, frozen=True):
     - `policy_uses`: the tables and partitions that use each placement policy, by policy ID.
     - `tiflash_replicas`, `attributes`, `auto_increments`, `affinities`: SQL that reapplies them.
     - `cluster_id`: SQL that corrects the cluster ID in mysql.tidb, if the target has another one.
+    - `unfinished_tables`: the tables that were still being loaded, and that TiDB refuses.
     - `problems`: messages about metadata that could not be interpreted.
     """
 
@@ -75,6 +76,7 @@ class ClusterSettings(Struct, frozen=True):
     auto_increments: list[Statements] = field(default_factory=list)
     affinities: list[Statements] = field(default_factory=list)
     cluster_id: Statements | None = None
+    unfinished_tables: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
 
 
@@ -214,6 +216,8 @@ def _add_table(
         settings.problems.append(f"cannot read the settings of {table.full_name}: {e}")
         return
 
+    if table.unfinished:
+        settings.unfinished_tables.append(table.full_name)
     alter = partial(alter_statements, table, is_cached=bool(own.cache_table_status))
     names = table.physical_names
     if own.policy_ref_info is not None:

@@ -160,7 +160,8 @@ def test_a_checkpoint_of_bkctl_0_10_is_resumed(archive: Archive, tmp_path: Path)
         path = tmp_path / "state" / "bkctl" / f"restore-{digest}"
         path.parent.mkdir(parents=True)
         path.write_text("\n".join(["begun", *lines[1:], lines[0][:9]]))
-        done = restore(archive, cluster, tmp_path, "--resume", "--json")
+        # The cluster lacks the files that this checkpoint lists.
+        done = restore(archive, cluster, tmp_path, "--resume", "--json", "--no-verify")
         assert (done.code, done.document["files_taken_up"]) == (0, len(lines) - 1)
         assert not path.exists()
 

@@ -100,7 +100,7 @@ def test_advice_fills_gaps_and_continues_from_the_last_id(repository, target):
     target.placement.keyspaces |= {1: "shop", 2: "unused"}
     assert "ID: empty (ID 3), 97 " in restore(repository, target, "--dry-run").stderr
     target.placement.keyspaces[201] = "late"
-    assert "already assigned higher IDs" in restore(repository, target).stderr
+    assert "already assigned higher IDs" in restore(repository, target, code=8).stderr
 
 
 def test_a_name_selects_one_keyspace_despite_other_conflicts(repository, target):

@@ -98,7 +98,7 @@ def test_a_backup_without_accounts_is_restored_with_a_warning(site, tmp_path, na
 
 @pytest.mark.parametrize(
     ("name", "warning"),
-    [("all", ""), ("with-mysql", "without rows: crm.people\n"), ("no-db", "no rows of mysql.db,")],
+    [("all", ""), ("with-mysql", "without rows: crm.people;"), ("no-db", "no rows of mysql.db,")],
 )
 def test_a_backup_with_accounts_succeeds(site, tmp_path, name, warning):
     with Cluster(tmp_path, stores=1) as cluster:
@@ -168,4 +168,4 @@ def test_a_corrupt_definition_of_a_table_that_was_left_out_stops_no_restore(tmp_
         assert any(key.startswith(orders) for key in cluster.contents())
     assert done.code == 8, done.stderr
     assert "table crm.odd: not examined" in done.stderr
-    assert "without rows: crm.people\n" in done.stderr
+    assert "without rows: crm.people;" in done.stderr

@@ -10,6 +10,7 @@ from bkctl.clients.checksum import Checksums
 from bkctl.clients.pd import PdClient
 from bkctl.clients.raw_writes import RawChange, write_raw
 from bkctl.clients.tikv import StoreClient
+from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.preflight import Reader
@@ -193,3 +194,22 @@ def test_only_an_expiring_pair_may_vanish_during_the_verification(tmp_path, monk
     monkeypatch.setattr(ReadBack, "run", after_loss)
     with raw_cluster(tmp_path / "new", API_V1TTL) as new:
         assert restore(archive, new, tmp_path).code == code
+
+
+def test_delete_records_that_would_hide_api_v2_keys_are_refused(tmp_path):
+    key = b"x\0\0\0k"
+    with Cluster(tmp_path, stores=1, api_version=API_V2) as cluster:
+        cluster.commit(key, cluster.now(), cluster.now(), b"value")
+        source = "--db", cluster.store_path(1), "--region-map", "none", "--end-ts", cluster.now()
+        kind = "--api-version", "v2", "--no-raw"
+        assert bkctl("backup", *source, *kind, "--storage", tmp_path / "repo").code == 0
+        with PdClient(cluster.pd_address) as pd:
+            Transaction(StoreClient(pd, API_V2), pd.tso(), [(key, None)], 1).run()
+        done = restore(Archive(tmp_path / "repo", ({}, {})), cluster, tmp_path)
+    assert (done.code, "deleted key" in done.stderr) == (2, True)
+
+
+def test_a_healthy_restore_of_other_data_prints_no_warning(chain, tmp_path):
+    with Cluster(tmp_path, stores=1) as cluster:
+        done = restore(chain, cluster, tmp_path, "--warnings-only")
+    assert (done.code, done.stdout, done.stderr) == (0, "", "")

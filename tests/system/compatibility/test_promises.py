@@ -23,6 +23,7 @@ COMMANDS = [(release, command) for release in PROMISED for command in PROMISED[r
 NO_DEFAULT = {"--resolve-locks"}
 # The changelog has the upgrade steps.
 RENAMED = {("restore", "--no-verify"): "--skip-file-check"}
+NEW_DEFAULT = {("restore", "--verify"), ("restore", "--disable-ttl")}
 # These numbers were null unless the Region map had them, and are now estimated from the store.
 ESTIMATED = {".ranges[].approximate_size", ".ranges[].approximate_bytes"}
 
@@ -38,6 +39,8 @@ def test_options_of_earlier_releases_are_unchanged(release, command):
             now = today[name]
             if name in NO_DEFAULT and release == "a50a00a":
                 del then["default"]
+            if (command, name) in NEW_DEFAULT:
+                then.pop("default", None)
             assert set(then.pop("choices", [])) <= set(now.get("choices", [])), name
             # What had to be given may have got a default.
             assert then.pop("is_required", False) or not now.get("is_required"), name

@@ -88,8 +88,8 @@ def test_the_row_check_skips_the_table(made):
 def test_a_restore_of_the_cluster_warns(made, tmp_path):
     with Cluster(tmp_path, stores=1) as cluster:
         source = "--storage", made.repository
-        done = bkctl("restore", *source, "--pd", cluster.pd_address, "--dry-run")
-    assert (done.code, f"{WARNING}, so it may lack rows; TiDB refuses" in done.stderr) == (0, True)
+        done = bkctl("restore", *source, "--pd", cluster.pd_address)
+    assert (done.code, f"{WARNING}, so it may lack rows; TiDB refuses" in done.stderr) == (8, True)
 
 
 def test_rows_are_not_written_into_or_from_such_a_table():
