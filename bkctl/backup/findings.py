@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.backup.request import BackupRequest
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.keys import ALL_KEYS
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import (
@@ -35,8 +35,8 @@ def follow_replica_findings(
 ) -> tuple[OpenFinding, ...]:
     """Save the result of this backup's replica comparison, or return the findings of earlier ones.
 
-    If there are any, the replicas must be compared before this backup. A backup of a single store
-    only gets a warning.
+    If there are any, the replicas must be compared before this backup. Raise UsageError if the only
+    store to back up is one that has differed.
     """
     cluster_id, notify = source.stores.ident.cluster_id, source.context.notify
     if (replicas := source.request.replicas) is not None:
@@ -47,20 +47,39 @@ def follow_replica_findings(
         except DeniedError as e:
             notify(f"{NOT_RECORDED}: {e}")
     elif len(source.stores.sources) == 1:
-        warn_if_outvoted(storage, source.stores.ident, notify)
+        ident, keys = source.stores.ident, request.scope.asked
+        check_not_outvoted(storage, ident, keys, notify, is_last_resort=request.allow_minority)
     else:
         return replica_findings(storage, cluster_id, notify)
     return ()
 
 
-def warn_if_outvoted(storage: Storage, ident: StoreIdent, notify: Callable[[str], None]) -> None:
-    """Warn if an earlier check found that this store's data differs from the other replicas."""
+def check_not_outvoted(
+    storage: Storage,
+    ident: StoreIdent,
+    keys: KeySet,
+    notify: Callable[[str], None],
+    *,
+    is_last_resort: bool = False,
+) -> None:
+    """Raise UsageError if an earlier check found that this store's `keys` differ from the majority.
+
+    Only warn if the store `is_last_resort`: the user has accepted a backup without a quorum.
+    """
     findings = replica_findings(storage, ident.cluster_id, notify)
-    if own := [each for each in findings if ident.store_id in each.stores]:
-        notify(
-            f"an earlier comparison found wrong data on this store ({own[0].message}), which this "
-            "backup can copy; remove the store, or back up all stores in one command"
+    own = [each for each in findings if ident.store_id in each.stores and keys.meets(each.keys)]
+    if not own:
+        return
+    message = (
+        f"an earlier comparison found wrong data on store {ident.store_id} ({own[0].message}), "
+        "which a backup would copy; remove the store, or back up all stores in one command"
+    )
+    if not is_last_resort:
+        raise UsageError(
+            f"{message}. If it is the only store left, back it up without --part, with "
+            "--allow-minority"
         )
+    notify(message)
 
 
 def replica_findings(
@@ -70,7 +89,10 @@ def replica_findings(
     try:
         return CheckRecords(storage).findings(replicas_subject(cluster_id))
     except DeniedError as e:
-        notify(f"the findings of earlier comparisons of the replicas are unknown: {e}")
+        notify(
+            f"the findings of earlier comparisons of the replicas are unknown: {e}. Allow this "
+            "user to read .bkctl-checks in the repository"
+        )
         return ()
 
 

@@ -58,9 +58,9 @@ from bkctl.source.gc_check import GcCheck, check_gc, has_accepted_gc
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
-from bkctl.source.outcome import is_refused, later_commit_notes
+from bkctl.source.outcome import CLOCK_IS_BEHIND, is_refused, later_commit_notes
 from bkctl.source.planned import allow_omission, has_unreadable_keys, scan_plan
-from bkctl.source.planning import CheckedPlan, may_have_schemas
+from bkctl.source.planning import CheckedPlan, may_have_schemas, require_right_mode
 from bkctl.source.recovery_point import (
     is_clock_behind,
     is_complete_at_end_ts,
@@ -77,11 +77,6 @@ from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 SUFFIX = "-partial"
 """The name suffix of a backup from which keys are missing because of corruption."""
 
-_CLOCK_IS_BEHIND = (
-    "the store has writes that are later than this machine's current time, so one of the clocks "
-    "is wrong; GC may have removed versions that the backup needs, so it has no recovery point. "
-    "Correct the clock, or specify --pd or --gc-safe-point"
-)
 _WORKER_WAS_LOST = (
     "a worker process was lost, and its ranges were read again; check the hosts for crashes and "
     "for lack of memory"
@@ -310,6 +305,8 @@ def _check_resumed(
 def plan_ranges(setup: BackupSetup, regions: CheckedRegions, source: StoreSource) -> PlannedBackup:
     """Compute the key ranges to read, and warn of the problems that are known before the scan."""
     request, notify = setup.request, source.context.notify
+    if not (request.skips_damaged or request.repairs):
+        require_right_mode(setup.stores.sources, setup.scope)
     if request.tables is not None:
         setup = structs.replace(setup, scope=_limit_scope_to_tables(setup, source, regions.found))
     read = source.plan(setup, regions.found)
@@ -345,6 +342,8 @@ def confirm(scanned: ScannedBackup, confirmer: Confirmer, context: RunContext) -
     result, read = scanned.result, scanned.plan.read
     setup = _with_confirmed_time(scanned.plan.setup, result, context.notify)
     report = summarize_run(setup, read, scanned.directory, result)
+    if is_clock_behind(setup, result.newest_ts):
+        report = structs.replace(report, notes=(*report.notes, CLOCK_IS_BEHIND))
     if not (result.failures or result.cancelled):
         keyspaces = read_keyspaces(setup, context.notify)
         report = with_keyspaces(report, keyspaces, setup.base, setup.stores.ident.api_version)
@@ -450,7 +449,7 @@ def _with_confirmed_time(
     for warning in later_commit_notes(setup, result):
         notify(warning)
     if is_clock_behind(setup, result.newest_ts):
-        notify(_CLOCK_IS_BEHIND)
+        notify(CLOCK_IS_BEHIND)
     elif not (setup.base.name or is_complete_at_end_ts(setup, result.newest_ts)):
         cluster_id = setup.stores.ident.cluster_id
         subject = build_backup_identity(setup.request, setup.scope, cluster_id, setup.store_id)

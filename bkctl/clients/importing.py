@@ -36,6 +36,7 @@ from bkctl.codec.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
 from bkctl.process import heartbeat
 from bkctl.process.deadline import Deadline, RetryCause
+from bkctl.process.events import Routine
 from bkctl.regions.region import Peer, Region
 from bkctl.sst.write.add_properties import FileTail
 
@@ -311,8 +312,10 @@ def import_mode(
                 switch(import_service_pb2.Import, warned_stores)
             except ClusterError as e:
                 warn(
-                    f"cannot renew the import mode of the stores: {e}. The restore continues, "
-                    "but may be slower"
+                    Routine(
+                        f"cannot renew the import mode of the stores: {e}. The restore continues, "
+                        "but may be slower"
+                    )
                 )
 
     thread = threading.Thread(target=renew, daemon=True, name="import-mode")
@@ -328,8 +331,10 @@ def import_mode(
             switch(import_service_pb2.Normal, set())
         except ClusterError as e:
             warn(
-                f"cannot switch the stores back to normal mode: {e}. They leave import mode "
-                f"by themselves within {MODE_SECONDS // 60} min"
+                Routine(
+                    f"cannot switch the stores back to normal mode: {e}. They leave import mode "
+                    f"by themselves within {MODE_SECONDS // 60} min"
+                )
             )
 
 

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 
 from bkctl.clients.pd_server import send_to_pd
 from bkctl.errors import UsageError
+from bkctl.process.events import Routine
 from bkctl.security import Tls
 
 PAUSE_SECONDS = 300
@@ -48,8 +49,10 @@ def paused_scheduling(
             send_to_pd(urls, "POST", _RULE, json.dumps(rule).encode(), tls)
         except UsageError as e:
             warn(
-                f"cannot pause the scheduling of the restored Regions: {e}. The restore continues, "
-                "but may be slower"
+                Routine(
+                    f"cannot pause the scheduling of the restored Regions: {e}. The restore "
+                    "continues, but may be slower"
+                )
             )
 
     def renew() -> None:
@@ -69,6 +72,8 @@ def paused_scheduling(
             send_to_pd(urls, "DELETE", f"{_RULE}/{name}", b"", tls)
         except UsageError as e:
             warn(
-                f"cannot resume the scheduling of the restored Regions: {e}. PD resumes it within "
-                f"{PAUSE_SECONDS // 60} minutes"
+                Routine(
+                    f"cannot resume the scheduling of the restored Regions: {e}. PD resumes it "
+                    f"within {PAUSE_SECONDS // 60} minutes"
+                )
             )

@@ -216,7 +216,10 @@ class _Run:
             sums.compare(tried := left)
         self._deadline = usual
         if left and not self._request.cluster.is_cancelled():
-            self._request.notify(f"the share of --confirm was not compared fully: {sums.reason}")
+            self._request.notify(
+                f"the share of --confirm was not compared fully: {sums.reason}; compare the rest "
+                "with bkctl verify --against"
+            )
         return next((turn_of(e.keys) for e in reversed(pieces) if sums.has_verdict(e)), cursor)
 
     def _is_fault(self) -> bool:

@@ -16,16 +16,14 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.regions.spans import keys_span
-from bkctl.source.planning import Sizes
+from bkctl.source.planning import TABLE_DATA_PREFIX, Sizes
 from bkctl.sst.check.validation import validated_index
 from bkctl.sst.read.reader import SstReader
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import Source
 from bkctl.store.titan.manifest import BlobFileMeta
-from bkctl.tidb.tablecodec import table_prefix
 
 _POINTS = 4096
-TABLE_DATA_PREFIX = DATA_PREFIX + table_prefix(0)[:5]
 _FAMILIES = ("write", "default")
 
 

@@ -12,7 +12,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.clients.outage import Outage
-from bkctl.doctor.data_share import TABLE_DATA_PREFIX
 from bkctl.errors import (
     AccessError,
     BkctlError,
@@ -41,7 +40,7 @@ from bkctl.source.outcome import (
     refusal_outcome,
 )
 from bkctl.source.planned import allow_omission, has_unreadable_keys, scan_plan
-from bkctl.source.planning import may_have_schemas_in, outage_of_stores
+from bkctl.source.planning import has_table_keys, may_have_schemas_in, outage_of_stores
 from bkctl.source.replica_comparison import after_comparison, compare_replicas
 from bkctl.source.results import LOCKED, RunResult
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
@@ -219,7 +218,7 @@ def _read(
     if not scans:
         return outcome_of(reading, read, RunResult(failures=list(read.refused))), None
     # Without its schemas, the check says that it was skipped.
-    may_have_tables |= lacks_schemas(read) and _has_table_keys(source.stores)
+    may_have_tables |= lacks_schemas(read) and has_table_keys(source.stores.sources)
     rows = FirstPass(source, found, reading, read) if may_have_tables and not scope.is_raw else None
     if read.is_damaged:
         reading = allow_omission(reading)
@@ -281,10 +280,3 @@ def _note_tables(trial: Trial, stores: Stores) -> bool:
         return True  # The row check reports the error, and tables are shown by ID.
     trial.names = names if names.tables else None
     return trial.names is not None
-
-
-def _has_table_keys(stores: Stores) -> bool:
-    """Return whether an SST file of the stores begins or ends with a key of a TiDB table."""
-    files = (file for source in stores.sources for file in source.live_files())
-    bounds = (key for file in files for key in (file.smallest_key, file.largest_key))
-    return any(key.startswith(TABLE_DATA_PREFIX) for key in bounds)

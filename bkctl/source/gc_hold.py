@@ -18,6 +18,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import ClusterError, GcPassedError, UsageError
 from bkctl.process import progress
 from bkctl.process.deadline import ELECTION_SECONDS
+from bkctl.process.events import Routine
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -120,8 +121,10 @@ class GcHold:
                     f"{HELD_SECONDS} s and GC may then remove versions that the next incremental "
                     f"backup needs: {e}. Check that PD is reachable at --pd"
                     if self._seconds
-                    else "cannot remove the service GC safe point, which expires in "
-                    f"{self._ttl} s: {e}"
+                    else Routine(
+                        f"cannot remove the service GC safe point, which expires in {self._ttl} s: "
+                        f"{e}"
+                    )
                 )
 
     def reserve(self, timestamps: Iterable[int]) -> int:

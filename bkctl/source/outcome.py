@@ -15,7 +15,7 @@ from bkctl.codec.tso import IN_FLIGHT, compose, format_ts
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
-from bkctl.repository.backup_dir.report import LATER_COMMITS, RangeError
+from bkctl.repository.backup_dir.report import LATER_COMMITS, RangeError, Report
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.source.plan.absent_stores import absent_store_notes
 from bkctl.source.results import RunResult
@@ -26,6 +26,12 @@ if TYPE_CHECKING:
 
 _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
 _MINORITY, _PARTIAL = 7, 8
+
+CLOCK_IS_BEHIND = (
+    "the store has writes that are later than this machine's current time, so one of the clocks "
+    "is wrong; GC may have removed versions that the backup needs, so it has no recovery point. "
+    "Correct the clock, or specify --pd or --gc-safe-point"
+)
 
 
 class ScanOutcome(Struct, frozen=True, kw_only=True):
@@ -98,6 +104,19 @@ def refusal_outcome(reading: Reading, read: ReadPlan) -> ScanOutcome:
 def published_exit_code(*, is_damaged: bool, has_minority: bool) -> int:
     """Return the exit code of a backup in which no range has failed."""
     return _PARTIAL if is_damaged else _MINORITY if has_minority else 0
+
+
+def exit_code_of_published(report: Report, *, ends_by_clock: bool) -> int:
+    """Return the exit code of a published backup.
+
+    `ends_by_clock` says that the end timestamp is relative to the clock, and not one that the user
+    has specified. A slow clock then costs the backup commits that the user expects in it.
+    """
+    has_slow_clock = bool(report.later_commits) or CLOCK_IS_BEHIND in report.notes
+    return published_exit_code(
+        is_damaged=report.is_damaged or (ends_by_clock and has_slow_clock),
+        has_minority=bool(report.minority),
+    )
 
 
 def failures_to_errors(failures: Iterable[RangeFailure]) -> tuple[RangeError, ...]:

@@ -27,8 +27,10 @@ from bkctl.source.plan.build_plan import (
 )
 from bkctl.source.plan.damaged_store import digest_of_keys
 from bkctl.source.plan.replica_checks import chosen_notes
+from bkctl.source.plan.store_kind import TABLE_DATA_PREFIX, has_table_keys, require_right_mode
 
 __all__ = [
+    "TABLE_DATA_PREFIX",
     "UNCHANGED",
     "Assignment",
     "CheckedPlan",
@@ -44,11 +46,13 @@ __all__ = [
     "describe_repairs",
     "describe_stopped_stores",
     "digest_of_keys",
+    "has_table_keys",
     "limited_to",
     "may_have_schemas",
     "may_have_schemas_in",
     "outage_of_stores",
     "plan_changes",
     "plan_regions",
+    "require_right_mode",
     "since_base",
 ]

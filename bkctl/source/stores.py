@@ -237,7 +237,7 @@ class Attempts:
 
         check = compare_replicas(request, self._context)
         if check.gaps:
-            self._context.notify(check.gaps)
+            self._context.notify(f"{check.gaps}; compare them later with bkctl doctor")
         return after_comparison(request.with_replicas(check))
 
 

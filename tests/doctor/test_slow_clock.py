@@ -7,13 +7,14 @@ import pytest
 
 from bkctl.codec.tso import compose
 from examples.tikv_store import TikvStore
+from tests.source.replicas.clusters import make_cluster
 from tests.support.console import bkctl
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
 
 @pytest.mark.parametrize("ahead", [200, 7200])
-def test_a_backup_warns_and_doctor_saves_the_later_commits(tmp_path, monkeypatch, ahead):
+def test_a_backup_exits_with_8_and_doctor_saves_the_later_commits(tmp_path, monkeypatch, ahead):
     monkeypatch.chdir(tmp_path)
     with TikvStore(tmp_path / "store") as store:
         store.set_regions([(2, b"", b"", 1)])
@@ -22,7 +23,9 @@ def test_a_backup_warns_and_doctor_saves_the_later_commits(tmp_path, monkeypatch
             store.must_prewrite_put(key, b"value", key, ts)
             store.must_commit(key, ts, ts + 1)
     backup = "backup", "--db", "store", "--gc-safe-point", 1, "--storage", "repo"
-    (advice,) = re.findall(r"--end-ts \d+", bkctl(*backup, "--warnings-only").stderr)
+    done = bkctl(*backup, "--warnings-only")
+    assert done.code == 8
+    (advice,) = set(re.findall(r"--end-ts \d+", done.stderr))
     for words in (
         ("status",),
         ("restore", "--to", "db"),
@@ -33,3 +36,13 @@ def test_a_backup_warns_and_doctor_saves_the_later_commits(tmp_path, monkeypatch
     assert bkctl(*backup, *advice.split(), "--name", "all").code == 0
     assert advice not in bkctl("status", "--storage", "repo").stderr
     assert bkctl("get", "--storage", "repo", "--key-format", "raw", "late").code == 0
+
+
+def test_only_an_end_by_the_clock_counts_as_incomplete(tmp_path):
+    now = compose(int(time.time()) * 1000)
+    ahead = now + compose(7_200_000)
+    stores = make_cluster(tmp_path, [(b"early", 10, b"1"), (b"late", ahead, b"2")], stores=[1])
+    backup = "backup", "--db", *stores, "--gc-safe-point", 1, "--storage"
+    assert bkctl(*backup, tmp_path / "exact", "--end-ts", now).code == 0
+    done = bkctl(*backup, tmp_path / "round", "--part", "--end-ts", "-5m", "--json")
+    assert (done.code, "commits up to" in str(done.document["notes"])) == (8, True), done.stderr

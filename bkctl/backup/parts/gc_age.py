@@ -1,4 +1,4 @@
-"""Warn if the end timestamp of a `--part` backup is old enough for GC to have passed it."""
+"""Tell whether the end timestamp of a `--part` backup is old enough for GC to have passed it."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ def describe_missing_ranges(end_ts: int) -> str:
 
 
 def describe_unknown_safe_point(end_ts: int) -> str:
-    """Return a warning that GC may have passed `end_ts`, for a store with no known safe point."""
+    """Return a message that GC may have passed `end_ts`, for a store with no known safe point."""
     return (
         f"{_describe_age(end_ts)}, and this store has no record of the GC safe point. If GC has "
-        "passed the end timestamp, the backup lacks rows; add --pd so that bkctl can check this"
+        "passed the end timestamp, the backup would lack rows; add --pd or --gc-safe-point so "
+        "that bkctl can check this"
     )
 
 

@@ -57,8 +57,10 @@ from bkctl.source.planning import (
     Cover,
     Regions,
     chosen_notes,
+    has_table_keys,
     limited_to,
     plan_regions,
+    require_right_mode,
 )
 from bkctl.source.recovery_point import running_quorums, settled_regions, with_recovery_points
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
@@ -78,6 +80,7 @@ from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.tablecodec import META_KEYS
 
 
@@ -278,6 +281,9 @@ class _ShareRun:
                     part = structs.replace(
                         part, quorum=structs.replace(part.quorum, preferred=store_id)
                     )
+                # With API V2, a cluster's transactional data can be on its other stores.
+                if stores.ident.api_version != API_V2:
+                    require_right_mode(stores.sources, part.scope)
                 quorum = part.quorum
                 setup = BackupSetup(
                     request=request,
@@ -411,7 +417,10 @@ def _run(
 
 
 def _check_gc(setup: BackupSetup, part: Joined, notify: Callable[[str], None]) -> None:
-    """Raise UsageError if GC has passed the end timestamp, and warn if that cannot be ruled out."""
+    """Raise UsageError if GC has passed the end timestamp, or if TiDB's GC may have.
+
+    Another application's GC life time is unknown, so an old end timestamp only causes a warning.
+    """
     scope = setup.scope
     check_has_history(setup.stores, scope, needs_start=bool(scope.start_ts and not setup.base.name))
     check_restore_finished(setup.request, setup.stores, scope)
@@ -426,7 +435,10 @@ def _check_gc(setup: BackupSetup, part: Joined, notify: Callable[[str], None]) -
             ) from None
     has_gc = part.state.is_live and not scope.is_raw
     if has_gc and not is_known and may_be_collected(scope.end_ts, setup.start_time):
-        notify(describe_unknown_safe_point(scope.end_ts))
+        message = describe_unknown_safe_point(scope.end_ts)
+        if has_table_keys(setup.stores.sources):
+            raise UsageError(f"{setup.stores.path}: {message}")
+        notify(message)
 
 
 def _wait_for_table_keys(setup: BackupSetup, part: Joined, waiting: Waiting) -> KeySet | None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.findings import warn_if_outvoted
+from bkctl.backup.findings import check_not_outvoted
 from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
@@ -153,10 +153,10 @@ class Joining:
 
     def _join(self, ident: StoreIdent) -> tuple[Scope, BaseBackup, _StateFiles]:
         request = self._request
+        check_not_outvoted(self._storage, ident, request.scope.asked, self._notify)
         reserved = reserve_backup(request, self._storage, ident)
         for warning in reserved.base.warnings:
             self._notify(warning)
-        warn_if_outvoted(self._storage, ident, self._notify)
         folder = reserved.folder
         self._held.enter_context(
             folder.lock(ident.store_id, "backup --part", self._notify, request.wait_lock)
@@ -311,11 +311,12 @@ class _StateFiles:
             try:
                 state = self.folder.read_state(store_id)
             except CorruptionError as e:
-                self._warn_once(f"{e}; that store's state is ignored")
+                self._warn_once(f"{e}; that store's state is ignored, so repeat its command")
                 continue
             if state is not None and state.settings != self.settings:
                 self._warn_once(
-                    f"the state of store {store_id} belongs to another backup and is ignored"
+                    f"the state of store {store_id} belongs to another backup and is ignored; "
+                    "repeat its command with the options of this one"
                 )
             elif state is not None:
                 found.append(state)

@@ -506,7 +506,10 @@ class _Sealing:
             yield from describe_hung_stores(is_live, self._confirmer.request.cluster)
         for store_id in is_live:
             if self._folder.read_report(store_id) is None:
-                yield f"the backup on store {store_id} stopped before it had finished its share"
+                yield (
+                    f"the backup on store {store_id} stopped before it had finished its share; "
+                    "check that host's log for the cause"
+                )
 
     def _publish(
         self,
@@ -568,6 +571,12 @@ class _Sealing:
         report = with_unknown_features(
             report, meta.files, self._folder.storage, base.chain, request, self._notify
         )
+        shares = (self._folder.read_report(each.store_id) for each in quorum.states)
+        later = [each.later_commits for each in shares if each and each.later_commits]
+        # A stopped store of a running cluster can be ahead, but its commits are not the last.
+        if later and quorum.is_dead:
+            # The notes start with a timestamp, so the greatest has the advice for all stores.
+            report = structs.replace(report, notes=(*report.notes, max(later)))
         warnings = list(self._describe_store_problems(quorum))
         retain_bases_of(self._folder.storage, report)
         report = self._folder.backup_dir.publish(meta, report, check)

@@ -45,7 +45,7 @@ def claim_directory(setup: BackupSetup, read: ReadPlan, notify: Callable[[str], 
         notify(
             f"the store {setup.stores.path} was replaced with an older copy after backup "
             f"{setup.name} started, so the interrupted backup's progress is discarded and the "
-            "entire store is read again"
+            "entire store is read again; check that --db is the store's current data directory"
         )
     finished = keep_finished(
         setup.storage,

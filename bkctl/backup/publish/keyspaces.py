@@ -28,7 +28,7 @@ def read_keyspaces(setup: BackupSetup, notify: Callable[[str], None]) -> tuple[K
         check_cluster_id(cluster.pd, ident.cluster_id, cluster.tls)
         return fetch_keyspaces(cluster.pd, cluster.tls)
     except UsageError as e:
-        notify(f"cannot record the keyspace names: {e}")
+        notify(f"cannot record the keyspace names: {e}. To restore this backup, use keyspace IDs")
         return ()
 
 

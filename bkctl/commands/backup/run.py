@@ -32,7 +32,7 @@ from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
 from bkctl.source.locks import Timeout
-from bkctl.source.outcome import published_exit_code
+from bkctl.source.outcome import exit_code_of_published
 from bkctl.source.workers import Executor
 from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
@@ -62,9 +62,7 @@ def run_backup(
     log_resumable(report)
     _end_if_unfinished(report, stop)
     _end_if_different(report)
-    if code := published_exit_code(
-        is_damaged=report.is_damaged, has_minority=bool(report.minority)
-    ):
+    if code := exit_code_of_published(report, ends_by_clock=options.window.ends_by_clock):
         raise typer.Exit(code)
 
 
@@ -170,7 +168,7 @@ def _run_round(
         elif own is report:
             log.info("notice", f"another store has sealed backup {report.name}")
     _end_if_different(report)
-    if code := exit_code_of_seal(report):
+    if code := exit_code_of_seal(report, ends_by_clock=True):
         raise typer.Exit(code)
 
 

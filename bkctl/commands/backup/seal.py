@@ -46,7 +46,7 @@ of transaction locks; 6 a per-store backup or another run is still in progress;
 129/130/143 interrupted.
 """
 
-RANGES_FAILED, _KEYS_LOCKED, _MINORITY = 3, 4, 7
+RANGES_FAILED, _KEYS_LOCKED = 3, 4
 
 Name = Annotated[
     str,
@@ -83,7 +83,7 @@ def seal(
             )
         watch.report = outcome.report
         report_outcome(outcome, as_json=output.json)
-        if code := exit_code_of_seal(outcome.report):
+        if code := exit_code_of_seal(outcome.report, ends_by_clock=False):
             raise typer.Exit(code)
 
 
@@ -93,11 +93,13 @@ def exit_code_of_errors(report: Report) -> int:
     return _KEYS_LOCKED if kinds == {"key_is_locked"} else RANGES_FAILED
 
 
-def exit_code_of_seal(report: Report) -> int:
+def exit_code_of_seal(report: Report, *, ends_by_clock: bool) -> int:
     """Return the exit code for the report of an attempt to publish a `--part` backup."""
+    from bkctl.source.outcome import exit_code_of_published
+
     if report.status != "ok":
         return exit_code_of_errors(report)
-    return _MINORITY if report.minority else 0
+    return exit_code_of_published(report, ends_by_clock=ends_by_clock)
 
 
 def report_outcome(outcome: SealOutcome, *, as_json: bool) -> None:

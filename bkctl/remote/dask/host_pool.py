@@ -130,7 +130,10 @@ class HostPool:
         except UsageError:
             raise
         except BkctlError:
-            self._warn(f"{store.label}: its host does not answer; continuing without this host")
+            self._warn(
+                f"{store.label}: its host does not answer; continuing without this host. "
+                "Check it before the next run"
+            )
             return
         agent = RemoteAgent(self._scheduler, worker, about, store, lambda: False)
         self._agents.append(agent)
@@ -138,7 +141,7 @@ class HostPool:
             agent.ask(WorkerStore.open_none, work_dir, self._is_low_priority)
         except WorkerDiedError as e:
             self._agents.remove(agent)
-            self._warn(f"{e}; continuing without this host")
+            self._warn(f"{e}; continuing without this host. Check it before the next run")
 
     def close(self) -> None:
         """Stop the agents with their running jobs, and wait until their files are removed."""
@@ -203,7 +206,7 @@ class HostPool:
         if not self._agents:
             return next(iter(failed.values()), "all hosts were lost")
         for message in failed.values():
-            self._warn(f"{message}; continuing without this host")
+            self._warn(f"{message}; continuing without this host. Check it before the next run")
         return ""
 
     # The Workers interface.
@@ -308,7 +311,9 @@ class HostPool:
         def lose(agent: RemoteAgent, why: str) -> None:
             self._agents.remove(agent)
             self._sent.lose(agent, why, events)
-            self._warn(f"{agent.prefix}{why}; continuing without this host")
+            self._warn(
+                f"{agent.prefix}{why}; continuing without this host. Check it before the next run"
+            )
 
         self._sent.receive(seconds, events, lose)
         present = self._scheduler.present

@@ -160,13 +160,16 @@ class TopologyExecutor(DaskExecutor):
         return found
 
     def _report_left_out(self, failed: StoreFailedError) -> None:
-        self._warn(f"{failed.cause}; continuing without this store")
+        self._warn(f"{failed.cause}; continuing without this store. Check it before the next run")
 
     def _no_worker_message(self, own: Readers) -> str:
         message = f"{own.store.label}: the process that read the store was lost ({own.loss_reason})"
         if message not in self._lost_host_messages:
             self._lost_host_messages.add(message)
-            self._warn(f"{message}; its remaining ranges are read from new store snapshots")
+            self._warn(
+                f"{message}; its remaining ranges are read from new store snapshots. Check the "
+                "host before the next run"
+            )
         return message
 
     def _storage_for(
@@ -248,7 +251,7 @@ def topology_executor(
         if len(down) == len(hosts):
             raise BkctlError(f"cannot reach any host in {cluster.topology.path}: {'; '.join(down)}")
         for message in down:
-            warn(f"{message}; continuing without its stores")
+            warn(f"{message}; continuing without its stores. Check it before the next run")
         up = [store for (host, _), store in stores.items() if host not in deployment.down]
         scheduler = stack.enter_context(Scheduler(deployment.address, deployment.security))
         yield TopologyExecutor(scheduler, up, relay, warn, len(stores) - len(up))

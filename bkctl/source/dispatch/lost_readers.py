@@ -22,7 +22,10 @@ class LostReaders:
         if self._retries == _RETRIES:
             raise WorkerDiedError(f"{error}; check the host, and run the command again") from None
         self._retries += 1
-        self._notify(f"{error}; bkctl opens the stores again and continues")
+        self._notify(
+            f"{error}; bkctl opens the stores again and continues. Check the host for crashes and "
+            "for lack of memory"
+        )
 
 
 def despite_lost_readers(attempt: Callable[[], _T], notify: Callable[[str], None]) -> _T:

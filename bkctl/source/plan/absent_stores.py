@@ -24,7 +24,10 @@ def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int])
         return ()
     names = ", ".join(map(str, absent))
     subject = f"store {names} was" if len(absent) == 1 else f"stores {names} were"
-    return (f"{subject} not read, so the backup uses only the replicas on the other stores",)
+    return (
+        f"{subject} not read, so the backup uses only the replicas on the other stores; include "
+        "every store that still works",
+    )
 
 
 def absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> list[int]:
@@ -41,7 +44,8 @@ def describe_stopped_stores(is_live: Mapping[int, bool]) -> tuple[str, ...]:
     if not any(is_live.values()):
         return ()
     return tuple(
-        f"TiKV is not running on store {store_id}, although it runs on other stores of the cluster"
+        f"TiKV is not running on store {store_id}, although it runs on other stores of the "
+        "cluster; start it, or remove the store"
         for store_id in sorted(is_live)
         if not is_live[store_id]
     )

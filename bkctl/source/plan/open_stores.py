@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from bkctl.errors import AccessError, CorruptionError, SourceError, StoreReadError
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
+from bkctl.process.events import Routine
 from bkctl.process.phases import phase
 from bkctl.source.plan.pd_safe_point import record_safe_point
 from bkctl.source.plan.proof_scope import begin_proof, prover_of
@@ -25,6 +28,9 @@ if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
     from bkctl.source.dispatch.executor import Executor
     from bkctl.source.model.request import SourceRequest
+
+_SAMPLED_VALUES = 100
+_EXPIRY_SIZE, _MAX_EXPIRY = 8, 1 << 40
 
 
 class RenewableStores:
@@ -202,14 +208,30 @@ def _check(stores: Stores, request: SourceRequest, notify: Callable[[str], None]
 
 
 def _require_no_sign_of_ttl(source: OpenStore, notify: Callable[[str], None]) -> None:
-    """Raise SourceError unless RocksDB's options stand in for TiKV's missing TTL setting."""
+    """Raise SourceError unless RocksDB's options and the values stand in for TiKV's TTL setting."""
     problem = f"{source.path}: last_tikv.toml is missing or incomplete"
     if not source.run_on_host(Source.has_rocksdb_options):
         raise SourceError(
             f"{problem}, and so is RocksDB's OPTIONS file, so it is unknown whether RawKV values "
             "end in a TTL; specify --api-version"
         )
-    notify(
-        f"{problem}, and RocksDB's options show no TTL; assuming API V1 without TTL (use "
-        "--api-version to override)"
-    )
+    if source.run_on_host(_has_values_with_expiry):
+        raise SourceError(
+            f"{problem}, and RocksDB's options show no TTL, but the RawKV values look as if they "
+            "end in one; specify --api-version v1ttl if TiKV has storage.enable-ttl, or else v1"
+        )
+    notify(Routine(f"{problem}; RocksDB's options and the values show API V1 without TTL"))
+
+
+def _has_values_with_expiry(source: Source) -> bool:
+    """Return whether the first RawKV values end as those of API V1TTL do.
+
+    All of those have an expiry, but a few can have an implausible one.
+    """
+    records = source.records("default", DATA_PREFIX, DATA_END)
+    ends: list[bytes] = []
+    with suppress(CorruptionError):  # The scan reports it.
+        ends.extend(value[-_EXPIRY_SIZE:] for _, value in islice(records, _SAMPLED_VALUES))
+    if any(len(each) < _EXPIRY_SIZE for each in ends):
+        return False
+    return 2 * sum(int.from_bytes(each, "big") < _MAX_EXPIRY for each in ends) > len(ends)

@@ -7,16 +7,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from bkctl.errors import SourceError
+from bkctl.errors import SourceError, UsageError
 from bkctl.mvcc.format.keys import DATA_PREFIX
 from bkctl.store.datadir.store_ident import API_V2
+from bkctl.tidb.tablecodec import table_prefix
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
     from bkctl.raft.open_store import OpenStore
     from bkctl.source.model.scope import Scope
 
+TABLE_DATA_PREFIX = DATA_PREFIX + table_prefix(0)[:5]
 _LOCAL_PREFIX = b"\x01"
 _SHOWN_BYTES = 32
+_HAS_TRANSACTIONS = (
+    "the store has transactional data, such as TiDB's, from which --raw saves only the long values "
+    "and no row; remove --raw"
+)
 
 
 def require_tikv_keys(store: OpenStore, scope: Scope, *, is_damaged: bool) -> None:
@@ -37,22 +45,50 @@ def require_tikv_keys(store: OpenStore, scope: Scope, *, is_damaged: bool) -> No
                 )
 
 
-def wrong_mode_warnings(store: OpenStore, scope: Scope) -> tuple[str, ...]:
-    """Return a warning if RawKV data is requested from keys that transactions have written.
+def has_table_keys(stores: Iterable[OpenStore]) -> bool:
+    """Return whether an SST file of the stores begins or ends with a key of a TiDB table."""
+    files = (file for store in stores for file in store.live_files())
+    bounds = (key for file in files for key in (file.smallest_key, file.largest_key))
+    return any(key.startswith(TABLE_DATA_PREFIX) for key in bounds)
 
-    With API V2, a store can have both kinds of data, under different prefixes.
+
+def require_right_mode(stores: Sequence[OpenStore], scope: Scope) -> None:
+    """Raise UsageError if a backup needs --raw and does not have it, or the reverse.
+
+    With a key range, --raw is accepted, because RawKV data can lie between transactional keys.
     """
+    if scope.is_raw:
+        for store in () if scope.start_key or scope.end_key else stores:
+            if _takes_transactions_for_raw(store, scope):
+                raise UsageError(
+                    f"{store.path}: {_HAS_TRANSACTIONS}. If the store also has RawKV data, specify "
+                    "its keys with --start-key and --end-key"
+                )
+        return
+    files = (file for store in stores for file in store.live_files())
+    families = {file.family for file in files if file.largest_key >= DATA_PREFIX}
+    # An incremental backup must still record that the last transactional keys are gone.
+    if "default" in families and not (scope.start_ts or families & {"write", "lock"}):
+        raise UsageError(
+            f"{stores[0].path}: the store has only RawKV data, so a backup of its transactional "
+            "data would be empty; add --raw"
+        )
+
+
+def wrong_mode_warnings(store: OpenStore, scope: Scope) -> tuple[str, ...]:
+    """Return a warning if RawKV data is requested from keys that transactions have written."""
+    is_wrong = _takes_transactions_for_raw(store, scope)
+    return (f"{store.path}: {_HAS_TRANSACTIONS}",) if is_wrong else ()
+
+
+def _takes_transactions_for_raw(store: OpenStore, scope: Scope) -> bool:
+    # With API V2, a store can have both kinds of data, under different prefixes.
     if not scope.is_raw or scope.family != "default" or store.ident.api_version == API_V2:
-        return ()
+        return False
     start, end = DATA_PREFIX + scope.start_key, DATA_PREFIX + scope.end_key
-    if not any(
+    return any(
         file.family == "write"
         and start <= file.largest_key
         and (not scope.end_key or file.smallest_key < end)
         for file in store.live_files()
-    ):
-        return ()
-    return (
-        f"{store.path}: the store has transactional data, such as TiDB's, from which --raw saves "
-        "only the long values and no row; remove --raw",
     )

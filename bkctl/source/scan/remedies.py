@@ -43,7 +43,10 @@ if TYPE_CHECKING:
 
 _CLEANUP_PAUSES = (1, 4, 15, 60, 220)
 _RESTART_SECONDS, _PD_POLL_SECONDS = 60.0, 2.0
-_STOPPED = "TiKV has stopped on all stores, so the locked ranges are read from the stopped stores"
+_STOPPED = (
+    "TiKV has stopped on all stores, so the locked ranges are read from the stopped stores; unless "
+    "you have stopped it, check the cluster"
+)
 
 
 def remedies_for(rescan: Rescan, *, is_salvaged: bool, renews: bool) -> list[Remedy]:

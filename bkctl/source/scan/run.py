@@ -84,7 +84,10 @@ def _scan_first(
         task = prepare_lock_resolution(reading, task, ranges, context, read)
     except ReaderLostError as e:
         # The lost store may hold the primary key of a lock in any range.
-        context.notify(f"{e}; bkctl opens the stores again and reads all ranges from them")
+        context.notify(
+            f"{e}; bkctl opens the stores again and reads all ranges from them. Check the host for "
+            "crashes and for lack of memory"
+        )
         NeededFiles(reading.stores.sources, task, ()).update()
         planned = sorted((member for each in ranges for member in members_of(each)), key=span_of)
         result = Rescan(reading, task, context, read.doubtful, minority_keys(read))(planned)

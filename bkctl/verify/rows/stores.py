@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from bkctl.codec.tso import IN_FLIGHT, compose
 from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, LowSpaceError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.process.events import Routine
 from bkctl.source.gc_check import check_gc
 from bkctl.source.planned import PlannedStores, allow_omission
 from bkctl.source.results import LOCKED
@@ -105,7 +106,7 @@ class FirstPass:
         first = self._report
         if not (again or is_blocked):
             return combined([first, *(each.report for each in kept)], self._skipped)
-        context.notify("reading the tables that differ or were locked again")
+        context.notify(Routine("reading the tables that differ or were locked again"))
         request = replace(request, scope=replace(request.scope, end_ts=self._second_ts(again)))
         try:
             with opened_stores(request, context, partial(_check_again, again)) as second:

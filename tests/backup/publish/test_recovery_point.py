@@ -26,10 +26,10 @@ def put(store: TikvStore, key: bytes, value: bytes, ts: int) -> None:
     store.must_commit(key, ts, ts + 5)
 
 
-def backup(folder: Path, name: str, *options: object) -> Outcome:
+def backup(folder: Path, name: str, *options: object, code: int = 0) -> Outcome:
     at = ("--storage", folder / "repo", "--db", folder / "store", "--name", name)
     outcome = bkctl("backup", *at, "--json", *options)
-    assert outcome.code == 0, outcome.stderr
+    assert outcome.code == code, outcome.stderr
     return outcome
 
 
@@ -58,10 +58,11 @@ def test_backup_with_a_clock_hours_behind_does_not_become_latest(tmp_path: Path)
         put(store, b"key", b"old", ago(3 * _HOUR))
         put(store, b"key", b"new", ahead := ago(-5 * _HOUR))
         store.collect_garbage(b"key", ahead + 10)
-    outcome = backup(tmp_path, "behind", "--end-ts", "-5m")
+    outcome = backup(tmp_path, "behind", "--end-ts", "-5m", code=8)
     assert outcome.document["complete_through"] <= 1
     assert "writes that are later than this machine's current time" in outcome.stderr
-    known = backup(tmp_path, "known", "--end-ts", "-5m", "--gc-safe-point", ago(4 * _HOUR))
+    safe_point = "--gc-safe-point", ago(4 * _HOUR)
+    known = backup(tmp_path, "known", "--end-ts", "-5m", *safe_point, code=8)
     assert "this machine's current time" not in known.stderr
 
 

@@ -107,6 +107,23 @@ def test_later_backups_follow_the_majority_until_all_replicas_agree(tmp_path):
     assert bkctl("status", "--storage", tmp_path / "repo").code == 0
 
 
+def test_a_store_that_was_outvoted_is_not_backed_up_alone(tmp_path):
+    stores = make_cluster(tmp_path, HISTORY, losing(1))
+    assert backup(stores, tmp_path, "first", "--compare-replicas").code == 0
+    part = "--part", "--end-ts", 100
+    for options in part, ("--region-map", "none"):
+        done = backup(stores[:1], tmp_path, "next", *options)
+        assert (done.code, "wrong data on store 1" in done.stderr) == (2, True), done.stderr
+    for store in (*stores[1:], stores[1]):
+        assert backup([store], tmp_path, "next", *part).code == 0
+    assert bkctl("seal", "next", "--storage", tmp_path / "repo").code == 0
+    assert chain_shows(tmp_path / "repo", "next") == ROWS
+    other_keys = "--region-map", "none", "--start-key", row(101, 0).hex()
+    assert backup(stores[:1], tmp_path, "other", *other_keys).code == 0
+    done = backup(stores[:1], tmp_path, "last", "--allow-minority")
+    assert (done.code, "wrong data on store 1" in done.stderr) == (7, True)
+
+
 def test_a_missing_value_is_found_on_a_store_that_a_backup_does_not_read(tmp_path):
     stores = make_cluster(tmp_path, HISTORY, losing(3, key=row(101, 50), ts=29, family="default"))
     done = backup(stores, tmp_path, "x", "--compare-replicas")
