@@ -19,12 +19,21 @@ from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.partial_indexes import without_partial_indexes
 from bkctl.tidb.schema.sequences import last_value
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, UNSIGNED, Table
+from bkctl.tidb.values.decode_column import INTEGER_BITS
 
 
 def largest_id(table: Table) -> int:
     """Return the highest value that a table's AUTO_INCREMENT counter can have."""
     column = table.auto_increment_column
     return MAX_UNSIGNED if column is not None and column.has(UNSIGNED) else MAX_SIGNED
+
+
+def _last_id(table: Table) -> int:
+    """Return the highest value of an integer AUTO_INCREMENT column's type, or else 0."""
+    column = table.auto_increment_column
+    if column is None or column.type.kind not in INTEGER_BITS:
+        return 0
+    return (1 << INTEGER_BITS[column.type.kind] - (not column.has(UNSIGNED))) - 1
 
 
 def with_ids_in_use(sql: SqlClient, name: str, table: Table, *, is_doubted: bool) -> Table:
@@ -40,7 +49,10 @@ def with_ids_in_use(sql: SqlClient, name: str, table: Table, *, is_doubted: bool
             return recorded
         rows = f"{name}{without_partial_indexes(table)}"
         query = f"SELECT MAX({column}) FROM {rows}"
-        if mask is not None:
+        if mask is None and recorded > 1 and (last := _last_id(table)) > recorded:
+            # A stray row with the last possible ID is the usual reason to lower a counter.
+            query += f" WHERE {column} < {last}"
+        elif mask is not None:
             query = f"SELECT MAX({column} & {mask}) FROM {rows} WHERE {column} > 0"
         used = (int(each) + 1 for (each,) in sql.rows(query) if each is not None)
         return max(recorded, min(next(used, 0), mask or largest_id(table)))

@@ -60,6 +60,10 @@ def test_a_trusted_counter_is_raised_only_if_it_has_allocated_nothing(recorded, 
     assert derived(table, [5000], [7], is_doubted=False).auto_inc_id == expected
 
 
+def test_a_row_with_the_last_possible_id_does_not_exhaust_a_doubted_counter():
+    assert derived(keyed(515, auto_inc_id=1000), [1500, 2**63 - 1]).auto_inc_id == 1501
+
+
 def test_auto_random_ignores_shard_bits_and_negative_values():
     table = keyed(3, auto_random_bits=5, auto_rand_id=2)
     assert derived(table, [-1, 31 << 58 | 7, 9]).auto_rand_id == 10
