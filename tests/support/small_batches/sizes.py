@@ -169,6 +169,7 @@ repository.backup_dir.directory _SCHEMA_HEAD_BYTES
 repository.backup_dir.report_file _END_BYTES
 repository.catalog.cache _MIN_METADATA_BYTES _TAIL_BYTES
 restore.tidb.complete_tables MOST_ANALYZED_BYTES
+restore.tidb.put_back _BATCH_ROWS
 restore.tidb.load_methods MOST_BYTES
 source.dispatch.coalesce_ranges _PIECES_PER_JOB
 source.dispatch.split_ranges _PIECES_PER_JOB _LAST_PIECES_PER_JOB _SECTIONS_PER_PIECE
