@@ -20,6 +20,10 @@ SHAPES = {
 # More keys than `restore --as-new` writes in a transaction.
 MANY = 50_001
 FAR_FUTURE = "20990101-00:00:00.000 +0000"
+INGESTS_AS_IF_OVERRULED = """
+from bkctl.restore.overwrite import run
+run._OverwriteRun._choose_ingestion = lambda *given: True
+"""
 
 
 class Site:
@@ -140,7 +144,12 @@ def test_restores_of_bkctl_are_recorded(cluster, tmp_path):
         renamed = "--filter", f"{DB}.old_key", "--rename", f"{DB}.old_key={DB}.restored"
         bkctl(*restore, "--tidb", cluster.tidb, *renamed)
         site.sql.run("UPDATE empty_key SET v = -1")
-        bkctl(*restore, "--as-new", "--filter", f"{DB}.empty_key", "--filter", f"{DB}.old_key")
+        as_new = *restore, "--as-new", "--filter", f"{DB}.empty_key", "--filter", f"{DB}.old_key"
+        bkctl(*as_new)
+        site.flush()
+        site.export("empty_key", 0)
+        site.sql.run("UPDATE empty_key SET v = -1")
+        run_bkctl(*as_new, patch=INGESTS_AS_IF_OVERRULED)
         site.flush()
         update = site.commit("UPDATE empty_key SET v = 0 WHERE id = 5")
         site.flush()
