@@ -71,8 +71,8 @@ def highest_new_id(log: RaftLog, region_id: int, first: int, last: int) -> int:
 
 def has_only_writes(log: RaftLog, region_id: int, first: int, last: int) -> bool:
     """Return whether the Raft entries `first` to `last` are known to change no Region record."""
-    commands = filter(None, map(parse_command, log.entries(region_id, first, last + 1)))
     try:
+        commands = filter(None, map(parse_command, log.entries(region_id, first, last + 1)))
         return all(
             each.admin_request.cmd_type in HARMLESS
             for each in commands
