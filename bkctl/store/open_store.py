@@ -384,8 +384,8 @@ class Source:
         _close_dictionaries(self._layout)
 
     def has_rocksdb_options(self) -> bool:
-        """Return whether the store's OPTIONS file is intact as far as the default CF's options."""
-        return "compaction_filter_factory=" in self._layout.options
+        """Return whether the store's OPTIONS file has all of the default CF's options."""
+        return '[TableOptions/BlockBasedTable "default"]' in self._layout.options
 
     @property
     def written_at(self) -> float:
