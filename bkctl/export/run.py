@@ -11,6 +11,7 @@ import contextlib
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -112,7 +113,10 @@ def export(
     if contents.tables.id_database:
         settings["rows_by_id"] = True
     supported = [each for each in contents.tables.tables if not each.refusal]
-    schemas = SchemaFiles(contents.databases, supported, contents.schemas.policies)
+    schema_files = partial(
+        SchemaFiles, policies=contents.schemas.policies, keeps_ttl=request.keeps_ttl
+    )
+    schemas = schema_files(contents.databases, supported)
     with destination.taken(settings, notify, resumes=request.resume):
         remote = None if hosts is None else _move_to_hosts(request, contents, hosts)
         if remote is not None:
@@ -121,9 +125,7 @@ def export(
         result, files = run.run_until_types_fit(executor, notify)
         if by_id := [each for each in run.tables.tables if each.fields]:
             database = DatabaseInfo(0, by_id[0].database, {"charset": "utf8mb4"})
-            schemas = SchemaFiles(
-                [*contents.databases, database], [*supported, *by_id], contents.schemas.policies
-            )
+            schemas = schema_files([*contents.databases, database], [*supported, *by_id])
         is_loadable = request.files.file_format != "parquet" and not result.cancelled
         zones = contents.sample_zones(is_cancelled) if is_loadable and not result.failures else {}
         report = replace(

@@ -135,6 +135,16 @@ class Files(OptionGroup, frozen=True):
             ),
         ),
     ] = KeysAs.HEX
+    disable_ttl: Annotated[
+        bool,
+        option(
+            "--disable-ttl/--keep-ttl",
+            help=(
+                "Write schema files with TTL_ENABLE='OFF', so that TTL jobs do not delete loaded "
+                "rows (default), or with each table's own setting."
+            ),
+        ),
+    ] = True
 
     def codec(self) -> str:
         """Return the name of the compression codec for the exported files.
@@ -287,6 +297,7 @@ class ExportOptions(OptionGroup, frozen=True):
             resume=self.resume,
             allow_gaps=self.allow_gaps,
             skips_damaged=self.skip_damaged,
+            keeps_ttl=not files.disable_ttl,
         )
 
 

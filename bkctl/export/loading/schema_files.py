@@ -72,9 +72,11 @@ class SchemaFiles:
         databases: Iterable[DatabaseInfo],
         tables: Iterable[ExportedTable],
         policies: Iterable[bytes] = (),
+        *,
+        keeps_ttl: bool = False,
     ) -> None:
         """Generate all schema files; raise CorruptionError for an invalid placement policy."""
-        tables = list(tables)
+        tables, self._keeps_ttl = list(tables), keeps_ttl
         self.texts: dict[str, str] = {}
         self.notes: list[str] = []
         self.tables: list[ExportedTable] = []
@@ -125,7 +127,7 @@ class SchemaFiles:
         self.tables.append(table)
         name = quoted(table.name)
         model = self._without_columnar(table)
-        if model.ttl is not None and model.ttl.enable:
+        if model.ttl is not None and model.ttl.enable and not self._keeps_ttl:
             model = replace(model, ttl=replace(model.ttl, enable=False))
             self.ttl_tables.append(table)
         try:

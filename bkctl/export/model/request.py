@@ -26,6 +26,7 @@ class ExportRequest(Struct, frozen=True):
     - `skips_damaged`: skip corrupt rows instead of failing.
     - `is_now`: stores are exported as of this machine's current time, to include all their data.
     - `borrowed`: the schemas to use instead of the source's own (--schemas-from).
+    - `keeps_ttl`: the schema files leave TTL on for the tables that have it on.
     """
 
     to: StorageSpec
@@ -39,6 +40,7 @@ class ExportRequest(Struct, frozen=True):
     skips_damaged: bool = False
     is_now: bool = False
     borrowed: BorrowedSchemas | None = None
+    keeps_ttl: bool = False
 
     def settings(self) -> dict[str, object]:
         """Return the settings that must be unchanged when the export is resumed."""

@@ -233,11 +233,12 @@ def _exported(
     model, notes = with_loadable_foreign_keys(name, model, models)
     model, renamed = with_unique_check_names(model, info.name, check_names)
     check_names.update(each.name.folded for each in model.constraints)
-    notes += [*describe_omissions(info.document), *describe_full_counter(model, quoted(*name))]
+    notes += describe_full_counter(model, quoted(*name))
+    remarks = *renamed, *describe_omissions(info.document)
     if info.document.get("cache_table_status"):
         model = replace(model, cache_table_status=1)
     return ExportedTable(
-        *name, model, ids, notes=tuple(notes), unfinished=info.unfinished, remarks=tuple(renamed)
+        *name, model, ids, notes=tuple(notes), unfinished=info.unfinished, remarks=remarks
     )
 
 

@@ -231,6 +231,12 @@ def test_ttl_is_off_until_the_saved_statements_run(
     assert "TTL_ENABLE='ON'" in definition(server, "shop.expiring")
 
 
+def test_keep_ttl_leaves_it_on(make_store: Callable[[], Path], tmp_path: Path) -> None:
+    done = export(tmp_path, "--db", make_store(), "--filter", "shop.expiring", "--keep-ttl")
+    assert "TTL_ENABLE='ON'" in (tmp_path / "shop.expiring-schema.sql").read_text()
+    assert ("TTL" in done.stdout, (tmp_path / "enable-ttl.txt").exists()) == (False, False)
+
+
 @pytest.mark.parametrize(("zone", "is_reported"), [("Europe/Berlin", True), ("US/Eastern", False)])
 def test_only_times_in_a_repeated_hour_are_reported(
     make_store: Callable[[], Path], tmp_path: Path, zone: str, is_reported: bool

@@ -158,7 +158,7 @@ def test_tidb_creates_the_same_tables_from_exported_definitions(
     texts = SchemaFiles([], tables, [policy]).texts
     notes = [note for table in tables for note in table.notes]
     assert load(server, {name: text.encode() for name, text in texts.items()}, notes) == []
-    changed = find_changed({each.name: each.notes for each in tables})
+    changed = find_changed({each.name: (*each.notes, *each.remarks) for each in tables})
     assert [n for n in infos if read_definition(server, n) != wanted[n] and n not in changed] == []
 
 
