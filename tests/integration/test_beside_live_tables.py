@@ -1,6 +1,7 @@
 """Restores of single tables leave the live ones intact, and restores around DDL do not surprise."""
 
 import json
+import re
 import threading
 from contextlib import suppress
 
@@ -143,10 +144,12 @@ def test_the_time_that_changes_prints_has_the_rows_and_no_job(
             assert restored.number("SELECT COUNT(*) FROM shop.item") == 3
 
 
-def restore_cluster(target, repository):
+def restore_cluster(target, repository, code=0):
     """Restore into a new cluster, and return the warnings about unfinished jobs."""
     target.start(tidb=False)
-    return bkctl("restore", "--storage", repository, "--pd", target.pd)["queued_jobs"]
+    done = bkctl_here("restore", "--storage", repository, "--pd", target.pd, "--json")
+    assert done.code == code, done.stderr
+    return done.document["queued_jobs"]
 
 
 def wait_for_jobs(cluster, sql):
@@ -184,8 +187,8 @@ def test_the_printed_remedies_stop_the_queued_jobs(cluster, sql, release, tmp_pa
     restart_tidb(cluster, runs_ddl=True)
 
     with Cluster(tmp_path / "target", release, Settings()) as target:
-        warnings = restore_cluster(target, tmp_path / "repo")
-        remedies = sorted(each.rpartition("and run ")[2].partition(" (")[0] for each in warnings)
+        warnings = restore_cluster(target, tmp_path / "repo", code=8)
+        remedies = sorted(re.search(r"and run ([A-Z ]+\d+)", each)[1] for each in warnings)
         assert [each.split()[0] for each in remedies] == ["ADMIN", *["CANCEL"] * has_imports]
         target.runs_ddl = False
         target.start()

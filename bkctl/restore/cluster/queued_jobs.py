@@ -25,8 +25,16 @@ _MAX_STATEMENT = 200
 _MOST_SHOWN = 20
 _WITHOUT_OWNER = "start TiDB with --run-ddl=false"
 _ADVICE = "(docs/restore.md, Unfinished jobs)"
+# The jobs that drop or truncate a database, table, column or partition, or that set a TTL.
+_DELETING_TYPES = frozenset({2, 4, 6, 11, 20, 23, 65})
 
 Row = dict[str, bytes | None]
+
+
+class DeletingJob(str):
+    """The warning about a job that will delete restored data when TiDB starts."""
+
+    __slots__ = ()
 
 
 def describe_queued_jobs(chain: ChainReader, restored: KeySet) -> list[str]:
@@ -45,6 +53,7 @@ def describe_queued_jobs(chain: ChainReader, restored: KeySet) -> list[str]:
         )
     except (CorruptionError, UnsupportedTableError) as e:
         found.append(f"cannot tell whether TiDB will continue any DDL or IMPORT INTO job: {e}")
+    found.sort(key=lambda each: not isinstance(each, DeletingJob))
     if len(found) > _MOST_SHOWN:
         more = f"and {len(found) - _MOST_SHOWN:,} more jobs; {_WITHOUT_OWNER} to list them"
         return [*found[:_MOST_SHOWN], more]
@@ -68,7 +77,7 @@ def _describe_ddl(row: Row) -> str:
                 f"For the state before it, restore with --log URL --at {job.start_ts}; without a "
                 "log backup, that selects an earlier backup and loses all commits since then"
             )
-        return (
+        return (DeletingJob if job.type in _DELETING_TYPES else str)(
             f"TiDB will continue DDL job {job_id} when it starts: {statement}. To prevent that, "
             f"{_WITHOUT_OWNER}, and run ADMIN CANCEL DDL JOBS {job_id}; or, if you have a log "
             f"backup, restore with --log URL --at {job.start_ts} {_ADVICE}"

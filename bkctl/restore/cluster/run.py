@@ -74,7 +74,7 @@ from bkctl.restore.cluster.preflight import (
     shares_keyspace,
     warn_of_unknown_release,
 )
-from bkctl.restore.cluster.queued_jobs import describe_queued_jobs
+from bkctl.restore.cluster.queued_jobs import DeletingJob, describe_queued_jobs
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import Space, SpaceEstimate, stored_size
 from bkctl.restore.cluster.system_tables import MissingTables, describe_empty_tables
@@ -105,7 +105,7 @@ class ClusterResult(Struct, frozen=True):
     - `pairs_read`: the number of key-value pairs read back, or None without a read-back.
     - `settings`: the outcome for TiDB settings such as resource groups; None unless TiDB's meta
       keys are restored.
-    - `has_unusable_data`: a keyspace cannot get its ID, or TiDB will refuse a table.
+    - `has_unusable_data`: a keyspace cannot get its ID, or TiDB will refuse a table or delete data.
     - `run_id`: identifies the cluster and what is restored into it.
     - `repair`: the tables that lost, uncertain or older keys affect.
     - `route`: whether the cluster's hosts or this machine read the backup.
@@ -529,7 +529,9 @@ class _ClusterRestore:
             space=self._estimate,
             missing=self._missing,
             run_id=self._checkpoint.name,
-            has_unusable_data=self._is_unreachable or self._has_unfinished_tables,
+            has_unusable_data=self._is_unreachable
+            or self._has_unfinished_tables
+            or any(isinstance(each, DeletingJob) for each in self._queued_jobs),
         )
 
     def _prepare_regions(self) -> AbstractContextManager[None]:
