@@ -21,7 +21,6 @@ _LABELS = {
     SettingKind.PLACEMENT_POLICY: "placement policy",
     SettingKind.TIFLASH_REPLICA: "TiFlash replica",
     SettingKind.TABLE_ATTRIBUTES: "attributes",
-    SettingKind.AUTO_INCREMENT: "next AUTO_INCREMENT value",
     SettingKind.AFFINITY: "AFFINITY",
     SettingKind.CLUSTER_ID: "cluster_id row",
 }

@@ -242,7 +242,6 @@ def into_cluster(
 
 
 def _status(result: ClusterResult, *, dry_run: bool) -> str:
-    from bkctl.restore.cluster.pd_settings import SettingKind, SettingStatus
 
     if result.findings:
         return "damaged"
@@ -254,9 +253,6 @@ def _status(result: ClusterResult, *, dry_run: bool) -> str:
         return "planned"
     needs_action = (
         result.repair.needs_action or result.missing.is_unusable or result.has_unusable_data
-    )
-    needs_action |= result.settings is not None and bool(
-        result.settings.select(SettingStatus.MANUAL, SettingKind.AUTO_INCREMENT)
     )
     return "partial" if result.plan.is_inexact or needs_action else "ok"
 

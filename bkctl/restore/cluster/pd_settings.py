@@ -6,7 +6,7 @@
     table attributes     SQL
     AFFINITY             SQL
     cluster ID           SQL, for the row of mysql.tidb that has the ID of the source cluster
-    AUTO_INCREMENT       SQL, for a counter that a newly started TiDB would not find
+    AUTO_INCREMENT       a counter that a newly started TiDB would not find is copied to its place
 
 All of this applies only to a restore that includes TiDB's meta keys.
 """
@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from enum import Enum
 from functools import cached_property
+from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -27,8 +28,11 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.overrules import Overrules
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.restore.cluster.bootstrap import has_other_cluster_id, read_bootstrap_version
 from bkctl.restore.cluster.downgrade import check_downgrade
+from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.mvcc_sst_writer import write_records
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,
@@ -168,15 +172,28 @@ class SettingsRestore:
                 ]
         for kind, reason, listed in (
             (SettingKind.TABLE_ATTRIBUTES, "", found.attributes),
-            (SettingKind.AUTO_INCREMENT, "", found.auto_increments),
             (SettingKind.AFFINITY, _AFFINITY_LIMIT, found.affinities),
             (SettingKind.CLUSTER_ID, _SOURCE_ID, [found.cluster_id] if found.cluster_id else []),
         ):
             settings += [
                 Setting(kind, each.name, SettingStatus.MANUAL, reason, each.sql) for each in listed
             ]
+        status = SettingStatus.PLANNED if dry_run else SettingStatus.RESTORED
+        settings += [
+            Setting(SettingKind.AUTO_INCREMENT, each.name, status) for each in found.auto_increments
+        ]
         settings += map(self._tiflash_replica, found.tiflash_replicas)
         return SettingsReport(tuple(settings), tuple(problems))
+
+    def copy_counters(self, end_ts: int, loader: Loader, folder: Path) -> None:
+        """Write the misplaced counters after the load of a backup up to `end_ts`.
+
+        They are committed just after it, so that a read at that timestamp still matches the backup.
+        """
+        pairs = sorted((each.key, each.value) for each in self._found.auto_increments)
+        if versions := [BackedUpVersion(*each) for each in pairs]:
+            for files in write_records([PairBatch.of(versions)], end_ts + 1, folder):
+                loader.load_all(files)
 
     @cached_property
     def _tiflash_stores(self) -> int:

@@ -435,6 +435,10 @@ class _ClusterRestore:
             if not findings:
                 with PrivateFolder(_TEMPORARY, request.what.fetching.work_dir) as folder:
                     self._ttl.apply(self._plan.end_ts, self._loader(folder), folder)
+                    if self._settings is not None:
+                        self._settings.copy_counters(
+                            self._plan.end_ts, self._loader(folder), folder
+                        )
             if not findings and self._removes_mark():
                 self._set_unfinished(None)
         except BaseException as e:

@@ -55,6 +55,14 @@ class TiFlashReplicas(Statements, frozen=True):
     count: int
 
 
+class MovedCounter(Struct, frozen=True):
+    """The meta `key` and `value` at which a newly started TiDB finds a renamed table's counter."""
+
+    name: str
+    key: bytes
+    value: bytes
+
+
 class ClusterSettings(Struct, frozen=True):
     """The TiDB settings in a backup that need further action after its keys are restored.
 
@@ -62,7 +70,8 @@ class ClusterSettings(Struct, frozen=True):
     - `resource_groups`: the resource groups, which PD must be told about.
     - `policies`: the placement policies, by ID.
     - `policy_uses`: the tables and partitions that use each placement policy, by policy ID.
-    - `tiflash_replicas`, `attributes`, `auto_increments`, `affinities`: SQL that reapplies them.
+    - `tiflash_replicas`, `attributes`, `affinities`: SQL that reapplies them.
+    - `auto_increments`: the AUTO_INCREMENT counters that are under another database.
     - `cluster_id`: SQL that corrects the cluster ID in mysql.tidb, if the target has another one.
     - `unfinished_tables`: the tables that were still being loaded, and that TiDB refuses.
     - `problems`: messages about metadata that could not be interpreted.
@@ -73,7 +82,7 @@ class ClusterSettings(Struct, frozen=True):
     policy_uses: dict[int, list[PolicyUse]] = field(default_factory=dict)
     tiflash_replicas: list[TiFlashReplicas] = field(default_factory=list)
     attributes: list[Statements] = field(default_factory=list)
-    auto_increments: list[Statements] = field(default_factory=list)
+    auto_increments: list[MovedCounter] = field(default_factory=list)
     affinities: list[Statements] = field(default_factory=list)
     cluster_id: Statements | None = None
     unfinished_tables: list[str] = field(default_factory=list)
@@ -242,11 +251,12 @@ def _add_table(
             sql = alter(f"{clauses.get(physical_id, '')}ATTRIBUTES={text}")
             settings.attributes.append(Statements(names[physical_id], sql))
     # TiDB 8.5 records the old database in `old_schema_id` but does not read that field. For a
-    # version that does, the statement is harmless.
+    # version that does, the copy is harmless.
     last_id = max(counters.values(), default=0)
     if own.auto_id_cache == 1 and last_id > counters.get(table.database.id, 0):
-        sql = alter(f"AUTO_INCREMENT={min(last_id + 1, (1 << 64) - 1)}")
-        settings.auto_increments.append(Statements(table.full_name, sql))
+        key = hash_range(b"DB:%d" % table.database.id, b"IID:%d" % table.id)[0]
+        signed = last_id - (last_id >> 63 << 64)
+        settings.auto_increments.append(MovedCounter(table.full_name, key, b"%d" % signed))
     if own.affinity is not None:
         # Setting the same level again creates the groups that PD lacks.
         sql = alter(f"AFFINITY={string_literal(own.affinity.level)}")

@@ -25,11 +25,9 @@ SSD_SQL = "ALTER PLACEMENT POLICY `ssd` CONSTRAINTS='[+disk=ssd]';"
 TTL_SQL = " ".join(
     f"ALTER TABLE `test`.`expiring` {each};" for each in ("NOCACHE", "TTL_ENABLE='ON'", "CACHE")
 )
+MOVED_COUNTER = {meta_key(b"DB:2", b"IID:105"): b"4000"}
 TABLE_SQL = [
     "ALTER TABLE `test`.`placed` PARTITION `P0` ATTRIBUTES='merge_option=deny';",
-    "ALTER TABLE `test`.`moved` NOCACHE;",
-    "ALTER TABLE `test`.`moved` AUTO_INCREMENT=4001;",
-    "ALTER TABLE `test`.`moved` CACHE;",
     "ALTER TABLE `test`.`placed` AFFINITY='partition';",
     "ALTER TABLE `test`.`cached` NOCACHE;",
     "ALTER TABLE `test`.`cached` AFFINITY='table';",
@@ -105,15 +103,15 @@ def test_resource_groups_and_placement_rules_are_restored(chain: Archive, tmp_pa
     with Cluster(tmp_path, stores=1) as cluster:
         cluster.placement.store_labels[1] = {"disk": "ssd"}
         done = restore(chain, cluster, tmp_path, "--json", "--keep-ttl")
-        assert done.code == 8, done.stderr  # Until a statement is run, test.moved would reuse IDs.
-        assert cluster.contents() == chain.contents[1]
+        assert done.code == 0, done.stderr
+        assert cluster.contents() == chain.contents[1] | MOVED_COUNTER
     assert statuses(done) == {
         "resource_group Night": "restored",
         "placement_policy five": "restored",
         "placement_policy ssd": "restored",
         "tiflash_replica test.fl`ash": "manual",
         "table_attributes test.placed/P0": "manual",
-        "auto_increment test.moved": "manual",
+        "auto_increment test.moved": "restored",
         "affinity test.placed": "manual",
         "affinity test.cached": "manual",
         "ttl test.expiring": "enabled",
@@ -157,7 +155,7 @@ def test_policies_need_sql_if_placement_rules_are_disabled(chain: Archive, tmp_p
     with Cluster(tmp_path, stores=1) as cluster:
         cluster.placement.placement_rules_enabled = False
         done = restore(chain, cluster, tmp_path)
-    assert done.code == 8, done.stderr
+    assert done.code == 0, done.stderr
     assert "ALTER PLACEMENT POLICY `five` FOLLOWERS=4;" in done.stdout
     assert "placement policy five, ssd" in done.stderr
 
@@ -172,10 +170,10 @@ def test_a_failure_of_pd_is_an_error_that_resume_repairs(
         assert (failed.code, failed.document["status"]) == (1, "incomplete")
         assert "HTTP 500: etcdserver: request timed out" in failed.stderr
         assert "repeat the command with --resume" in failed.stderr
-        assert cluster.contents().keys() == chain.contents[1].keys()
+        assert cluster.contents().keys() == (chain.contents[1] | MOVED_COUNTER).keys()
         cluster.placement.failing_paths.clear()
         done = restore(chain, cluster, tmp_path, "--json", "--resume")
-        assert (done.code, done.document["status"]) == (8, "partial")
+        assert (done.code, done.document["status"]) == (0, "ok")
         assert set(cluster.placement.resource_groups) == {"night"}
         assert "TiDB_DDL_101" in cluster.placement.rule_groups
 
