@@ -49,7 +49,7 @@ def night(
     return bkctl("backup", "--db", store, *options, "--incremental", *given, *quiet)
 
 
-def tended(repository: Path, newest: str, how: str) -> Path:
+def tended(repository: Path, newest: str, how: str, code: int = 0) -> Path:
     """Run "merge" or "copy" on a chain if `how` says so; return the repository with the result."""
     if how == "merge":
         done = bkctl("merge", newest, "--storage", repository, "--name", "merged")
@@ -58,7 +58,7 @@ def tended(repository: Path, newest: str, how: str) -> Path:
         done = bkctl("copy", source, repository, newest)
     else:
         return repository
-    assert done.code == 0, done.stderr
+    assert done.code == code, done.stderr
     return repository
 
 
@@ -108,7 +108,7 @@ def test_next_backup_has_the_writes_that_a_minority_missed(tmp_path: Path) -> No
     given = ("--allow-minority", "--name")
     assert night(behind, repository, "store", 2, *given, "one").code == 7
     assert night(behind, repository, "store", 5, *given, "two").code == 7
-    repository = tended(repository, "two", "merge")
+    repository = tended(repository, "two", "merge", code=7)
     caught_up = made(tmp_path / "caught-up", Log([first, acked], 2))
     assert night(caught_up, repository, "store", 10, *given, "three").code == 7
     assert chain_shows(repository, "three") == OLD | ACKED

@@ -55,6 +55,8 @@ def sample(field: inspect.Parameter) -> object:
     if kind is int:
         return 90 if field.name == "wait_lock" else TSO
     if items := get_args(kind):
+        if issubclass(items[0], Enum):
+            return list(items[0])[:2]
         return [items[0](AWKWARD), items[0]("/second")]
     if issubclass(kind, Enum):
         return next(each for each in kind if each != field.default)

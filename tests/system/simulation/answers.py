@@ -81,7 +81,7 @@ def _read(site: Site, own: Published, name: str) -> tuple[dict[bytes, bytes], li
         *own.crypter,
         *_ALL,
     )
-    if outcome.code not in (0, 3):
+    if outcome.code not in (*own.read_codes, 3):
         what = "latest" if name == "latest" else "a backup"
         raise WrongError(f"{what} cannot be read", f"{name}: {outcome.stderr}")
     document = outcome.document
@@ -156,7 +156,7 @@ def _restore(site: Site, own: Published) -> None:
         "--progress",
         "none",
     )
-    if outcome.code:
+    if outcome.code not in own.read_codes:
         raise WrongError("restore refused", outcome.stderr)
     pairs = rows_of(target, own.end_ts)
     shutil.rmtree(target)

@@ -33,7 +33,7 @@ def merge_chain(site: Site, dice: random.Random) -> None:
     )
     if outcome.code == 2 and "already exists" in outcome.stderr:
         return  # it was merged before
-    if outcome.code:
+    if outcome.code not in tip.read_codes:
         raise WrongError("merge refused", outcome.stderr)
     if outcome.document["status"] == "ok":
         name = outcome.document["name"]

@@ -42,6 +42,11 @@ class Published:
         return min(self.end_ts, self.taken_ts)
 
     @property
+    def read_codes(self) -> tuple[int, ...]:
+        """The exit codes of a command that has read it; 7 says that it had no quorum."""
+        return (0, 7) if self.is_lacking else (0,)
+
+    @property
     def is_complete(self) -> bool:
         return not self.gaps and not self.is_lacking
 
