@@ -78,10 +78,11 @@ def without_names(report: ExportReport) -> ExportReport:
     names.sort(key=len, reverse=True)
 
     def hidden(text: str) -> str:
+        kind = type(text)  # A routine message stays one.
         for name in names:
             text = text.replace(name, MARK)
         text = re.sub(r"(?s)(run: ALTER TABLE) .*", rf"\1 {MARK}", text)
-        return re.sub(r"(?<=\?)(/[^:]*)?_r[^:]*", "", text)
+        return kind(re.sub(r"(?<=\?)(/[^:]*)?_r[^:]*", "", text))
 
     return replace(
         report,
