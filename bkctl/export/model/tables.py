@@ -19,6 +19,7 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.rewrite.write_rules import describe_full_counter
+from bkctl.tidb.schema.allocators import overflows_shard_bits
 from bkctl.tidb.schema.ddl import foreign_key_clause, quoted
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
 from bkctl.tidb.schema.table_info import PUBLIC, UNSIGNED, ForeignKey, Name, Table
@@ -233,8 +234,12 @@ def _exported(
     model, notes = with_loadable_foreign_keys(name, model, models)
     model, renamed = with_unique_check_names(model, info.name, check_names)
     check_names.update(each.name.folded for each in model.constraints)
-    notes += describe_full_counter(model, quoted(*name))
     remarks = *renamed, *describe_omissions(info.document)
+    if describe_full_counter(model, ""):  # Loading the rows raises the counter as far as needed.
+        model = replace(model, auto_inc_id=1)
+    if overflows_shard_bits(model):
+        model = replace(model, shard_row_id_bits=0, pre_split_regions=0)
+        remarks += ("SHARD_ROW_ID_BITS is left out, because the table's IDs reach those bits",)
     if info.document.get("cache_table_status"):
         model = replace(model, cache_table_status=1)
     return ExportedTable(
