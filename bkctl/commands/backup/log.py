@@ -169,7 +169,9 @@ def _log_replicas(report: Report) -> None:
         message += f"; {entries} {'was' if unapplied_entries == 1 else 'were'} not applied"
     # A healthy follower cannot confirm its writes either.
     (log.warning if behind else log.caveat)(
-        "replicas", f"{message}; see report.json", regions=len(unconfirmed)
+        "replicas",
+        f"{message}; see report.json, and back up all of the cluster's stores if you have them",
+        regions=len(unconfirmed),
     )
 
 
