@@ -99,7 +99,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
         "analyze": result.analyze or None,
         "disable_ttl": list(result.disable_ttl),
         **keyspace_fields(result.keyspaces),
-        **request.what.overrules.fields(),
+        **request.what.backup.gate.fields(),
     }
 
 

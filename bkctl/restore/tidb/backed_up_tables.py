@@ -23,9 +23,8 @@ from bkctl.restore.cluster.damaged_tables import (
     describe_lost_definitions,
     describe_table_damage,
 )
-from bkctl.restore.cluster.space import stored_size
+from bkctl.restore.cluster.space import LOGGED_COPIES, stored_size
 from bkctl.restore.plan import RestorePlan, RestoreRequest
-from bkctl.restore.tidb.load import LOGGED_COPIES
 from bkctl.restore.tidb.omissions import describe_settings, describe_users
 from bkctl.restore.tidb.progress import digest_of
 from bkctl.restore.tidb.saved_statistics import SavedStatistics
@@ -40,6 +39,9 @@ from bkctl.tidb.schema.repair_statements import stored_indexes
 from bkctl.tidb.schema.table_info import PUBLIC, Index, Table
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart, part_of, table_prefix
+
+# A store compacts earlier transactions, and drops their logs, while later ones are written.
+_MOST_UNCOMPACTED = LOGGED_COPIES * (4 << 30)
 
 
 class TableSize(Struct, frozen=True):
@@ -239,10 +241,11 @@ class BackedUpTables:
         return sizes
 
     def stored_size(self, logged: Collection[TableName] = ()) -> int:
-        """Return the space for the files of the tables. The `logged` ones are not compressed."""
+        """Return the space for the files of the tables. `logged` ones are compressed only later."""
         plain = {e.shown_name: e.file.total_bytes for name, e in self._files() if name in logged}
         ingested = stored_size(each for _, each in self._files() if not plain.get(each.shown_name))
-        return ingested + LOGGED_COPIES * sum(plain.values())
+        compacted = stored_size(each for _, each in self._files())
+        return min(ingested + LOGGED_COPIES * sum(plain.values()), compacted + _MOST_UNCOMPACTED)
 
     def least_size(self) -> int:
         """Return a lower bound for the size of the tables in a store, which gets them in zstd."""

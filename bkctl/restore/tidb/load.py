@@ -34,8 +34,7 @@ from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.ingest import throttle
 from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.restore.cluster.space import LOGGED_COPIES as LOGGED_COPIES
-from bkctl.restore.cluster.space import Space
+from bkctl.restore.cluster.space import LOGGED_COPIES, Space
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.tidb.entry_targets import TargetHasher
