@@ -140,7 +140,10 @@ def _catalog_with_findings(
                 has_checks = False
             if has_checks:
                 return read_catalog(parent, trusts_cache=True, may_be_brief=True)
-    return catalog or read_catalog(first.backup_dir.storage, trusts_cache=True, may_be_brief=True)
+    storage = first.backup_dir.storage
+    if catalog is None and set(storage.list_folders()) <= {first.name}:
+        return Catalog.of(storage.url, ())  # There is neither a finding nor a later backup.
+    return catalog or read_catalog(storage, trusts_cache=True, may_be_brief=True)
 
 
 def _flaws(chain: LoadedChain, stored: Sequence[LoadedBackup], catalog: Catalog) -> Iterator[_Flaw]:
