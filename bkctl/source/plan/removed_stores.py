@@ -30,8 +30,8 @@ def refuse_removed(stores: Stores, cluster: OnlineCluster | None, *, has_old: bo
         if unneeded:
             reason = "it may predate the unsafe recovery, and no Region has a voter on it"
             raise OldDisksError([OldDisk(each, reason) for each in unneeded])
-    is_proved = (any(e.is_proved for e in source.replica_statuses) for source in stores.sources)
-    if cluster is not None and not all(is_proved):
+    surveys = filter(None, (source.replica_statuses for source in stores.sources))
+    if cluster is not None and not all(any(e.is_proved for e in own) for own in surveys):
         _refuse_by_pd(disks, cluster, stores)
 
 
