@@ -93,7 +93,10 @@ def test_a_requested_share_is_tried_again_and_else_causes_a_warning(small):
     small.on_checksum = lambda piece: small.busy.discard(3) if len(small.asked) == 28 else None
     small.back_up(share=1)
     assert set(range(30)) - set(small.asked) == {4}
-    assert small.said == ["the share of --confirm was not compared fully: the store is busy"]
+    assert small.said == [
+        "the share of --confirm was not compared fully: the store is busy; compare the rest with "
+        "bkctl verify --against"
+    ]
 
 
 @pytest.mark.parametrize("fault", ["wrong", "missing", "hidden", "corrupt"])

@@ -367,7 +367,8 @@ def test_redacted_output_has_no_keys_or_table_names(
         ),
         (0, ("restore", "b", "--storage", tmp_path / "new", "--to", tmp_path / "x", "--json")),
         (0, ("restore", "b", "--storage", tmp_path / "new", "--to", tmp_path / "y")),
-        (0, ("merge", *in_chain, "--dry-run", "--json")),
+        (5, ("merge", *in_chain, "--dry-run", "--json")),
+        (8, ("merge", *in_chain, "--dry-run", "--json", "--overrule", "findings")),
     ]
     told = ""
     for code, arguments in runs:

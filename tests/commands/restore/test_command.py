@@ -102,10 +102,10 @@ def test_damage_is_exit_5_and_listed(repository: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "db").exists()
 
 
-def test_skipping_a_corrupt_newer_backup_causes_a_warning(repository: Path, tmp_path: Path) -> None:
+def test_skipping_a_corrupt_newer_backup_exits_with_8(repository: Path, tmp_path: Path) -> None:
     (repository / "incr" / "backupmeta").write_bytes(b"\xff")
     outcome = bkctl("restore", "latest", "--storage", repository, "--to", tmp_path / "db")
-    assert outcome.code == 0
+    assert outcome.code == 8
     assert "warning: backup incr is corrupt" in outcome.stderr
     assert f"as of   {MID_TS}" in outcome.stdout
 

@@ -112,6 +112,7 @@ def test_each_kind_of_difference_is_reported_once_per_key(
             KeyDifference(b"g", NOT_IN_STORE),
             KeyDifference(b"h", NOT_IN_STORE),
         ),
+        last=b"h",
     )
 
 
@@ -165,6 +166,7 @@ def test_rawkv_data_is_compared_per_column_family(store: TikvStore, tmp_path: Pa
             KeyDifference(b"c", NOT_IN_BACKUP),
             KeyDifference(b"d", NOT_IN_STORE),
         ),
+        last=b"d",
     )
 
 
