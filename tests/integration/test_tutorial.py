@@ -26,6 +26,9 @@ _SECTIONS = re.findall(r"(?ms)^## (.*?)\n(.*?)(?=^## |\Z)", (ROOT / "docs/tutori
 class ControlMachine:
     """A user's shell beside the cluster `prod`. It runs the single file if the hosts do."""
 
+    patience = 900
+    """The seconds after which a command counts as hung."""
+
     def __init__(self, cluster, hosts):
         self.cluster, self.home, self.launcher = cluster, hosts.home, []
         self.repository = self.home / "backups"
@@ -45,7 +48,7 @@ class ControlMachine:
             cwd=self.home,
             capture_output=True,
             text=True,
-            timeout=900,
+            timeout=self.patience,
         )
         print(f"$ {line}\n{done.stdout}{done.stderr}")
         assert done.returncode == code
