@@ -199,6 +199,7 @@ class RemoteSource:
             yield excerpts
 
     def borrow(self, lender: str, excerpts: list[Excerpt]) -> None:
+        self._read = None  # The next read takes the entries into the log.
         self.agent.ask(WorkerStore.borrow, lender, excerpts)
 
     def is_running(self) -> bool:
