@@ -281,8 +281,9 @@ def test_unresolvable_locks_prevent_sealing(
     living = ("--pd", "pd:2379", "--gc-safe-point", "1", "--wait-locks", "0s")
     # The Region with the locks is assigned to the second store.
     with in_use(stores[0]), in_use(stores[1]):
-        codes = [begun(fleet, number).returncode for number in (1, 0, 1)]
-        codes.append(begun(fleet, 1, "--wait-locks", "1s").returncode)
+        known = "--gc-safe-point", "1"
+        codes = [begun(fleet, number, *known).returncode for number in (1, 0, 1)]
+        codes.append(begun(fleet, 1, *known, "--wait-locks", "1s").returncode)
         codes.append(fleet.part(1, *living).code)
     assert 4 in codes
     assert codes[-1] == codes[-2] == codes[-3]

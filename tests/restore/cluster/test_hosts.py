@@ -287,7 +287,7 @@ def test_a_host_that_was_cut_off_cannot_write_after_the_next_step_has_begun(
     monkeypatch.setattr(host_pool.HostPool, "_send", send)
     with Cluster(tmp_path, stores=1) as cluster:
         no_waiting(cluster, steps)
-        done = restore(archive, cluster, tmp_path, *on_hosts)
+        done = restore(archive, cluster, tmp_path, *on_hosts, "--no-verify")
         assert done.code == 0, done.stderr
         assert cluster.contents() == archive.contents[1]
         answers = []

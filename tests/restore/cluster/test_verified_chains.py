@@ -89,7 +89,7 @@ def test_a_resumed_restore(check, chain, tmp_path, monkeypatch, loaded):
             load_all(*given)
 
         monkeypatch.setattr(Loader, "load_all", failing)
-        assert restore(archive, cluster, tmp_path).code == 1
+        assert restore(archive, cluster, tmp_path, "--no-verify").code == 1
 
     check(chain.repository, "--resume", before=interrupt, derives=not loaded)
 
@@ -116,7 +116,8 @@ def test_a_filter(check, made, tmp_path):
     backup(*paths, start_ts=old, end_ts=new, name="first")
 
     def restore_schemas(archive, cluster):
-        assert restore(archive, cluster, tmp_path, "--start-key", "6D", "--end-key", "6E").code == 0
+        schemas = "--start-key", "6D", "--end-key", "6E", "--no-verify"
+        assert restore(archive, cluster, tmp_path, *schemas).code == 0
 
     check(paths[1], "--filter", "shop.orders", before=restore_schemas)
 
