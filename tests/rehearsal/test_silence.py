@@ -53,7 +53,8 @@ def test_the_tutorials_lines_with_a_directory_that_no_host_mounts(quiet, tmp_pat
 
 
 def test_a_quiet_cluster_is_confirmed_as_of_five_minutes_ago(quiet, tmp_path):
-    (line,) = re.findall("(?m)^bkctl (backup .*-5m.*)", (ROOT / "docs/operations.md").read_text())
+    page = (ROOT / "docs/operations.md").read_text()
+    line = re.search("(?m)^bkctl (backup .*--full-every.*)", page)[1] + " --end-ts -5m"
     storage = "--storage", tmp_path / "repo"
     for _ in range(2):
         assert_silent(

@@ -38,7 +38,7 @@ def test_running_stores_can_be_backed_up_and_sealed(stores: list[Path], tmp_path
         for store in stores:
             held.enter_context(in_use(store))
         for number in (0, 1, 0):
-            assert begun(fleet, number).returncode == 0
+            assert begun(fleet, number, "--gc-safe-point", 1).returncode == 0
     assert state_of(fleet, CHOSEN).is_live
     done = fleet.seal()
     assert done.code == 0, done.stderr

@@ -14,7 +14,7 @@ def test_a_read_states_that_the_log_is_assumed_complete(tmp_path, command):
     words = {
         "get": [row_key(FULL, 1).hex()],
         "scan": [],
-        "export": ["--to", tmp_path / "out", "--filter", "shop.plain"],
+        "export": ["--to", tmp_path / "out", "--filter", "shop.bare", "--format", "sql"],
         "restore": ["--to", tmp_path / "out"],
         "changes": ["--start-ts", 50],
     }[command]

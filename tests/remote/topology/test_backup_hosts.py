@@ -311,7 +311,7 @@ def test_the_work_of_a_lost_host_is_repeated(made, tmp_path, monkeypatch, comman
 def test_only_a_topology_on_the_command_line_moves_the_work(made, tmp_path, monkeypatch):
     monkeypatch.setattr(topology.TopologyOptions, "cluster", None)
     source, env = ("--storage", made.backups, *KEY, "--json"), {"BKCTL_TOPOLOGY": "lost"}
-    for command in (["verify", "--no-against"], ["export", "--to", "noop://"]):
+    for command in (["verify", "--no-against"], ["export", "full", "--to", "noop://"]):
         done = bkctl(*command, *source, env=env)
         assert (done.code, "through" in done.document) == (0, False), done.stderr
     both = bkctl("verify", *source, "--against", made.store, "--no-against")

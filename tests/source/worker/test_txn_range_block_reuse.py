@@ -83,6 +83,7 @@ def by_rocksdb(path: Path, files: list[Path]) -> list[Record]:
 def compare(store: Path, codec: str, **options: Any) -> Iterator[Path]:
     """Assert that backups with and without block reuse agree; yield the files made with reuse."""
     folder = store.parent / "backups"
+    (store / "last_tikv.toml").write_text("[storage]\nenable-ttl = false\n")
     found = []
     for name, recompress in (("taken", False), ("anew", True)):
         compression = Compression(codec, recompress=recompress)
@@ -103,7 +104,7 @@ def compare(store: Path, codec: str, **options: Any) -> Iterator[Path]:
 def window(rng: random.Random, number: int) -> dict[str, Any]:
     """Return options for a full, incremental, RawKV or earlier full backup, by `number` % 4."""
     if number % 4 == 2:
-        return {"is_raw": True, "load_regions": whole, "end_ts": NEW}
+        return {"is_raw": True, "start_key": b"\0", "load_regions": whole, "end_ts": NEW}
     region_map = regions(rng)
     return {
         "load_regions": lambda source: (region_map, []),

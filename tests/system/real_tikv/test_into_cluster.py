@@ -37,7 +37,7 @@ def test_a_tidb_chain_is_verified_and_restored_to_pd(unpacked: Unpacked, tmp_pat
     first, second = truth("tidb85")["checkpoints"]
     _backup(unpacked("tidb85")[0], tmp_path, "--end-ts", first)
     _backup(unpacked("tidb85")[0], tmp_path, "--end-ts", second, "--incremental")
-    with Cluster(tmp_path, stores=1) as cluster:
+    with Cluster(tmp_path, stores=1, version="8.5.7") as cluster:
         _restored(cluster, tmp_path)
     assert len(cluster.placement.resource_groups) == 1
     assert sum(name.startswith("TiDB_DDL_") for name in cluster.placement.rule_groups) == 1
