@@ -2,7 +2,7 @@
 
 Epochs and terms order replicas only within one history, and a forced recovery starts a new one from
 whatever the survivors had. PD's online recovery demotes the failed stores' voters to learners, and
-creates the ranges without a survivor anew, with the epoch 1/1. `tikv-ctl unsafe-recover` removes
+re-creates the ranges without a survivor, with the epoch 1/1. `tikv-ctl unsafe-recover` removes
 the failed stores' peers, and leaves the epoch as it is. The old disks can therefore have the higher
 epoch, the newer log and a quorum. Source: PD's pkg/unsaferecovery, TiKV's src/server/debug.rs.
 
@@ -11,7 +11,7 @@ epoch, the newer log and a quorum. Source: PD's pkg/unsaferecovery, TiKV's src/s
        neither does, it is the one whose stores have the higher ID, because PD's IDs only grow.
     3. The other record's stores are old, provided that the remaining stores can do without them.
 
-Step 3 tells a recovery from snapshots that were taken at different times while replicas moved.
+Step 3 distinguishes a recovery from snapshots taken at different times while replicas moved.
 Tombstones show no store to be old, because a survivor keeps those of the old history.
 """
 
@@ -206,8 +206,8 @@ class Histories:
         readings = []
         if (stranded is not None or has_later_id) and not higher.has_quorum_in(lower.voters):
             readings += _replacing(lower, higher)
-        is_created_anew = lower.status.region_id > highest
-        if stranded is not None and not (is_created_anew or lower.has_quorum_in(higher.voters)):
+        is_recreated = lower.status.region_id > highest
+        if stranded is not None and not (is_recreated or lower.has_quorum_in(higher.voters)):
             readings.append(_Succession(higher, lower, stranded - higher.voters))
         return readings
 

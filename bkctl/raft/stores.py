@@ -324,7 +324,7 @@ def elect_replicas(
 
 
 def without_old_disks(open_others: Callable[[Sequence[OldDisk]], _Stores]) -> _Stores:
-    """Open stores with `open_others`, which is told the old disks to leave out, until none is old.
+    """Open stores with `open_others`, which receives the disks to leave out, until none is old.
 
     Each time takes new snapshots, because an old disk may have decided what the others apply.
     """

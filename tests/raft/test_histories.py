@@ -58,7 +58,7 @@ RECOVERIES = {
         {(1, 4, 5): [REPLACED], (2,): [region(10, (5, 5), (1, 2, 3), index=90)]},
         {2},
     ),
-    "the range was created anew": (
+    "the range was re-created": (
         {(1,): [region(900, (1, 5), (1, 4, 5))], (2, 3): [region(10, (7, 11), (2, 3, 6))]},
         {2, 3},
     ),
