@@ -32,6 +32,7 @@ from bkctl.source.results import LOCKED
 from bkctl.storage.base import Storage
 
 if TYPE_CHECKING:
+    from bkctl.clients.pacing import Pauses
     from bkctl.clients.pd import PdClient
     from bkctl.confirm.cluster import ClusterAccess
     from bkctl.confirm.early import EarlyAnswers, EarlyChecksums
@@ -60,6 +61,7 @@ class Confirmer:
         self.request, self._is_cancelled, self._notify = request, is_cancelled, notify
         self._was_importing = False
         self._early: EarlyAnswers = {}
+        self._pauses: Pauses = {}
         self._scan_seconds: float | None = None
         if request.confirms:
             from bkctl.clients.etcd import is_importing
@@ -202,6 +204,7 @@ class Confirmer:
             connect=self._connect,
             check_gc=partial(self._check_gc, end_ts),
             is_cancelled=self._is_cancelled,
+            pauses=self._pauses,
         )
 
     def _connect(self) -> PdClient:

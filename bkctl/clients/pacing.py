@@ -70,28 +70,34 @@ class Work(Struct):
 
 
 class _Watched(Struct):
+    store_id: int
     services: Services
     lock: threading.Lock = field(default_factory=threading.Lock)
     count: float | None = None
     read_at: float = -math.inf
     unknown_until: float = math.inf
     cores: float | None = None
-    pause: float = 0.0
+
+
+Pauses = dict[int, tuple[float, float]]
+"""When the request for a store's metrics last timed out, and the seconds to wait, by store ID."""
 
 
 class Applications:
     """Watches the stores' counts of requests for a sign of an application; it is thread-safe.
 
-    A request to one store counts for all, because its writes wait for the followers too.
+    A request to one store counts for all, because its writes wait for the followers too. The phases
+    of a command have their own connections and instances, and share the `pauses`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, pauses: Pauses | None = None) -> None:
         self._stores: dict[int, _Watched] = {}
+        self._pauses = {} if pauses is None else pauses
         self._seen_at = -math.inf
 
     def cores_of(self, store_id: int, services: Services) -> float:
         """Return the number of cores that a store may use; assume few until it tells."""
-        store = self._stores.setdefault(store_id, _Watched(services))
+        store = self._stores.setdefault(store_id, _Watched(store_id, services))
         if store.cores is None:
             store.services = services
             with store.lock:
@@ -104,7 +110,7 @@ class Applications:
         Its metrics are read if they are due, and so are the oldest, because their store may get no
         more requests from us.
         """
-        own = self._stores.setdefault(store_id, _Watched(services))
+        own = self._stores.setdefault(store_id, _Watched(store_id, services))
         own.services, stores = services, [*self._stores.values()]
         with own.lock:
             self._read_if_due(own)
@@ -120,11 +126,12 @@ class Applications:
         now, before = time.monotonic(), store.count
         is_settled = before is None or now < self._seen_at + _QUIET_SECONDS
         watch_seconds = max(_WATCH_SECONDS, len(self._stores) / _MOST_READS_PER_SECOND)
-        due_at = store.read_at + max(watch_seconds, _QUIET_SECONDS * is_settled, store.pause)
-        if now >= due_at and (before is None or now >= store.unknown_until):
+        late_at, pause = self._pauses.get(store.store_id, (-math.inf, 0.0))
+        due_at = store.read_at + max(watch_seconds, _QUIET_SECONDS * is_settled)
+        if now >= max(due_at, late_at + pause) and (before is None or now >= store.unknown_until):
             metrics = _metrics_of(store.services)
-            longer = min(max(_FIRST_PAUSE, 2 * store.pause), _LONGEST_PAUSE)
-            store.pause = longer if metrics is None else 0.0
+            longer = min(max(_FIRST_PAUSE, 2 * pause), _LONGEST_PAUSE)
+            self._pauses[store.store_id] = time.monotonic(), longer if metrics is None else 0.0
             store.count = _application_requests(metrics or "")
             if metrics:
                 store.cores = _cores_in(metrics)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from msgspec import Struct
 
 from bkctl.clients.checksum import ASKABLE_KEYS, SCANNABLE_IN_V2, Checksums
-from bkctl.clients.pacing import Pacing
+from bkctl.clients.pacing import Pacing, Pauses
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.tikv import API_V2, StoreClient
@@ -45,6 +45,7 @@ class ClusterAccess(Struct, frozen=True, kw_only=True):
     connect: Callable[[], PdClient]
     check_gc: Callable[[], None]
     is_cancelled: Callable[[], bool]
+    pauses: Pauses | None = None
 
 
 class ClusterSnapshot:
@@ -68,7 +69,12 @@ class ClusterSnapshot:
         self._v1 = StoreClient(pd, is_background=True, bypassed=self._stores.bypassed)
         pacing = Pacing(_CORE_SHARE, access.read_limit, _IDLE_SHARE)
         self.checksums = Checksums(
-            self._stores, self._ts, pacing, resolves_locks=access.resolves_locks, check=check
+            self._stores,
+            self._ts,
+            pacing,
+            resolves_locks=access.resolves_locks,
+            check=check,
+            pauses=access.pauses,
         )
         self.threads = min(_MOST_THREADS, MOST_RUNNING * len(pd.stores()) or 1)
         if self.has_gc_passed():

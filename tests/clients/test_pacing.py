@@ -70,8 +70,10 @@ def test_a_compacting_store_is_asked_ever_more_rarely_until_it_answers(monkeypat
     grpc.Call.register(Late)
     monkeypatch.setattr(pacing, "time", SimpleNamespace(monotonic=lambda: now))
     services = SimpleNamespace(debug=SimpleNamespace(GetMetrics=get_metrics))
-    applications, queued, found, end = Applications(), [], {}, 6000
+    pauses, queued, found, end = {}, [], {}, 6000
     for now in range(0, end + 1800, 10):
+        if now in (0, 30, 1000):  # The next phase of the command begins.
+            applications = Applications(pauses)
         found[now] = applications.cores_of(1, services), applications.are_absent(1, services)
     assert queued == [0, 60, 180, 420, 900, 1860, 3660, 5460]
     assert {each for at, each in found.items() if at < end} == {(2, False)}
