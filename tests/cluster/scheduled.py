@@ -126,7 +126,11 @@ class ScheduledCluster(Cluster):
         return region.has_quorum(reached)
 
     def _progress(self) -> list[tuple[int, ...]]:
-        logs = [(r.term, r.last, r.commit, len(store.batches)) for store, r in self.replicas()]
+        # A leader without a quorum proposes the commit of a merge again and again, in vain.
+        logs = [
+            (r.term, r.last if self.leader_of(r.region.id) else 0, r.commit, len(store.batches))
+            for store, r in self.replicas()
+        ]
         return [*logs, *(tuple(lead.match.values()) for lead in self.leads.values())]
 
     def _drive(self, region_id: int) -> None:
