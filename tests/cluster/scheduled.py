@@ -127,11 +127,13 @@ class ScheduledCluster(Cluster):
 
     def _progress(self) -> list[tuple[int, ...]]:
         # A leader without a quorum proposes the commit of a merge again and again, in vain.
+        led = set(filter(self.leader_of, {each.region.id for _, each in self.replicas()}))
         logs = [
-            (r.term, r.last if self.leader_of(r.region.id) else 0, r.commit, len(store.batches))
+            (r.term, r.last if r.region.id in led else 0, r.commit, len(store.batches))
             for store, r in self.replicas()
         ]
-        return [*logs, *(tuple(lead.match.values()) for lead in self.leads.values())]
+        leads = (lead for (region_id, _), lead in self.leads.items() if region_id in led)
+        return [*logs, *(tuple(lead.match.values()) for lead in leads)]
 
     def _drive(self, region_id: int) -> None:
         if (led := self.leader_of(region_id)) is None:
