@@ -6,7 +6,7 @@ the same value on purpose, or tell a row that has moved to another key from one 
 
 from __future__ import annotations
 
-from bkctl.clients.sql import SqlClient, StatementRejectedError
+from bkctl.clients.sql import SqlClient
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.history.model import History
@@ -15,7 +15,8 @@ from bkctl.history.sources.stores import StoreHistory
 from bkctl.history.undo.steps import Assumption, UndoPlan
 from bkctl.source.gc_check import parse_time
 
-_SAFE_POINT = "SELECT variable_value FROM mysql.tidb WHERE variable_name = 'tikv_gc_safe_point'"
+_SAFE_POINT = "SHOW GLOBAL STATUS LIKE 'tidb_gc_safe_point'"
+"""Unlike a query of `mysql.tidb`, this needs no privilege."""
 _NO_LATER_WRITE = (
     "no write after the end of the source has set the wrong values on purpose, or moved a row to "
     "another key"
@@ -57,9 +58,6 @@ def _reaches_present(history: History) -> bool:
 
 
 def _safe_point(sql: SqlClient) -> int | None:
-    """Return the cluster's GC safe point, or None if it has none or the user may not read it."""
-    try:
-        rows = sql.rows(_SAFE_POINT)
-    except StatementRejectedError:
-        return None
-    return parse_time(str(rows[0][0])) if rows else None
+    """Return the cluster's GC safe point, or None if it has none."""
+    rows = sql.rows(_SAFE_POINT)
+    return parse_time(str(rows[0][1])) if rows else None

@@ -43,6 +43,7 @@ from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
 from bkctl.pitr.replay.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
+from bkctl.process.events import Routine
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
@@ -204,15 +205,19 @@ class _LogHistory:
         notes = [*self._chain.all_warnings, *self._gaps.warnings]
         if self._assumes_bounds:
             notes.append(
-                "for the old values in busy tables, the key ranges in the log's metadata are "
-                "assumed to be correct; they have no checksum. bkctl undo and bkctl verify "
-                "--level deep check them"
+                Routine(
+                    "for the old values in busy tables, the key ranges in the log's metadata are "
+                    "assumed to be correct; they have no checksum. bkctl undo and bkctl verify "
+                    "--level deep check them"
+                )
             )
         if self._has_cut_audit:
             notes.append(
-                "inserts into busy tables are assumed to be new rows: the log before "
-                f"{format_ts(self.start_ts)} was not searched for signs of an unrecorded import. "
-                "bkctl undo searches that part too"
+                Routine(
+                    "inserts into busy tables are assumed to be new rows: the log before "
+                    f"{format_ts(self.start_ts)} was not searched for signs of an unrecorded "
+                    "import. bkctl undo searches that part too"
+                )
             )
         if recovery_point(self._chain) < self._replay_start:
             notes.append(

@@ -32,12 +32,12 @@ main()
 
 
 def tidb(safe_point):
-    """Return a client of a TiDB with that GC safe point. With None, it may not be read."""
+    """Return a client of a TiDB with that GC safe point, whose user may not read mysql.tidb."""
 
     def rows(query):
-        if safe_point is None:
+        if "mysql.tidb" in query:
             raise StatementRejectedError("SELECT command denied", 1142)
-        return [(safe_point,)]
+        return [("tidb_gc_safe_point", safe_point)] if safe_point else []
 
     return SimpleNamespace(rows=rows)
 
