@@ -71,7 +71,7 @@ def _checked(borrowed: BorrowedSchemas, cluster_id: int, end_ts: int) -> Schemas
             f"data is from cluster {cluster_id}, where the same table IDs mean other tables; "
             "specify a backup or store of that cluster"
         )
-    notes = list(borrowed.schemas.notes)
+    notes, loss = list(borrowed.schemas.notes), borrowed.schemas.loss
     if not cluster_id or not borrowed.cluster_id:
         notes.append(
             f"cannot check that {borrowed.origin} is from the same cluster, because a cluster ID "
@@ -84,4 +84,5 @@ def _checked(borrowed: BorrowedSchemas, cluster_id: int, end_ts: int) -> Schemas
             f"{format_ts(end_ts)}. If a table was altered or truncated in between, its columns or "
             "rows can be missing or wrong. Check AUTO_INCREMENT values and sequences after loading"
         )
-    return replace(borrowed.schemas, notes=tuple(notes), may_lack_tables=True)
+        loss = loss or "any changes of TiDB's schemas between their time and that of the rows"
+    return replace(borrowed.schemas, notes=tuple(notes), loss=loss, may_lack_tables=True)

@@ -72,7 +72,9 @@ def test_schemas_come_from_a_store_or_backup(shop: Shop, chain: Path, tmp_path: 
     pairs = shop.tidb.at(shop.second).pairs
     rows = {key: value for key, value in pairs.items() if key.startswith(b"t\x80")}
     store = store_of(tmp_path / "store", rows)
-    done = export(tmp_path / "a", "--db", store, "--schemas-from", shop.path, "--filter", "shop.*")
+    borrowed = "--schemas-from", shop.path, "--filter", "shop.*"
+    done = export(tmp_path / "a", "--db", store, *borrowed, code=8)
+    assert "changes of TiDB's schemas" in (tmp_path / "a/damaged-rows.txt").read_text()
     assert "If a table was altered" in done.stderr
     expected = shop.tables(shop.second)
     assert tables_in(tmp_path / "a")["shop", "orders"] == expected["shop", "orders"]
