@@ -158,7 +158,7 @@ def _is_file_valid(backup_dir: BackupDir, file: BackupFile) -> bool:
         with backup_dir.open_file(file.name) as reader:
             if reader.size != file.size:
                 return False
-            if not file.sha256:  # files of exported rows have no digest
+            if not file.sha256:  # exports of earlier releases have no digests
                 return True
             digest = hashlib.sha256()
             reader.expect(0, reader.size)

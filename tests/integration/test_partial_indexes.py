@@ -71,7 +71,8 @@ def test_a_restore_and_a_load_have_all_rows_and_conditions(cluster, sql, tables,
     client = shutil.which("mysql") or shutil.which("mariadb") or pytest.skip("no MySQL client")
     host, port = cluster.tidb.split(":")
     login = "--no-defaults", "-h", host, "-P", port, "-u", "root"
-    subprocess.run(["bash", tmp_path / "out/load.sh", client, *login], check=True)
+    zone = "--time-zone", "+00:00"  # for the condition on `gone`
+    subprocess.run(["bash", tmp_path / "out/load.sh", *zone, client, *login], check=True)
     assert state(sql) == original
 
 

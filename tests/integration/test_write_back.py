@@ -81,8 +81,9 @@ def test_a_load_and_an_undo_keep_the_times(cluster, sql, tmp_path):
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
     assert "other values in a stored generated column" in load("--time-zone", "+08:00").stderr
-    done = load()
-    assert (done.returncode, state(sql)) == (0, before), done.stderr
+    done = load()  # An export from stores has no samples of the zone of the index on `d`.
+    assert (done.returncode, state(sql)) == (8, before), done.stderr
+    assert "confirm that with load.sh --time-zone" in done.stderr
     start = sql.tso()
     sql.run("SET time_zone = DEFAULT")
     sql.run("DELETE FROM t")

@@ -10,6 +10,7 @@ TiDB Lightning can import both formats; LOAD DATA reads the CSV, and the mysql c
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 
@@ -43,7 +44,7 @@ from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import Column, Name, Table
 from bkctl.tidb.values import decode_column as kinds
-from bkctl.tidb.values.json_text import TypedValue, has_replaced_bytes, json_for_loading
+from bkctl.tidb.values.json_text import TypedValue, has_replaced_bytes, json_for_loading, json_text
 from bkctl.tidb.values.table_decoder import ColumnCells
 
 _STATEMENT_BYTES = 1 << 20
@@ -53,6 +54,7 @@ ZONE_VARIABLE, MODE_VARIABLE = "@bkctl_time_zone", "@bkctl_sql_mode"
 """The variables by which `load.sh` replaces the server's time zone, and the strict SQL mode."""
 
 _UTF8_SEQUENCE = r"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xf4][\x80-\xbf]{2}"
+_POINT_ZERO = re.compile(r"\.0(?:[,\]}]|$)")
 
 
 class TextRows(ABC):
@@ -90,7 +92,7 @@ class TextRows(ABC):
         """Format table rows as CSV or SQL text, and yield the text in chunks of bytes."""
 
     def _texts(self, column: Column, cells: ColumnCells) -> pa.Array:
-        """Return a column's values as text that loads as the same values, without quotes."""
+        """Return a column's values as text without quotes, and note those at risk in a load."""
         kind, values = column.type.kind, cells.values
         if kind in kinds.INTEGER_TYPES:
             mask = cells.is_null if cells.is_null.any() else None
@@ -124,7 +126,7 @@ class TextRows(ABC):
                 text, typed = json_for_loading(stored) if stored else ("", [])
             except CorruptionError as e:
                 raise DamagedRowError(row, str(e)) from None
-            texts.append(text.encode())
+            texts.append(self._document_text(column, stored, text).encode())
             if has_replaced_bytes(text):
                 self.risks.add((Risk.INEXPRESSIBLE_JSON, column.id))
             if typed:
@@ -135,6 +137,10 @@ class TextRows(ABC):
                     if not each.is_number
                 )
         return binary_array(ByteStrings.of(texts), cells.is_null, pa.binary()), typed_in
+
+    def _document_text(self, column: Column, stored: bytes, exact: str) -> str:
+        """Return the text to write for a JSON document, whose text for loading is `exact`."""
+        return exact
 
     def _add_sums(self, rows: RowBatch, file_format: str) -> None:
         if value_sums.needs_sums(self._rules, file_format):
@@ -166,6 +172,13 @@ class CsvRows(TextRows):
         joined = _concatenate(pieces, len(rows))
         self._add_sums(rows, "csv")
         yield _data(joined, 0, len(joined))
+
+    def _document_text(self, column: Column, stored: bytes, exact: str) -> str:
+        """Return the text that SELECT shows, in which a DOUBLE such as 10.0 has no point."""
+        shown = json_text(stored) if _POINT_ZERO.search(exact) else exact
+        if shown != exact:
+            self.risks.add((Risk.WHOLE_DOUBLE_IN_JSON, column.id))
+        return shown
 
 
 class SqlRows(TextRows):

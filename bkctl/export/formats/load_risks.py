@@ -19,6 +19,8 @@ class Risk(str, Enum):
     """A date, time or binary string in JSON. It needs SQL files, a client and TiDB."""
     INEXPRESSIBLE_JSON = "inexpressible_json"
     """A value in JSON that no SQL expression produces."""
+    WHOLE_DOUBLE_IN_JSON = "whole_double_in_json"
+    """A DOUBLE such as 10.0 in JSON, which CSV has as 10, like SELECT."""
     REPEATED_HOUR = "repeated_hour"
     """A TIMESTAMP whose local time occurs twice."""
     UTF8_IN_LATIN1 = "utf8_in_latin1"

@@ -1,9 +1,9 @@
 """`load.sh`, the script that loads a CSV or SQL export with the mysql or mariadb client.
 
 It runs the files in dependency order, and checks what the servers do not treat as errors: the
-warnings of LOAD DATA, and each table's row count and checksums. A table that fails does not stop
-the others. The exit code is 1 after a failure, and 8 if the export lacks rows or a value has
-changed.
+data files' digests, the warnings of LOAD DATA, and each table's row count and checksums. A table
+that fails does not stop the others. The exit code is 1 after a failure, and 8 if the export lacks
+rows or a value may have changed.
 
 The client's option files are read, because they have the login. Options after the user's own
 reset what else they can change, and an answer of an unexpected form is an error.
@@ -128,6 +128,19 @@ contents() {
   esac
 }
 
+# check_files [SHA256:FILE]...: reports the data files that are not as they were exported.
+check_files() {
+  local each file
+  [ "$mode" = --schema-only ] || for each; do
+    file=${each#*:}
+    # A load fails without the file, and --check-only does not need it.
+    [ ! -e "$directory/$file" ] || [[ $(sha256sum <"$directory/$file") = "${each%%:*} "* ]] ||
+      differs "$file does not have the SHA-256 with which it was exported. Unless you have edited \
+it, copy or export it again, and reload its table."
+  done
+  return 0
+}
+
 # create DATABASE NAME FILE: runs a schema file.
 create() {
   filling=''
@@ -144,9 +157,16 @@ has_run() { is_among "$1" "${created[@]}"; }
 # QUERY counts the stored values, out of SAMPLES, that the session's time zone reproduces.
 infer_zone() {
   local each found best shown="the server's time zone"
+  if [ "$mode" = --check-only ]; then
+    # The zone of an earlier load cannot be seen. Lightning's is UTC.
+    check_zone "$1" "$2" "$3 SET time_zone = '${zone:-+00:00}';" "$4" "$5" \
+      "the load (${zone:-UTC, as with Lightning})" \
+      'Load it with this script. If it was loaded in another zone, specify that with --time-zone.'
+    return
+  fi
   [ "$mode" = all ] && [ -z "$zone" ] || return 0
   best=$(printf '%s\n' "$3 $4" | sql '')
-  [[ $best =~ ^[0-9]+$ ]] || { warn "$5" && return; }
+  [[ $best =~ ^[0-9]+$ ]] || { differs "$5" && return; }
   for each in "${offsets[@]}"; do
     [ "$best" -lt "$2" ] || break
     # MySQL and MariaDB reject the outermost offsets.
@@ -164,15 +184,14 @@ one with daylight saving time; specify its name with load.sh --time-zone."
   fi
 }
 
-# check_zone NAME SAMPLES SETTINGS QUERY ASSUMPTION: like infer_zone, for the zone of CSV files.
+# check_zone NAME SAMPLES SETTINGS QUERY ASSUMPTION WHOSE REMEDY: like infer_zone, for a fixed zone.
 check_zone() {
   local found
   [ "$mode" = --schema-only ] && return
   found=$(printf '%s\n' "$3 $4" | sql '')
-  [[ $found =~ ^[0-9]+$ ]] || { warn "$5" && return; }
-  [ "$found" = "$2" ] || differs "table $1: the time zone of the CSV files reproduces only $found \
-of $2 sampled values, so its generated values, index entries or partitions differ from the source. \
-Export it with --format sql."
+  [[ $found =~ ^[0-9]+$ ]] || { differs "$5" && return; }
+  [ "$found" = "$2" ] || differs "table $1: the time zone of $6 reproduces only $found of $2 \
+sampled values, so its generated values, index entries or partitions differ from the source. $7"
 }
 
 # load DATABASE NAME ROWS COUNT_QUERY MYSQL_LOAD_DATA TIDB_LOAD_DATA SETTINGS [FILE]...
@@ -283,7 +302,7 @@ if [ "$failures" != 0 ]; then
   exit 1
 fi
 if [ "$differences" != 0 ]; then
-  echo 'error: all exported rows are loaded, but the data named above differs from the source.' >&2
+  echo 'error: all rows are loaded, but the data named above can differ from the source.' >&2
   exit 8
 elif [ "$mode" = --schema-only ]; then
   echo 'The schema was created.'
@@ -372,19 +391,10 @@ def _table_commands(
     arguments = quoted(table.database), table.shown_name, rows, _count_query(table), *statements
     rules = WriteRules(table.model)
     lenient = f"SET {MODE_VARIABLE} = '{rules.lenient_mode}'; " * rules.needs_lenient_mode
-    note = describe_time_zone(request, table)
-    if files and (samples := zones.get(table.stem)):
-        settings = f"SET sql_mode = '{rules.lenient_mode}'; "
-        if is_csv:
-            settings += f"SET time_zone = {string_literal(sql_time_zone(request.files.time_zone))};"
-        else:
-            settings += f"{for_tidb(f'SET time_zone = {SERVER_ZONE}')};"
-        query = f"SELECT {' + '.join(f'(({each}) IS TRUE)' for each in samples)} AS matches;"
-        step, count = "check_zone" if is_csv else "infer_zone", str(len(samples))
-        yield _command(step, table.shown_name, count, settings, query, f"{note}.")
-    elif files and note:
-        warning = _command("warn", f"{note}.")
-        yield warning if is_csv else f'{{ [ -n "$zone" ] || {warning}; }}'
+    if files:
+        yield from _zone_commands(request, table, rules, zones.get(table.stem))
+    if digests := [f"{file.sha256.hex()}:{file.name}" for file in files if file.sha256]:
+        yield _command("check_files", *digests)
     yield _command("load", *arguments, lenient, *(file.name for file in files))
     if files and value_sums.needs_sums(rules, request.files.file_format):
         query = (
@@ -404,6 +414,33 @@ def _table_commands(
     if table.unfinished:
         yield _command("differs", f"{table.unfinished}.")
     yield from _changed_values(table, files, is_csv=is_csv)
+
+
+def _zone_commands(
+    request: ExportRequest, table: ExportedTable, rules: WriteRules, samples: Sequence[str] | None
+) -> Iterator[str]:
+    """Yield the commands of `load.sh` that choose or check the time zone of a table's load."""
+    note = f"{describe_time_zone(request, table)}."
+    is_csv, zone = request.files.file_format == "csv", sql_time_zone(request.files.time_zone)
+    if samples:
+        setting = f"SET time_zone = {string_literal(zone) if is_csv else SERVER_ZONE}"
+        settings = f"SET sql_mode = '{rules.lenient_mode}'; "
+        settings += f"{setting if is_csv else for_tidb(setting)};"
+        query = f"SELECT {' + '.join(f'(({each}) IS TRUE)' for each in samples)} AS matches;"
+        arguments = table.shown_name, str(len(samples)), settings, query, note
+        if is_csv:
+            yield _command(
+                "check_zone", *arguments, "the CSV files", "Export it with --format sql."
+            )
+        else:
+            yield _command("infer_zone", *arguments)
+    # The checksums cover stored columns, and a CHECK constraint stores nothing.
+    elif rules.zoned_indexes or rules.zoned_filters or rules.zoned_placing:
+        is_confirmed = f'[ "$zone" = {shlex.quote(zone)} ]' if is_csv else '[ -n "$zone" ]'
+        note += " The export has no samples that show their zone. If it is this one, confirm that "
+        note += f"with load.sh --time-zone {zone if is_csv else 'ZONE'}."
+        step = "differs" if rules.has_local_times_in_keys else "warn"
+        yield f"{{ {is_confirmed} || {_command(step, note)}; }}"
 
 
 def describe_time_zone(request: ExportRequest, table: ExportedTable) -> str:
@@ -448,6 +485,8 @@ _CHANGES = {
     "them, export with --format sql, and load the rows into TiDB with load.sh",
     Risk.INEXPRESSIBLE_JSON: "its documents had values from BLOB or VARBINARY columns, which have "
     "become strings, or text that is not UTF-8. To keep them, use bkctl restore",
+    Risk.WHOLE_DOUBLE_IN_JSON: "numbers such as 10.0 in its documents have kept their value, but "
+    "have become integers. To keep their type, export with --format sql",
     Risk.REPEATED_HOUR: "some times are in the hour that repeats after daylight saving time, and "
     "can be an hour off. To keep them, export without --time-zone",
     Risk.UTF8_IN_LATIN1: "the bytes are unchanged, but some are UTF-8, which this server reads as "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import zlib
 from collections.abc import Callable, Sequence
@@ -69,14 +70,14 @@ class OutputFile:
     """A new local file that receives exported data. I/O errors raise StorageError.
 
     `grown`, if set, is called with the number of bytes after each write. With `staging_cipher`, the
-    data is encrypted as it is written.
+    data is encrypted as it is written. The digest is that of the unencrypted data.
     """
 
     def __init__(
         self, path: Path, grown: Callable[[int], None] | None, staging_cipher: Cipher | None = None
     ) -> None:
         self.path, self.size = path, 0
-        self._grown = grown
+        self._grown, self._digest = grown, hashlib.sha256()
         self._iv = b""
         self._encryptor: CipherContext | None = None
         if staging_cipher is not None:
@@ -90,6 +91,7 @@ class OutputFile:
     def write(self, data: Any) -> int:
         """Append `data`, which can be any bytes-like object, and return its size in bytes."""
         view = memoryview(data).cast("B")
+        self._digest.update(view)
         try:
             self._file.write(view if self._encryptor is None else self._encryptor.update(view))
         except OSError as e:
@@ -115,7 +117,7 @@ class OutputFile:
             raise self._error(e) from None
 
     def finish(self, *, sync: bool) -> FinishedSst:
-        """Close the file, and return its path, size and encryption initialization vector (IV).
+        """Close the file, and return its path, size, digest and initialization vector (IV).
 
         With `sync`, the data is flushed to disk first.
         """
@@ -127,7 +129,7 @@ class OutputFile:
             except OSError as e:
                 raise self._error(e) from None
         self.close()
-        return FinishedSst(self.path, self.size, b"", self._iv)
+        return FinishedSst(self.path, self.size, self._digest.digest(), self._iv)
 
     def abandon(self) -> None:
         """Close and delete the unfinished file."""

@@ -335,7 +335,7 @@ class RowFiles:
         def describe(finished: FinishedSst) -> BackupFile:
             return BackupFile(
                 name=name,
-                sha256=b"",
+                sha256=finished.sha256,
                 start_key=brange.raw_start_key,
                 end_key=brange.raw_end_key,
                 start_version=0,

@@ -103,6 +103,13 @@ class WriteRules:
         return self.has_row_expressions or bool(self.partition_dates)
 
     @property
+    def has_local_times_in_keys(self) -> bool:
+        """Whether index entries or partitions depend on a timestamp, not just on parsed text."""
+        indexed = {each.name.folded for index in self.zoned_indexes for each in index.columns}
+        names = {*filter(self.may_depend_on_zone, indexed), *self.zoned_placing}
+        return bool(self.zoned_filters or names & self._zoned)
+
+    @property
     def lenient_mode(self) -> str:
         """The SQL mode in which the table's expressions accept the most rows."""
         subtracts = any(

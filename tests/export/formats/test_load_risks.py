@@ -38,7 +38,7 @@ class OneValue:
 @pytest.mark.parametrize(
     ("kind", "stored", "risk"),
     [
-        (JSON, stored_json([10.0, "base64:type252:AA==", "\ufffd", "\\ufffd"]), None),
+        (JSON, stored_json([10, 1.05, "1.0,", "base64:type252:AA==", "\ufffd", "\\ufffd"]), None),
         (JSON, b"\x0a" + struct.pack("<Q", 5), None),
         (JSON, stored_json([DAY]), Risk.TYPED_JSON),
         (JSON, stored_json([Special(OPAQUE, b"\xfc\x01\x00", "")]), Risk.INEXPRESSIBLE_JSON),
@@ -56,3 +56,18 @@ def test_only_a_value_at_risk_is_noted(
     text = rows("t", columns)
     assert list(text.of(OneValue(stored)))
     assert load_risks.unpacked([load_risks.packed(text.risks)]) == ({(risk, 2)} if risk else set())
+
+
+@pytest.mark.parametrize(
+    ("document", "shown", "exact"),
+    [(10.0, b"10", b"10.0"), ([-3.0, 0.5], b"[-3, 0.5]", b"[-3.0, 0.5]")],
+)
+def test_csv_has_a_whole_double_as_select_shows_it_and_notes_that(
+    document: object, shown: bytes, exact: bytes
+) -> None:
+    made = table_info(7, "t", cols=[column(2, "v", kind=JSON)], pk_is_handle=False)
+    columns, batch = read_model(made, "t").columns, OneValue(stored_json(document))
+    csv, sql = CsvRows("t", columns), SqlRows("t", columns)
+    assert b"".join(csv.of(batch)) == b'"%b"\n' % shown
+    assert b"('%b')" % exact in b"".join(sql.of(batch))
+    assert (csv.risks, sql.risks) == ({(Risk.WHOLE_DOUBLE_IN_JSON, 2)}, set())

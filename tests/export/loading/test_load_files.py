@@ -97,7 +97,7 @@ def test_unusual_values_and_names_load_unchanged(
         config.write_text(config.read_text("utf-8").replace("STRICT_ALL_TABLES,", ""), "utf-8")
     is_exact = server.is_tidb and (kind, heading) == ("sql", SCRIPT)
     errors = run(recipe(heading), out, server, code=0 if is_exact else 8)
-    changed = ["orders, column details"] * (not is_exact)
+    changed = ["orders, column details"] * ((not is_exact) + (kind == "csv"))
     changed += ["latin, column v"] * (not server.is_tidb)
     assert sorted(re.findall(r"^error: table shop\.(.*?):", errors, re.M)) == sorted(changed)
     check_orders(server)
@@ -114,7 +114,9 @@ def test_unusual_values_and_names_load_unchanged(
         assert values == [b"%d" % each for each in following], name
     floats = server.column("SELECT f + 0e0 FROM shop.reals ORDER BY id")
     assert [float(each or 0) for each in floats] == awkward.FLOATS
-    assert json_types(server, "$.double", "$.integer") == [b"DOUBLE", b"INTEGER"]
+    double = b"INTEGER" if kind == "csv" else b"DOUBLE"
+    assert json_types(server, "$.double", "$.integer") == [double, b"INTEGER"]
+    assert ("numbers such as 10.0" in errors) == (kind == "csv")
     if server.is_tidb:
         long = quoted(awkward.LONG_DATABASE, awkward.LONG)
         assert server.column(f"SELECT v FROM {long}") == [b"y"]
@@ -294,6 +296,26 @@ def test_lost_or_changed_rows_fail_only_the_affected_table(
     assert server.column("SELECT BINARY v FROM shop.latin ORDER BY id") == awkward.LATIN1
     errors = run(f"bash /srv/saved/load.sh --table shop.none {CLIENT}", out, server, code=1)
     assert "--table shop.none: the export has no such table" in errors
+
+
+@FORMATS
+def test_an_edited_data_file_is_reported(
+    store: Path, tmp_path: Path, server: Server, kind: str
+) -> None:
+    out, check = tmp_path / "out", f"bash /srv/saved/load.sh --check-only {CLIENT}"
+    export(out, "--db", store, "--format", kind, "--filter", "shop.bits")
+    [file] = out.glob("shop.bits.*")
+    original = file.read_bytes()
+    edited = re.sub(rb"(?m)^(\(?)1,", rb"\g<1>77,", original)
+    assert edited != original
+    file.write_bytes(edited)
+    for command in (recipe(SCRIPT), check):
+        assert f"{file.name} does not have the SHA-256" in run(command, out, server, code=8)
+    file.write_bytes(original)
+    server.clear()
+    assert run(recipe(SCRIPT), out, server) == ""
+    file.unlink()
+    assert run(check, out, server) == ""
 
 
 @pytest.mark.parametrize("server", ["tidb"], indirect=True)

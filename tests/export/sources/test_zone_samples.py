@@ -125,6 +125,33 @@ def test_without_evidence_the_assumption_is_printed(repository: Path, tmp_path: 
         assert "constraints in the server's time zone" in text
 
 
+@pytest.mark.parametrize("kind", ["sql", "csv"])
+def test_without_evidence_an_index_needs_the_zone_to_be_stated(
+    tidb: Server, repository: Path, tmp_path: Path, kind: str
+) -> None:
+    export(tmp_path, "--db", repository.parent / "store", "--filter", "shop.utc", "--format", kind)
+    tidb.clear()
+    assert "no samples" in run(LOAD.format(""), tmp_path, tidb, code=8)
+    tidb.clear()
+    assert run(LOAD.format("--time-zone +00:00"), tmp_path, tidb) == ""
+    check_in(tidb, "utc", "+00:00")
+
+
+def test_the_check_reports_a_load_in_another_zone_than_the_writers(
+    tidb: Server, repository: Path, tmp_path: Path
+) -> None:
+    tidb.clear()
+    tables = "--filter", "shop.utc", "--filter", "shop.india"
+    export(tmp_path, "--storage", repository, "--format", "sql", *tables)
+    run(LOAD.format("--time-zone +00:00"), tmp_path, tidb)  # as Lightning loads the rows
+    errors = run(LOAD.format("--check-only"), tmp_path, tidb, code=8)
+    assert "table shop.india: the time zone of the load (UTC" in errors
+    assert "table shop.utc" not in errors
+    tidb.rows("DROP TABLE shop.india")
+    run(LOAD.format("--table shop.india"), tmp_path, tidb)
+    run(LOAD.format("--table shop.india --check-only --time-zone +05:30"), tmp_path, tidb)
+
+
 def test_a_lost_index_file_costs_only_the_evidence(repository: Path, tmp_path: Path) -> None:
     copy = shutil.copytree(repository, tmp_path / "repository")
     [backup] = (each.parent for each in copy.glob("*/backupmeta"))
