@@ -31,8 +31,8 @@ _DELETING_TYPES = frozenset({2, 4, 6, 11, 20, 23, 65})
 Row = dict[str, bytes | None]
 
 
-class DeletingJob(str):
-    """The warning about a job that will delete restored data when TiDB starts."""
+class HarmfulJob(str):
+    """The warning about a job that will delete restored data, or has loaded a table in part."""
 
     __slots__ = ()
 
@@ -53,7 +53,7 @@ def describe_queued_jobs(chain: ChainReader, restored: KeySet) -> list[str]:
         )
     except (CorruptionError, UnsupportedTableError) as e:
         found.append(f"cannot tell whether TiDB will continue any DDL or IMPORT INTO job: {e}")
-    found.sort(key=lambda each: not isinstance(each, DeletingJob))
+    found.sort(key=lambda each: not isinstance(each, HarmfulJob))
     if len(found) > _MOST_SHOWN:
         more = f"and {len(found) - _MOST_SHOWN:,} more jobs; {_WITHOUT_OWNER} to list them"
         return [*found[:_MOST_SHOWN], more]
@@ -77,7 +77,7 @@ def _describe_ddl(row: Row) -> str:
                 f"For the state before it, restore with --log URL --at {job.start_ts}; without a "
                 "log backup, that selects an earlier backup and loses all commits since then"
             )
-        return (DeletingJob if job.type in _DELETING_TYPES else str)(
+        return (HarmfulJob if job.types & _DELETING_TYPES else str)(
             f"TiDB will continue DDL job {job_id} when it starts: {statement}. To prevent that, "
             f"{_WITHOUT_OWNER}, and run ADMIN CANCEL DDL JOBS {job_id}; or, if you have a log "
             f"backup, restore with --log URL --at {job.start_ts} {_ADVICE}"
@@ -89,7 +89,7 @@ def _describe_import(row: Row) -> str:
     if row.get("status") not in (b"pending", b"running"):
         return ""
     job_id, table = _text(row, "id"), f"{_text(row, 'table_schema')}.{_text(row, 'table_name')}"
-    return (
+    return (HarmfulJob if row["status"] == b"running" else str)(
         f"TiDB will continue IMPORT INTO job {job_id} when it starts, and load {table} from the "
         f"job's files. To prevent that, {_WITHOUT_OWNER}, and run CANCEL IMPORT JOB {job_id} "
         f"{_ADVICE}"

@@ -56,6 +56,7 @@ from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.load import Group, in_groups, load_files
 from bkctl.restore.cluster.other_applications import warn_of_other_application
 from bkctl.restore.cluster.pd_settings import (
+    SettingKind,
     SettingsReport,
     SettingsRestore,
     SettingStatus,
@@ -74,7 +75,7 @@ from bkctl.restore.cluster.preflight import (
     shares_keyspace,
     warn_of_unknown_release,
 )
-from bkctl.restore.cluster.queued_jobs import DeletingJob, describe_queued_jobs
+from bkctl.restore.cluster.queued_jobs import HarmfulJob, describe_queued_jobs
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import Space, SpaceEstimate, stored_size
 from bkctl.restore.cluster.system_tables import MissingTables, describe_empty_tables
@@ -105,7 +106,8 @@ class ClusterResult(Struct, frozen=True):
     - `pairs_read`: the number of key-value pairs read back, or None without a read-back.
     - `settings`: the outcome for TiDB settings such as resource groups; None unless TiDB's meta
       keys are restored.
-    - `has_unusable_data`: a keyspace cannot get its ID, or TiDB will refuse a table or delete data.
+    - `has_unusable_data`: a keyspace cannot get its ID, or TiDB will refuse a table, finds one
+      half loaded, or may delete data.
     - `run_id`: identifies the cluster and what is restored into it.
     - `repair`: the tables that lost, uncertain or older keys affect.
     - `route`: whether the cluster's hosts or this machine read the backup.
@@ -136,6 +138,12 @@ class ClusterResult(Struct, frozen=True):
     def has_failed_settings(self) -> bool:
         """Whether PD did not accept a resource group or a placement rule."""
         return self.settings is not None and bool(self.settings.select(SettingStatus.FAILED))
+
+    @property
+    def lacks_tiflash_replicas(self) -> bool:
+        """Whether TiDB will send queries to TiFlash replicas that do not exist."""
+        kind = SettingKind.TIFLASH_REPLICA
+        return self.settings is not None and bool(self.settings.select(SettingStatus.MANUAL, kind))
 
 
 def plan_into_cluster(request: ClusterRequest, warn: Warn) -> ClusterResult:
@@ -535,7 +543,8 @@ class _ClusterRestore:
             run_id=self._checkpoint.name,
             has_unusable_data=self._is_unreachable
             or self._has_unfinished_tables
-            or any(isinstance(each, DeletingJob) for each in self._queued_jobs),
+            or bool(self._ttl.problems)
+            or any(isinstance(each, HarmfulJob) for each in self._queued_jobs),
         )
 
     def _prepare_regions(self) -> AbstractContextManager[None]:

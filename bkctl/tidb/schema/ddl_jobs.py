@@ -38,8 +38,12 @@ class _Backfill(Struct, frozen=True):
     reorg_tp: int = 0
 
 
+class _Step(_Backfill, frozen=True):
+    type: int = 0
+
+
 class _Steps(Struct, frozen=True):
-    sub_jobs: list[_Backfill] | None = None
+    sub_jobs: list[_Step] | None = None
 
 
 class DdlJob(Struct, frozen=True):
@@ -64,6 +68,12 @@ class DdlJob(Struct, frozen=True):
     def has_succeeded(self) -> bool:
         """Whether the DDL job took effect, rather than being cancelled or rolled back."""
         return self.state in _SUCCEEDED
+
+    @property
+    def types(self) -> set[int]:
+        """The job's type, and that of each change if one ALTER TABLE has several."""
+        steps = (self.multi_schema_info or _Steps()).sub_jobs or ()
+        return {self.type, *(each.type for each in steps)}
 
     @property
     def resulting_ids(self) -> set[int]:

@@ -139,7 +139,7 @@ def test_an_unreadable_definition_keeps_no_other_table_on(tmp_path):
     with Cluster(tmp_path / "cluster", stores=1) as cluster:
         done = restore(Archive(tmp_path / "backups", ({}, {})), cluster, tmp_path)
         assert cluster.contents() == turned_off(tidb.at(end).pairs)
-    assert (done.code, "cannot read the TTL of test.Table:1" in done.stderr) == (0, True)
+    assert (done.code, "cannot read the TTL of test.Table:1" in done.stderr) == (8, True)
 
 
 def test_ttl_is_off_in_each_keyspace(chain: Archive, tmp_path: Path) -> None:
@@ -157,4 +157,4 @@ def test_ttl_is_off_in_each_keyspace(chain: Archive, tmp_path: Path) -> None:
         again = restore(Archive(repository, ({}, {})), new, tmp_path, "--into-nonempty")
     places = [each["reason"] for each in json.loads(done.stdout)["settings"]["items"]]
     assert (done.code, places) == (0, ["in keyspace 1"] * 2 + ["in keyspace 7"] * 2)
-    assert (again.code, "TTL is not changed in keyspace 7" in again.stderr) == (0, True)
+    assert (again.code, "TTL is not changed in keyspace 7" in again.stderr) == (8, True)
