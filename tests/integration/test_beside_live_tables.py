@@ -40,9 +40,9 @@ def restore_options(cluster, repository, table):
     return "restore", "--storage", repository, *target, "--filter", f"shop.{table}", "--json"
 
 
-def restore(cluster, repository, table, *options):
+def restore(cluster, repository, table, *options, code=0):
     done = run_bkctl(*restore_options(cluster, repository, table), *options)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == code, done.stderr
     return json.loads(done.stdout), done.stderr
 
 
@@ -89,7 +89,7 @@ def test_a_new_order_inherits_no_item(cluster, sql, tmp_path, id_column, options
     add_orders(sql, range(3, 5))
     sql.run("SET foreign_key_checks = 0")
     sql.run("DROP TABLE orders")
-    document, stderr = restore(cluster, tmp_path, "orders")
+    document, stderr = restore(cluster, tmp_path, "orders", code=8)
     (orphans,) = document["orphans"]
     assert (orphans["rows"], sql.number(orphans["query"])) == (2, 2)
     assert "rows of shop.item without a row in shop.orders" in stderr

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.overwrite.run import AsNewResult
 
+_PARTIAL = 8
+
 AsNew = Annotated[
     bool,
     option(
@@ -49,7 +51,7 @@ def put_back(
 ) -> int:
     """Reset keys in a running cluster to their state in the backup, and print the result.
 
-    A dry run only counts the keys that would change. Return the exit code, which is always 0.
+    A dry run only counts the keys that would change. Return the exit code.
     """
     from bkctl.process.heap import keep_memory
     from bkctl.restore.overwrite.run import put_back as put_keys_back
@@ -77,7 +79,19 @@ def put_back(
         print_json(document)
     else:
         _print(Page.of_stdout(), result, dry_run=dry_run)
-    return 0
+    if result.disable_ttl:
+        message = (
+            "TTL is on, and TiDB will delete restored rows that have expired. To keep them, run "
+            f"this SQL, and then the restore again: {' '.join(result.disable_ttl)}"
+        )
+        log.warning("settings", message)
+    for query in result.orphan_queries:
+        message = (
+            "after the restore, rows may lack the parent that their foreign key refers to. Reset "
+            f"both tables together, or count these rows with: {query}"
+        )
+        log.warning("orphans", message)
+    return _PARTIAL if document["status"] == "partial" else 0
 
 
 def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) -> dict[str, object]:
@@ -85,7 +99,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
     return {
         "pd": request.pd,
         "cluster_id": result.cluster_id,
-        "status": "planned" if dry_run else "ok",
+        "status": "planned" if dry_run else "partial" if result.needs_attention else "ok",
         "backups": list(result.backups),
         "end_ts": result.end_ts,
         "tables": list(result.tables),
@@ -98,6 +112,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
         "seconds": result.seconds,
         "analyze": result.analyze or None,
         "disable_ttl": list(result.disable_ttl),
+        "orphan_queries": list(result.orphan_queries),
         **keyspace_fields(result.keyspaces),
         **request.what.backup.gate.fields(),
     }
@@ -126,9 +141,5 @@ def _print(page: Page, result: AsNewResult, *, dry_run: bool) -> None:
     if result.commit_ts:
         page.line(f"  since   {result.commit_ts} ({format_ts(result.commit_ts)})")
     print_keyspaces(page, result.keyspaces)
-    if result.disable_ttl:
-        page.line("TTL is on, so TiDB deletes expired rows again. To keep them, run at once:")
-        for statement in result.disable_ttl:
-            page.line(f"  {statement}")
     if result.analyze:
         page.line(f"TiDB's statistics do not count these changes. Run: {result.analyze}")

@@ -156,8 +156,7 @@ def _save_ttl_statements(result: TablesResult) -> Path | None:
 
 
 def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> dict[str, object]:
-    is_partial = result.left_out or result.problems or result.plan.is_inexact
-    status = "planned" if dry_run else "partial" if is_partial else "ok"
+    status = "planned" if dry_run else "partial" if result.needs_attention else "ok"
     status = "different" if result.is_different else "damaged" if result.findings else status
     return {
         "pd": request.pd,
@@ -225,22 +224,28 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
         equal = "" if result.is_different else ", matching the backup"
         page.line(f"  read    {result.pairs_read:,} key-value pairs{equal}")
     damage_report.print_ranges(page, result.plan)
-    # Tables that need attention are always listed, however many others there are.
-    listed_tables = [
-        each
-        for number, each in enumerate(result.tables)
-        if number < _MAX_SHOWN or each.problem or each.left_out or each.notes
-    ]
-    for each in listed_tables:
-        _print_table(page, each)
-    if len(result.tables) > len(listed_tables):
-        page.line(f"  and {len(result.tables) - len(listed_tables):,} more (see --json)")
+    _print_tables(page, result.tables)
     for finding in result.findings[:_MAX_SHOWN]:
         page.line(f"  {finding}")
     if result.statements:
         page.line("To put the rows back, run these statements once, in one session.")
         page.line("A live row stays as it is, also if a restored row has one of its unique keys.")
         _print_statements(page, result.statements)
+
+
+def _print_tables(page: Page, tables: Sequence[RestoredTable]) -> None:
+    """List the first tables, and all others that need attention."""
+    unlisted = []
+    for number, each in enumerate(tables):
+        differs = not all(isinstance(note, Routine) for note in each.notes)
+        if number < _MAX_SHOWN or each.problem or each.left_out or differs:
+            _print_table(page, each)
+        else:
+            unlisted.append(each)
+    if unlisted:
+        noted = sum(bool(each.notes) for each in unlisted)
+        notes = f", {noted:,} with routine notes, as on statistics" if noted else ""
+        page.line(f"  and {len(unlisted):,} more{notes} (see --json)")
 
 
 def _print_ttl(page: Page, result: TablesResult, file: Path | None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
 
 import numpy as np
@@ -12,6 +13,7 @@ from bkctl.codec.batch_join import aligned
 from bkctl.codec.sorted_strings import search, unequal
 from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.repository.read.pair_batches import PairBatch
+from bkctl.tidb.tablecodec import TablePart
 
 
 class Counts(Struct):
@@ -66,6 +68,14 @@ def differences(
             yield saved.overlaid(deletes) if saved else deletes
         elif saved:
             yield saved
+
+
+def span_of(part: TablePart, changes: PairBatch) -> slice:
+    """Return the positions of the `changes` to a table's rows, or to one of its indexes."""
+    keys = changes.keys
+    if part.end <= keys[0] or keys[len(keys) - 1] < part.prefix:
+        return slice(0, 0)
+    return slice(bisect_left(keys, part.prefix), bisect_left(keys, part.end))
 
 
 def _positions(keys: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:

@@ -58,12 +58,13 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import LOGGED_COPIES, Space
 from bkctl.restore.cluster.subscribers import Subscribers, describe_bypass, find_subscribers
 from bkctl.restore.overwrite.differences import Counts, differences
+from bkctl.restore.overwrite.foreign_keys import OrphanWatch
 from bkctl.restore.overwrite.schema_match import (
     OverwriteScope,
     find_overwrite_scope,
     unique_index_keys,
 )
-from bkctl.restore.overwrite.ttl import disabling_statements
+from bkctl.restore.overwrite.ttl import ExpiryWatch
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import OnlineCluster
 from bkctl.sst.format.file_reader import FileReader
@@ -141,7 +142,8 @@ class AsNewResult(Struct, frozen=True):
       or the data is RawKV.
     - `analyze`: the statement that updates TiDB's statistics, or "" if no table has changed.
     - `keyspaces`: the recorded API V2 keyspaces within the restored keys.
-    - `disable_ttl`: a statement for each table whose expired rows TiDB deletes.
+    - `disable_ttl`: a statement for each table in which TiDB may delete restored rows as expired.
+    - `orphan_queries`: a query for each foreign key whose rows may have lost their parents.
     """
 
     cluster_id: int
@@ -155,6 +157,12 @@ class AsNewResult(Struct, frozen=True):
     analyze: str = ""
     keyspaces: tuple[Keyspace, ...] = ()
     disable_ttl: tuple[str, ...] = ()
+    orphan_queries: tuple[str, ...] = ()
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether the user has to run SQL to keep the restored rows, or to check them."""
+        return bool(self.disable_ttl or self.orphan_queries)
 
 
 def put_back(
@@ -205,7 +213,8 @@ def put_back(
             round(time.monotonic() - started_at, 3),
             run.analyze if commit_ts else "",
             run.keyspaces,
-            run.disable_ttl if run.counts.missing or run.counts.changed else (),
+            tuple(run.expiry.statements),
+            tuple(run.orphans.queries),
         )
 
 
@@ -266,13 +275,7 @@ class _OverwriteRun:
         self.ts = pd.tso()
         asked = KeySet.of([what.keys])
         if not meta.is_raw_kv:
-            self._scope = find_overwrite_scope(
-                chain,
-                self._reader(self.ts),
-                what.keys,
-                what.tables,
-                keeps_ttl=not request.disable_ttl,
-            )
+            self._scope = find_overwrite_scope(chain, self._reader(self.ts), what.keys, what.tables)
         elif what.tables is not None:
             raise UsageError(
                 "cannot use --filter: the backup contains RawKV data, not tables. Omit --filter"
@@ -287,7 +290,8 @@ class _OverwriteRun:
         self._names = [(each.database.name, each.name) for each in self._scope.tables]
         listed = ", ".join(quoted(*name) for name in self._names)
         self.analyze = listed and f"ANALYZE TABLE {listed}"
-        self.disable_ttl = disabling_statements(self._scope.tables if request.disable_ttl else ())
+        self.expiry = ExpiryWatch(self._scope.tables if request.disable_ttl else (), self.ts)
+        self.orphans = OrphanWatch(self._scope.links)
         self.counts = Counts()
         self._on_scanned = _scan_reporter(chain, self._scope.keys, advance)
 
@@ -298,12 +302,19 @@ class _OverwriteRun:
         """
         for part in self._parts():
             part.wait_for_locks(self.ts)
-            changes = part.changes(self.ts, self.counts)
+            changes = self._changes(part, self.counts)
             if not self._layout.is_raw and not _take_one_transaction(changes)[1]:
                 self._choose_ingestion(part)
             for _batch in changes:
                 pass
         return 0
+
+    def _changes(self, part: _Overwriter, counts: Counts) -> Iterator[PairBatch]:
+        """Yield the changes to write, and note what they mean for TTL and foreign keys."""
+        for batch in part.changes(self.ts, counts):
+            self.expiry.add(batch)
+            self.orphans.add(batch)
+            yield batch
 
     def _choose_ingestion(self, part: _Overwriter) -> bool:
         """Return whether large changes are ingested, and not written in several transactions.
@@ -381,7 +392,7 @@ class _OverwriteRun:
     def _write(self, part: _Overwriter) -> int:
         counts, commit_ts = Counts(), 0
         part.wait_for_locks(self.ts)
-        changes = part.changes(self.ts, counts)
+        changes = self._changes(part, counts)
         if self._layout.is_raw:
             with self._warn_if_interrupted():
                 part.write_raw(changes)

@@ -17,7 +17,7 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.cluster.table_id_guard import TIDB_KEYS, read_next_global_id
-from bkctl.restore.overwrite.ttl import check_ttl
+from bkctl.restore.overwrite.foreign_keys import Link, find_links
 from bkctl.tidb.rewrite.compare_layout import change_between, has_rows, is_cached
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo, objects_in
@@ -32,12 +32,14 @@ _LEAVE_OUT = "exclude the table with --filter '!{}', or see docs/restore-tables.
 class OverwriteScope(Struct, frozen=True):
     """The keys that `restore --as-new` may write, and the current schemas of their tables.
 
-    `old_names` has the name in the backup of each table, by its ID.
+    `old_names` has the name in the backup of each table, by its ID. `links` are the foreign keys
+    that the backup's rows may not satisfy.
     """
 
     keys: KeySet
     tables: tuple[TableInfo, ...] = ()
     old_names: Mapping[int, TableName] = {}
+    links: tuple[Link, ...] = ()
 
     def check(self, now: Reader) -> None:
         """Raise ClusterError if a table being restored was altered since the restore started.
@@ -65,18 +67,12 @@ class OverwriteScope(Struct, frozen=True):
 
 
 def find_overwrite_scope(
-    chain: ChainReader,
-    now: Reader,
-    window: KeyRange,
-    wanted: TableFilter | None,
-    *,
-    keeps_ttl: bool,
+    chain: ChainReader, now: Reader, window: KeyRange, wanted: TableFilter | None
 ) -> OverwriteScope:
     """Determine which keys and tables `restore --as-new` may reset to their backed-up state.
 
     `window` is the requested key range, `wanted` is the `--filter` option, and `now` reads the
-    target cluster. Raise UsageError if the restore would corrupt a table, or if a table's
-    TTL has become stricter and the user does not say that it `keeps_ttl`.
+    target cluster. Raise UsageError if the restore would corrupt a table.
     """
     asked = KeySet.of([window])
     covered = chain.coverage.complete_keys
@@ -108,14 +104,14 @@ def find_overwrite_scope(
         _check_fully_covered(table, asked, covered)
     if chain.newest[1].cluster_id not in (0, now.pd.cluster_id):
         _check_names(backup_tables, tables)
-    if not keeps_ttl:
-        check_ttl(backup_tables, tables)
     keys = (
         KeySet.of(chained.from_iterable(_table_key_ranges(table).ranges for table in backup_tables))
         & asked
     )
     names = {each.id: (each.database.name, each.name) for each in backup_tables}
-    return OverwriteScope(others | keys, tuple(tables), names)
+    whole = {each.id: each for each in backup_tables if not _table_key_ranges(each) - asked}
+    links = find_links(by_id.values(), names.keys(), whole)
+    return OverwriteScope(others | keys, tuple(tables), names, tuple(links))
 
 
 def _has_tidb_data(chain: ChainReader) -> bool:

@@ -142,6 +142,15 @@ class LoadMethods(Struct, frozen=True):
                 "them until the restore has finished"
             )
 
+    def bypasses_subscriber(self) -> bool:
+        """Return whether a log backup task or a changefeed covers a table that is ingested."""
+        return any(
+            self.subscribers.of_new_table(each.new_name)
+            for each in self.tables.remaining
+            if each.has_rows
+            and not (each.table.temp_table_type or self.records[each.new_name].is_logged)
+        )
+
     def gap_warnings(self) -> Iterator[str]:
         """Yield a warning for each log backup task or changefeed that misses restored rows."""
         tables = [e for e in self.tables.remaining if e.has_rows and not e.table.temp_table_type]

@@ -90,6 +90,7 @@ class TablesResult(Struct, frozen=True):
     each foreign key between a restored table and a live one. `notes` are further warnings.
     `pairs_read` counts the pairs that were compared. `statements` put the rows of single
     partitions back into the live tables. `run_id` identifies the cluster and the selection.
+    `bypasses_subscriber` means that a log backup task or a changefeed lacks ingested rows.
     """
 
     plan: RestorePlan
@@ -108,6 +109,13 @@ class TablesResult(Struct, frozen=True):
     statements: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     run_id: str = ""
+    bypasses_subscriber: bool = False
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether the user has to repair or restore something, in the cluster or downstream."""
+        is_partial = bool(self.left_out or self.problems) or self.plan.is_inexact
+        return is_partial or self.bypasses_subscriber or any(each.rows for each in self.orphans)
 
     @property
     def is_different(self) -> bool:

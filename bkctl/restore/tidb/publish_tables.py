@@ -17,13 +17,20 @@ _DENIED = (1044, 1142, 1227, 8121)
 _MOST_RENAMED, _MOST_RENAMED_BYTES = 200, 1 << 20
 
 
+class _LostKey(str):
+    """The note on a foreign key that no longer protects its table."""
+
+    __slots__ = ()
+
+
 def publish(
     sql: SqlClient, tables: NewTables, checked: Sequence[ChosenTable], *, is_replicated: bool
-) -> None:
+) -> list[str]:
     """Rename the `checked` tables, add the foreign keys, and create the views.
 
     An earlier run's work is skipped. Foreign keys are added after the last RENAME, so that they
-    are independent of how the tables are divided into statements.
+    are independent of how the tables are divided into statements. Return a message for each
+    foreign key that the source enforced, and that this TiDB rejects or ignores.
     """
     waiting = [each for each in checked if each.new_name not in tables.in_place]
     # A changefeed fails at a statement that renames tables with and without a unique key.
@@ -32,10 +39,29 @@ def publish(
         sql.rows(f"RENAME TABLE {', '.join(renames)}")
     names = {*tables.published, *(each.new_name for each in checked)}
     finished = [each for each in tables.remaining if each.new_name in names or not each.has_rows]
+    lost = []
     for each, note in _add_foreign_keys(sql, tables, finished):
         tables.notes[each.new_name].append(note)
+        if isinstance(note, _LostKey):
+            lost.append(f"table {each.display_name}: {note}")
     _create_views(sql, tables)
     tables.drop_unused_databases()
+    return lost
+
+
+def describe_lost_checks(each: ChosenTable, created: Table) -> Iterator[str]:
+    """Yield a message if TiDB has `created` a table without its enforced CHECK constraints."""
+    name = quoted(*each.new_name)
+    statements = [
+        f"ALTER TABLE {name} ADD CONSTRAINT {quoted(one.name.text)} CHECK ({one.expr_string})"
+        for one in each.table.constraints
+        if one.enforced
+    ]
+    if statements and not created.constraints:
+        yield (
+            f"table {each.display_name}: TiDB has discarded its CHECK constraints. In TiDB 7.2 or "
+            f"later, run: SET GLOBAL tidb_enable_check_constraint = ON; {'; '.join(statements)}"
+        )
 
 
 def _batches(tables: Sequence[ChosenTable], most: int) -> Iterator[list[ChosenTable]]:
@@ -86,10 +112,12 @@ def _add_foreign_keys(
             except StatementRejectedError as e:
                 if e.code in _DENIED:
                     raise
-                yield each, f"{what} is left out: {e}"
+                note = f"{what} is left out: {e}; when that is fixed, run: {statement}"
+                yield each, _LostKey(note) if key.is_enforced else note
                 continue
             if key.is_enforced and not will_enforce:
-                yield each, f"{what} is not enforced: tidb_enable_foreign_key is not ON"
+                why = "tidb_enable_foreign_key is not ON; turn it on, drop the key, and run"
+                yield each, _LostKey(f"{what} is not enforced: {why}: {statement}")
             if not _has_index_for(each.table, key):
                 yield each, f"{what} now has an index, which the original table did not have"
 

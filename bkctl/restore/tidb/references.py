@@ -30,6 +30,7 @@ from bkctl.tidb.schema.allocators import auto_random_mask
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.schema.partial_indexes import ignoring, without_partial_indexes
+from bkctl.tidb.schema.repair_statements import orphans_query
 from bkctl.tidb.schema.table_info import Column, ForeignKey, Name, Table, read_foreign_keys
 
 _UNKNOWN_COLUMN = 1054
@@ -55,19 +56,6 @@ class Reference(Struct, frozen=True):
         for own, referred in zip(self.key.cols or (), self.key.ref_cols or (), strict=False):
             if referred.folded == parent_column.name.folded:
                 yield quoted(own.text)
-
-    def orphans_query(self, child: TableName, parent: TableName, hints: Sequence[str]) -> str:
-        """Return the query that counts the orphans, given the two tables' names and index hints."""
-        pairs = [
-            (f"c.{quoted(own.text)}", f"p.{quoted(referred.text)}")
-            for own, referred in zip(self.key.cols or (), self.key.ref_cols or (), strict=False)
-        ]
-        known = "".join(f"{own} IS NOT NULL AND " for own, _ in pairs)
-        equal = " AND ".join(f"{referred} = {own}" for own, referred in pairs)
-        return (
-            f"SELECT LOW_PRIORITY COUNT(*) FROM {quoted(*child)} c{hints[0]} WHERE {known}NOT "
-            f"EXISTS (SELECT 1 FROM {quoted(*parent)} p{hints[1]} WHERE {equal})"
-        )
 
 
 class OwnKey(Struct, frozen=True):
@@ -188,12 +176,12 @@ def count_orphans(
         _index_hint(sql, names[0], reference.key.cols),
         _index_hint(sql, names[1], reference.key.ref_cols),
     )
-    query = reference.orphans_query(*names, hints)
+    query = orphans_query(reference.key, *names, hints)
     found = Orphans(
         ".".join(child),
         reference.key.name.text,
         ".".join(parent),
-        reference.orphans_query(child, parent, hints),
+        orphans_query(reference.key, child, parent, hints),
     )
     try:
         counted = sql.rows_until(deadline, query)

@@ -62,7 +62,7 @@ from bkctl.restore.tidb.progress import (
     definition_digest,
     digest_of,
 )
-from bkctl.restore.tidb.publish_tables import publish
+from bkctl.restore.tidb.publish_tables import describe_lost_checks, publish
 from bkctl.restore.tidb.put_back import PutBack
 from bkctl.restore.tidb.references import (
     Reference,
@@ -391,7 +391,7 @@ class _TableRestore:
             self._mark_as_loaded(created, is_finished=True)
             self._plan_put_back()
             interrupts.settle()
-            self._publish()
+            self._publish(created)
         except BaseException as e:
             if self._checkpoint.state is not None:
                 warn_of_stopped_stores(into.pd, into.tls, self._warn, e)
@@ -418,8 +418,7 @@ class _TableRestore:
         for name in () if is_asked else loaded & self._tables.in_place:
             loaded.remove(name)
             note = "it was not compared with the backup, because clients could write to it"
-            if note not in self._tables.notes[name]:
-                self._tables.notes[name].append(note)
+            self._source.notes[name].append(Routine(note))
         published = self._tables.published
         if finished := sum(e.has_rows and e.new_name in published for e in self._tables.remaining):
             skipped = f"{finished:,} of the tables"
@@ -565,13 +564,14 @@ class _TableRestore:
         if is_replacement and has_ids and not each.is_copy:
             next_id = table.auto_rand_id if table.auto_random_bits else table.auto_inc_id
             notes = self._tables.notes[each.new_name]
-            notes.append(
+            note = Routine(
                 f"its ID counter continues at {max(next_id, 1)}; raise it if tables without a "
                 "foreign key, or other systems, still have later IDs"
             )
-            notes[:] = dict.fromkeys(notes)  # An interrupted run may have added the same notes.
+            # An interrupted run may have added the same notes.
+            notes[:] = *dict.fromkeys(one for one in notes if one != note), note
             with self._checkpoint.changing():
-                self._records[each.new_name].notes = tuple(notes)
+                self._records[each.new_name].notes = tuple(map(str, notes))
 
     def _set_statistics(self, completed: dict[TableName, Table]) -> None:
         """Give the tables statistics. `completed` has the new IDs of rebuilt indexes."""
@@ -632,7 +632,7 @@ class _TableRestore:
                     self._statements += put_back.statements()
                 self._tables.notes[each.new_name] += put_back.notes
 
-    def _publish(self) -> None:
+    def _publish(self, created: dict[TableName, Table]) -> None:
         finished = [e for e in self._tables.unpublished if e.new_name not in self._problems]
         for each in finished:
             self._records[each.new_name].stage = Stage.PUBLISHED
@@ -641,7 +641,11 @@ class _TableRestore:
         self._tables.keep(each.new_name for each in finished)
         checked = [each for each in finished if each.has_rows]
         is_replicated = any(map(self._methods.is_replicated, checked))
-        publish(self._sql, self._tables, checked, is_replicated=is_replicated)
+        self._changed += publish(self._sql, self._tables, checked, is_replicated=is_replicated)
+        found = self._tables.published | created
+        for each in self._tables.remaining:
+            if each.new_name in found and each.new_name not in self._problems:
+                self._changed += describe_lost_checks(each, found[each.new_name])
         if not self._request.into.disable_ttl:
             done = (e for e in self._tables.remaining if e.new_name not in self._problems)
             self._ttl_errors = enable_ttl(self._sql, done)
@@ -695,4 +699,5 @@ class _TableRestore:
             statements=tuple(self._statements),
             notes=tuple(self._notes),
             run_id=self._checkpoint.name,
+            bypasses_subscriber=self._methods.bypasses_subscriber(),
         )

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from msgspec import Struct
 
 from bkctl.clients.sql import StatementRejectedError
+from bkctl.process.events import Routine
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables
 from bkctl.restore.tidb.complete_tables import analyze, count_partitions
 from bkctl.restore.tidb.copy_statistics import StatisticsCopier, StatisticsCopy
@@ -79,7 +80,9 @@ def set_statistics(
                         sql.rows(_SET_COUNT, tso(), id, rows, rows)
             except StatementRejectedError as e:
                 one.failure = str(e)
-            tables.notes[one.chosen.new_name].append(_describe(one))
+            # With the row count, TiDB analyzes the table by itself.
+            note = _describe(one)
+            tables.notes[one.chosen.new_name].append(note if one.failure else Routine(note))
 
 
 def _describe(table: _Unanalyzed) -> str:

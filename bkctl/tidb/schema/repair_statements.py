@@ -18,7 +18,7 @@ from bkctl.tidb.schema.allocators import UNSHARDED_BITS, auto_random_mask, row_i
 from bkctl.tidb.schema.counters import MAX_SIGNED
 from bkctl.tidb.schema.ddl import index_definition, string_literal
 from bkctl.tidb.schema.identifiers import quoted
-from bkctl.tidb.schema.table_info import Column, Index, Name, Table
+from bkctl.tidb.schema.table_info import Column, ForeignKey, Index, Name, Table
 
 _TEMPORARY = "bkctl_rebuilt"
 
@@ -187,3 +187,22 @@ def _raise_option(name: str, option: str, used: Sequence[str]) -> Iterator[str]:
 
 def _columns(table: Table, index: Index) -> list[Column]:
     return [(table.cols or [])[each.offset] for each in index.columns]
+
+
+def orphans_query(
+    key: ForeignKey,
+    child: tuple[str, str],
+    parent: tuple[str, str],
+    hints: tuple[str, str] = ("", ""),
+) -> str:
+    """Return the query that counts a foreign key's orphans, with the two tables' index hints."""
+    pairs = [
+        (f"c.{quoted(own.text)}", f"p.{quoted(referred.text)}")
+        for own, referred in zip(key.cols or (), key.ref_cols or (), strict=False)
+    ]
+    known = "".join(f"{own} IS NOT NULL AND " for own, _ in pairs)
+    equal = " AND ".join(f"{referred} = {own}" for own, referred in pairs)
+    return (
+        f"SELECT LOW_PRIORITY COUNT(*) FROM {quoted(*child)} c{hints[0]} WHERE {known}NOT "
+        f"EXISTS (SELECT 1 FROM {quoted(*parent)} p{hints[1]} WHERE {equal})"
+    )

@@ -1,4 +1,4 @@
-"""`restore --as-new` neither bypasses nor stops a changefeed, and heeds the tables' TTL."""
+"""`restore --as-new` neither bypasses nor stops a changefeed."""
 
 import json
 import shutil
@@ -18,9 +18,6 @@ from tests.tidb.stores import opened
 
 pytestmark = pytest.mark.usefixtures("at_once")
 
-TTL = {"column": {"O": "t", "L": "t"}, "interval_expr": "30", "interval_time_unit": 5}
-DISABLE = "ALTER TABLE `test`.`orders` TTL_ENABLE='OFF';"
-
 
 def entry(table, value):
     return TablePart(table["id"], 1).prefix + b"%d" % value
@@ -36,7 +33,6 @@ def night(tmp_path_factory):
             "orders",
             cache_table_status=0,
             index_info=[index(1, "iv") | {"is_unique": True}],
-            ttl_info=TTL | {"enable": True},
         )
         for handle in range(6):
             tidb.insert(table["id"], handle, b"row")
@@ -106,25 +102,6 @@ def test_a_moved_unique_value_under_a_changefeed_is_refused(site):
     assert (done.code, site.ingestions) == (8, 1), done.stderr
     assert "restore the same data into its downstream" in done.stderr
     assert site.cluster.contents() == site.before
-
-
-@pytest.mark.parametrize(
-    ("change", "code", "is_printed"),
-    [
-        ({}, 0, True),
-        ({"interval_expr": "90"}, 0, True),
-        ({"interval_expr": "1", "enable": False}, 0, False),
-        ({"interval_expr": "1"}, 2, True),
-        ({"interval_time_unit": 4}, 2, True),
-    ],
-)
-def test_a_ttl_that_has_become_stricter_is_refused(site, change, code, is_printed):
-    site.alter(ttl_info=TTL | {"enable": True} | change)
-    done = put_back(site.cluster)
-    assert (done.code, site.ingestions) == (code, int(not code)), done.stderr
-    assert (DISABLE in done.stdout + done.stderr) == is_printed
-    kept = put_back(site.cluster, "--keep-ttl")
-    assert (kept.code, DISABLE in kept.stdout) == (0, False)
 
 
 def test_another_table_with_the_same_id_in_another_cluster_is_refused(site, monkeypatch):

@@ -45,7 +45,7 @@ class Site:
     def __init__(self, repository, cluster, tidb, sql):
         self.repository, self.cluster, self.tidb, self.sql = repository, cluster, tidb, sql
 
-    def restore(self, *tables):
+    def restore(self, *tables, code=0):
         """Restore tables, as copies if their names end in `_old`. Return the result."""
         options = []
         for name in tables:
@@ -55,7 +55,7 @@ class Site:
         self.sql.statements.clear()
         target = "--pd", self.cluster.pd_address, "--tidb", self.sql.address
         done = bkctl("restore", "--storage", self.repository, *target, "--json", *options)
-        assert done.code == 0, done.stderr
+        assert done.code == code, done.stderr
         return done
 
     def added_keys(self):
@@ -101,7 +101,7 @@ def test_no_foreign_key_joins_a_copy_and_a_live_table(site, live, restored, adde
 def test_orphans_are_counted_in_both_directions(site, live, restored, count):
     site.restore(live)
     site.tidb.orphans = count
-    done = site.restore(restored)
+    done = site.restore(restored, code=8 if count else 0)
     (found,) = done.document["orphans"]
     assert (found["child"], found["parent"], found["rows"]) == (
         "shop.orders",
@@ -110,6 +110,17 @@ def test_orphans_are_counted_in_both_directions(site, live, restored, count):
     )
     assert ("without a row in shop.customer" in done.stderr) == bool(count)
     assert "_restoring_" not in found["query"]
+
+
+def test_a_rejected_foreign_key_needs_attention(site):
+    def answer(statement):
+        if "FOREIGN KEY" in statement:
+            raise SqlProblem(1822, "Missing index for constraint")
+        return site.tidb.answer(statement)
+
+    site.sql.answer = answer
+    (problem,) = site.restore("customer", "orders", code=8).document["problems"]
+    assert problem.endswith(next(each for each in site.sql.statements if "FOREIGN KEY" in each))
 
 
 def test_a_count_that_fails_is_reported_with_its_query(site):

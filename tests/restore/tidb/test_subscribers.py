@@ -188,6 +188,14 @@ def test_a_changefeed_that_begins_during_the_restore_is_not_stopped(site):
     assert (site.restore().code, site.statements("RENAME")) == (5, [])
 
 
+@pytest.mark.parametrize(("late", "code"), [(LOG, 8), (feed(), 8), (feed("other.*"), 0)])
+def test_a_subscriber_that_begins_during_an_ingestion_needs_attention(site, late, code):
+    etcd = site.cluster.placement.etcd = {}
+    site.after("CREATE TABLE", lambda: etcd.update(late))
+    done = site.restore()
+    assert (done.code, "because they are ingested" in done.stderr) == (code, bool(code))
+
+
 @pytest.mark.parametrize("etcd", [LOG, feed("shop.orders")])
 def test_a_load_is_resumed_after_each_transaction(site, etcd, monkeypatch):
     site.cluster.placement.etcd, run, keys = etcd, Transaction.run, []

@@ -187,7 +187,13 @@ def test_random_tables_survive_a_restore(server: RealServer, source: Source) -> 
     server.run(f"DROP DATABASE IF EXISTS {COPY}")
     target = ("--pd", require("BKCTL_TEST_PD"), "--tidb", server.address)
     tables = ("--filter", f"{SOURCE}.*", "--rename", f"{SOURCE}={COPY}")
-    report = json.loads(run("restore", "--storage", source.repository, *target, *tables, "--json"))
+    options = "--storage", source.repository, *target, *tables, "--json", "--progress", "none"
+    done = process("restore", *options, timeout=30 * _MINUTES)
+    assert done.returncode in (0, 8), done.stderr + done.stdout
+    report = json.loads(done.stdout)
+    assert done.returncode == (8 if report["problems"] else 0), done.stderr
+    assert all(map(_LEFT_OUT.search, report["problems"])), done.stderr
+    assert not any(each["left_out"] for each in report["tables"]), done.stderr
     changed = find_changed({e["name"].partition(".")[2]: e["notes"] for e in report["tables"]})
     wanted, found = (
         {

@@ -60,7 +60,7 @@ def write_tables(tidb: MadeTidb) -> None:
     }
     check = {"constraint_name": name_of("positive"), "expr_string": "`id` > 0", "state": 5}
     tables: dict[str, dict[str, Any]] = {
-        "plain": {},
+        "plain": {"cache_table_status": 0},
         "newer": {"softdelete_info": {"retention": "7d"}},
         "today": {"cols": [KEY, column(2, "v"), today], "max_col_id": 3},
         "child": {"fk_info": [foreign_key("unenforced", 0), foreign_key("enforced", 1)]},
@@ -249,7 +249,7 @@ def test_restore_does_not_enable_an_unenforced_foreign_key(
 ) -> None:
     with target(made, tmp_path) as into:
         into.tidb.enforces_foreign_keys = enforces
-        assert note in into.restore("plain", "child").stdout
+        assert note in into.restore("plain", "child", code=0 if enforces else 8).stdout
         assert [each.split("`")[5] for each in into.sent("FOREIGN KEY")] == added
 
 
@@ -290,6 +290,23 @@ def test_a_check_constraint_is_renamed_if_its_name_is_taken(made: Backup, tmp_pa
         done = into.restore("checked", options=("--rename", "shop.checked=shop.old"))
         assert "CHECK constraint 'positive' is named 'old_chk_2'" in done.stdout
         assert "CONSTRAINT `old_chk_2` CHECK" in into.sent("CREATE TABLE")[-1]
+
+
+def test_a_discarded_check_constraint_needs_attention(made: Backup, tmp_path: Path) -> None:
+    with target(made, tmp_path, checked=made.models["checked"] | {"constraint_info": None}) as into:
+        done = into.restore("checked", code=8)
+    assert "ALTER TABLE `shop`.`checked` ADD CONSTRAINT `positive` CHECK (`id` > 0)" in done.stderr
+
+
+def test_routine_notes_do_not_lengthen_the_summary(
+    made: Backup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.commands.restore.to_tidb._MAX_SHOWN", 0)
+    monkeypatch.setattr("bkctl.restore.tidb.complete_tables.MOST_ANALYZED_BYTES", 0)
+    with target(made, tmp_path) as into:
+        summary = into.restore("plain", "today").stdout
+    assert ("shop.plain" in summary, "shop.today" in summary) == (False, True), summary
+    assert "and 1 more, 1 with routine notes" in summary
 
 
 def test_older_rows_get_the_date_of_the_backup(made: Backup, tmp_path: Path) -> None:
