@@ -252,10 +252,7 @@ def _status(result: ClusterResult, *, dry_run: bool) -> str:
     if dry_run:
         return "planned"
     needs_action = (
-        result.repair.needs_action
-        or result.missing.is_unusable
-        or result.has_unusable_data
-        or result.lacks_tiflash_replicas
+        result.repair.needs_action or result.missing.is_unusable or result.has_unusable_data
     )
     return "partial" if result.plan.is_inexact or needs_action else "ok"
 

@@ -56,7 +56,6 @@ from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.load import Group, in_groups, load_files
 from bkctl.restore.cluster.other_applications import warn_of_other_application
 from bkctl.restore.cluster.pd_settings import (
-    SettingKind,
     SettingsReport,
     SettingsRestore,
     SettingStatus,
@@ -138,12 +137,6 @@ class ClusterResult(Struct, frozen=True):
     def has_failed_settings(self) -> bool:
         """Whether PD did not accept a resource group or a placement rule."""
         return self.settings is not None and bool(self.settings.select(SettingStatus.FAILED))
-
-    @property
-    def lacks_tiflash_replicas(self) -> bool:
-        """Whether TiDB will send queries to TiFlash replicas that do not exist."""
-        kind = SettingKind.TIFLASH_REPLICA
-        return self.settings is not None and bool(self.settings.select(SettingStatus.MANUAL, kind))
 
 
 def plan_into_cluster(request: ClusterRequest, warn: Warn) -> ClusterResult:

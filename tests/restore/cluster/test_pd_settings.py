@@ -103,7 +103,7 @@ def test_resource_groups_and_placement_rules_are_restored(chain: Archive, tmp_pa
     with Cluster(tmp_path, stores=1) as cluster:
         cluster.placement.store_labels[1] = {"disk": "ssd"}
         done = restore(chain, cluster, tmp_path, "--json", "--keep-ttl")
-        assert done.code == 8, done.stderr
+        assert done.code == 0, done.stderr
         assert cluster.contents() == chain.contents[1] | MOVED_COUNTER
     assert statuses(done) == {
         "resource_group Night": "restored",
@@ -155,7 +155,7 @@ def test_policies_need_sql_if_placement_rules_are_disabled(chain: Archive, tmp_p
     with Cluster(tmp_path, stores=1) as cluster:
         cluster.placement.placement_rules_enabled = False
         done = restore(chain, cluster, tmp_path)
-    assert done.code == 8, done.stderr
+    assert done.code == 0, done.stderr
     assert "ALTER PLACEMENT POLICY `five` FOLLOWERS=4;" in done.stdout
     assert "placement policy five, ssd" in done.stderr
 
@@ -173,7 +173,7 @@ def test_a_failure_of_pd_is_an_error_that_resume_repairs(
         assert cluster.contents().keys() == (chain.contents[1] | MOVED_COUNTER).keys()
         cluster.placement.failing_paths.clear()
         done = restore(chain, cluster, tmp_path, "--json", "--resume")
-        assert (done.code, done.document["status"]) == (8, "partial")  # TiFlash needs SQL.
+        assert (done.code, done.document["status"]) == (0, "ok")
         assert set(cluster.placement.resource_groups) == {"night"}
         assert "TiDB_DDL_101" in cluster.placement.rule_groups
 
