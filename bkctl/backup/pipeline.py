@@ -51,6 +51,7 @@ from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.names import default_backup_name
+from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import key_selector, keys_to_back_up
 from bkctl.repository.retention.base_locks import retain_bases_of
@@ -157,14 +158,14 @@ def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> 
             attempts.open_stores(request, partial(_for_comparison, context=context)) as source,
             lock_repository(request, source) as repository,
         ):
-            admit(source.stores, repository.storage, context.notify)
+            catalog = admit(source.stores, repository.storage, context.notify)
             if outvoted := follow_replica_findings(request, source, repository.storage):
                 request = structs.replace(request, outvoted=outvoted)
                 continue  # The replicas have differed before, so they are compared first.
             regions = check_regions(request, source)
             if waited_for_base(request, regions.scope.end_ts, source, repository.storage):
                 continue
-            setup = select_base(regions, source, repository)
+            setup = select_base(regions, source, repository, catalog)
             plan = plan_ranges(setup, regions, source)
             if is_refused(plan.setup, plan.read):
                 return refusal_report(plan.setup, plan.read)
@@ -232,7 +233,10 @@ def check_regions(request: BackupRequest, source: StoreSource) -> CheckedRegions
 
 
 def select_base(
-    regions: CheckedRegions, source: StoreSource, repository: LockedRepository
+    regions: CheckedRegions,
+    source: StoreSource,
+    repository: LockedRepository,
+    catalog: Catalog | None,
 ) -> BackupSetup:
     """Select the base backup, which determines the time range and the name.
 
@@ -241,7 +245,7 @@ def select_base(
     request, scope, storage = regions.request, regions.scope, repository.storage
     stores, store_id, notify = source.stores, source.store_id, source.context.notify
     subject = build_backup_identity(request, scope, stores.ident.cluster_id, store_id)
-    base = find_start(request, scope, subject, storage, notify)
+    base = find_start(request, scope, subject, storage, notify, catalog)
     if is_older_than_base(stores, base):
         notify(
             f"{stores.path} has fewer writes than when the newest backup was taken, so the store "

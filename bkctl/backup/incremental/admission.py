@@ -27,7 +27,7 @@ from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process.files.reads import retried
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.clones import cloned_clusters, has_taken_over, is_marked
-from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.summary import MAX_CLOCK_SKEW, BackupSummary, StoreSite
 from bkctl.source.store_identity import advertised_address
@@ -46,13 +46,16 @@ def sites_of(stores: Stores) -> tuple[StoreSite, ...]:
     return tuple(StoreSite(each.ident.store_id, each.run_on_host(_site)) for each in known)
 
 
-def admit(stores: Stores, storage: Storage, notify: Callable[[str], None]) -> None:
-    """Record any clone that has become evident, and raise UsageError if `stores` are one."""
+def admit(stores: Stores, storage: Storage, notify: Callable[[str], None]) -> Catalog | None:
+    """Record any clone that has become evident, and raise UsageError if `stores` are one.
+
+    Return the repository's catalog, unless it cannot be read or a new record has outdated it.
+    """
     cluster_id, sites, records = stores.ident.cluster_id, sites_of(stores), CheckRecords(storage)
     try:
         catalog = read_catalog(storage, fills_cache=True, trusts_cache=True)
     except (StorageError, UsageError):
-        return  # A full backup needs no listing, and the choice of a base reports the error.
+        return None  # A full backup needs no listing, and the choice of a base reports the error.
     backups = [each for each in catalog.backups if each.is_whole and not each.is_clone]
     found = set[str]()
     if not is_marked(catalog.clones, cluster_id, sites):
@@ -72,6 +75,7 @@ def admit(stores: Stores, storage: Storage, notify: Callable[[str], None]) -> No
             "original of a clone or a restored copy does. Specify another --storage, or remove "
             "this job from the clone's schedule"
         )
+    return None if found else catalog
 
 
 def _cloned_sites(

@@ -66,6 +66,7 @@ def find_base(
     full_every: int | None = None,
     nothing: bytes | None = None,
     kept: str = "",
+    catalog: Catalog | None = None,
 ) -> BaseBackup:
     """Choose the earlier backup (the base) that an incremental backup up to `end_ts` builds on.
 
@@ -83,7 +84,7 @@ def find_base(
     """
     if not (subject.store_id or subject.cluster_id):
         return BaseBackup(0, "", "a full backup, because the store has no store ID or cluster ID")
-    catalog = _read_catalog(storage, kept)
+    catalog = _read_catalog(storage, kept, catalog)
     warnings = _key_warnings(catalog, subject)
     related = [each for each in catalog.chains.oldest_first if _is_related(catalog, each, subject)]
     published = [each for each in related if each.is_whole or each.damage]
@@ -102,10 +103,12 @@ def find_base(
     return _with_warnings(base, *warnings, *_damage_warning(problem, base))
 
 
-def key_warnings_of_full(storage: Storage, subject: BackupIdentity) -> tuple[str, ...]:
+def key_warnings_of_full(
+    storage: Storage, subject: BackupIdentity, catalog: Catalog | None = None
+) -> tuple[str, ...]:
     """Return a warning if a full backup is not encrypted as the earlier backups of its data are."""
     try:
-        return _key_warnings(_read_catalog(storage), subject)
+        return _key_warnings(_read_catalog(storage, known=catalog), subject)
     except (StorageError, UsageError):
         return ()  # A full backup needs no other backup, so it need not be able to list them.
 
@@ -330,7 +333,12 @@ def _usable_keys(chain: BaseChain, subject: BackupIdentity, end_ts: int) -> KeyS
 
 
 def find_base_of_window(
-    storage: Storage, subject: BackupIdentity, start_ts: int, slack: int | None, kept: str = ""
+    storage: Storage,
+    subject: BackupIdentity,
+    start_ts: int,
+    slack: int | None,
+    kept: str = "",
+    catalog: Catalog | None = None,
 ) -> BaseBackup:
     """Find the base of an incremental backup whose start timestamp the user specified.
 
@@ -344,7 +352,7 @@ def find_base_of_window(
     If that backup is damaged or has another key, the result starts earlier, so that the new backup
     can be restored.
     """
-    catalog = _read_catalog(storage, kept)
+    catalog = _read_catalog(storage, kept, catalog)
     warnings = *catalog.access_warnings, *_key_warnings(catalog, subject)
     same_data = [
         backup
@@ -438,16 +446,17 @@ def find_unfinished(
     return max(same, key=_start_order, default=None)
 
 
-def _read_catalog(storage: Storage, kept: str = "") -> Catalog:
+def _read_catalog(storage: Storage, kept: str = "", known: Catalog | None = None) -> Catalog:
     """Read the repository's list of backups, which is empty if the repository does not exist.
 
     `kept` names the base of a backup that is being resumed. Damage recorded for that base's chain
-    is ignored, so that the same base is selected again.
+    is ignored, so that the same base is selected again. `known` saves the read.
     """
     try:
-        catalog = read_catalog(storage, fills_cache=True, trusts_cache=True).without_suspects()
+        catalog = known or read_catalog(storage, fills_cache=True, trusts_cache=True)
     except NotFoundError:
         return Catalog.of(storage.url, ())  # The first backup creates the repository.
+    catalog = catalog.without_suspects()
     for backup in catalog.backups:
         if kept and backup.name == kept:
             chain = catalog.chains.ancestry(backup)

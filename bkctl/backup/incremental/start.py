@@ -14,6 +14,7 @@ from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope
@@ -53,22 +54,23 @@ def find_start(
     subject: BackupIdentity,
     storage: Storage,
     notify: Callable[[str], None] = lambda message: None,
+    catalog: Catalog | None = None,
 ) -> BaseBackup:
     """Find the earlier backup that a new backup continues from, and so its start timestamp.
 
     The result has an empty name if there is no such base backup. `subject` identifies the cluster,
     store and keys being backed up. `notify` receives a warning if the repository is damaged, or if
-    `--start-ts` matches no existing backup.
+    `--start-ts` matches no existing backup. `catalog` is that of `storage`, if it has been read.
     """
 
     def find(kept: str = "") -> BaseBackup:
         """Choose the base; the backup named `kept` is eligible even if its chain is corrupt."""
         if not request.incremental:
-            return _find_base_at_start_ts(request, scope, subject, storage, notify, kept)
+            return _find_base_at_start_ts(request, scope, subject, storage, notify, kept, catalog)
         empty = None  # the digest of a RawKV range without keys
         if scope.has_plain_keys:
             empty = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
-        return find_base(storage, subject, scope.end_ts, request.full_every, empty, kept)
+        return find_base(storage, subject, scope.end_ts, request.full_every, empty, kept, catalog)
 
     base = find()
     if base.warnings and request.resume and request.name:
@@ -90,12 +92,13 @@ def _find_base_at_start_ts(
     storage: Storage,
     notify: Callable[[str], None],
     kept: str,
+    catalog: Catalog | None,
 ) -> BaseBackup:
     """Return the backup that ends at an explicit `--start-ts`; warn if there is none."""
     if not (start_ts := scope.start_ts):
-        return BaseBackup(0, "", "", warnings=key_warnings_of_full(storage, subject))
+        return BaseBackup(0, "", "", warnings=key_warnings_of_full(storage, subject, catalog))
     slack = (scope.end_ts - start_ts) // _SLACK_DIVISOR if request.start_by_clock else None
-    base = find_base_of_window(storage, subject, start_ts, slack, kept)
+    base = find_base_of_window(storage, subject, start_ts, slack, kept, catalog)
     if base.start_ts and not base.name:
         notify(
             f"no complete backup of this data ends at --start-ts {start_ts} "

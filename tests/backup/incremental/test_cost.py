@@ -167,8 +167,7 @@ def test_old_metadata_is_not_read_even_if_the_chain_is(site, reads):
         site.run(*command)
     assert data_bytes(reads)
     for name in ("day1/backupmeta", "day1/report.json", "day2/backupmeta", "day2/report.json"):
-        # The backup reads the catalog once more than the others, to look for clones.
-        assert 0 < reads[name] <= 6 * cache._TAIL_BYTES
+        assert 0 < reads[name] <= 5 * cache._TAIL_BYTES
     assert site.shown() == site.there
 
 
