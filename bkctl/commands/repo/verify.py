@@ -244,7 +244,8 @@ class _Run:
             if name in known and chains.is_orphan(known[name]) and document["status"] == "ok":
                 log.warning(
                     "notice",
-                    f"backup {name} cannot be restored, because its base backup is missing",
+                    f"backup {name} cannot be restored, because its base backup is missing; "
+                    "copy that backup back, or take a new full backup",
                 )
             return document | ({"bases": list(map(verified, bases))} if bases else {})
 
@@ -267,7 +268,8 @@ class _Run:
         for each in unread:
             if each.is_complete and each.damage:
                 message = f"an earlier check found that its base backup {each.name} is corrupt"
-                log.warning("damaged_backup", f"{found.name}: {message}", name=each.name)
+                advice = "replace it with a copy, or take a new full backup"
+                log.warning("damaged_backup", f"{found.name}: {message}; {advice}", name=each.name)
         notice = (
             f"the files of its base backups were not read ({format_names([e.name for e in unread])}"
             "); name them too, or verify latest"

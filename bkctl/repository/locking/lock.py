@@ -213,7 +213,10 @@ class _HeartbeatThread(threading.Thread):
         try:
             self._lock.release()
         except DeniedError as e:
-            self._notify(f"the lock is left behind, and can stop the next run: {e}")
+            self._notify(
+                f"the lock is left behind, and can stop the next run: {e}. Allow this user to "
+                "delete the repository's locks"
+            )
         except StorageError:
             return  # The next run takes the lock over.
 

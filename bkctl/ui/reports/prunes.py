@@ -123,7 +123,7 @@ def warnings(plan: PrunePlan) -> Iterator[str]:
     for decision in plan.of(DirectoryKind.DAMAGED):
         if not decision.is_kept:
             continue
-        yield f"backup {decision.name} is {decision.reasons[0]}"
+        yield f"backup {decision.name} is {decision.reasons[0]}. Remove it with bkctl delete"
 
 
 def _sections(plan: PrunePlan) -> Iterator[tuple[str, list[PruneDecision]]]:

@@ -143,9 +143,12 @@ def status_warnings(status: RepositoryStatus) -> Iterator[str]:
     if (log := status.log) is None:
         return
     if log.findings:
-        yield f"the log backup is corrupt: {log.findings[0].message}"
+        yield f"the log backup is corrupt: {log.findings[0].message}. Take a backup now"
     elif not any(each.times_with(log) for each in status.chains):
-        yield "the log cannot be restored, because no intact backup of its cluster ends in it"
+        yield (
+            "the log cannot be restored, because no intact backup of its cluster ends in it; take "
+            "a backup now"
+        )
     yield from (f"a restore of the log's end is refused: {each}" for each in log.gaps[:_MAX_SHOWN])
     if log.obstacle:
         yield f"cannot check that the log's end can be restored: {log.obstacle}"
