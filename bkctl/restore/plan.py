@@ -86,7 +86,7 @@ class RestorePlan(Struct, frozen=True):
     - `damaged_newer`: the names of corrupt backups that may be newer than the selected one.
     - `holes`: the key ranges for which the backup chain is incomplete.
     - `uncovered`: the key ranges that the chain never covered. Those that its table filter
-      excluded count only if the restore's own filter selects them.
+      excluded count only if the restore's own filter selects them, and no system table does.
     - `limited_to`: the key range that the backups were limited to, if any.
     - `is_held`: the target directory is already up to date.
     - `warnings`: messages about other backups that were skipped in favor of this chain.
@@ -130,10 +130,17 @@ class RestorePlan(Struct, frozen=True):
 
     @property
     def is_inexact(self) -> bool:
-        """Whether some keys are lost, or are restored in an older state than the backup's.
+        """Whether any requested keys are missing, uncertain or older than the backup.
 
-        Losses that the backup itself records, which `--partial` accepts, do not count.
+        The gaps in a log backup that `--allow-gaps` accepts do not count.
         """
+        damage = self.losses.within(self.requested)
+        has_gaps = bool(self.holes or self.uncovered) and not self.loaded.is_temporary
+        return self.differs_from_backup or has_gaps or bool(damage.lost or damage.uncertain)
+
+    @property
+    def differs_from_backup(self) -> bool:
+        """Whether keys that the backup had are lost, or keys are taken from an older backup."""
         return bool(self.lost or self.listed_damage.older)
 
     @property
@@ -192,12 +199,14 @@ def make_restore_plan(
         salvage = ChainSalvage(ChainReader(loaded, request.backup.cipher), salvage_dir)
         findings, file_findings = [], findings
     unfinished: list[str] = []
+    optional = ALL_KEYS
     if request.tables is not None and not findings:
-        selected, unfinished, lost = _select_tables(storage, request, loaded, salvage)
+        selected, optional, unfinished, lost = _select_tables(storage, request, loaded, salvage)
         requested &= selected
     if not findings:
         read = requested if request.tables is None else requested | SCHEMA_KEYS
         request.backup.gate.admit(request.backup.storage, loaded, read, catalog)
+        request.backup.gate.note_missing_writes(loaded, requested)
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         if corrupt := next((each for each in chain if each.report_damage), None):
@@ -239,7 +248,7 @@ def make_restore_plan(
         schemas,
         passed_over,
         holes,
-        (coverage.uncovered & requested) - (NO_KEYS if request.tables else coverage.excluded),
+        (coverage.uncovered & requested) - (coverage.excluded & optional),
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
         warnings=(*warnings, *unfinished),
         lost=tuple(lost),
@@ -264,7 +273,7 @@ def admit_backup(request: RestoreRequest) -> None:
 
 def _select_tables(
     storage: Storage, request: RestoreRequest, loaded: LoadedChain, salvage: ChainSalvage | None
-) -> tuple[KeySet, list[str], list[Loss]]:
+) -> tuple[KeySet, KeySet, list[str], list[Loss]]:
     """Return the results of `_keys_of_tables`, and the meta keys that are lost."""
     reader, lost = (None, []) if salvage is None else salvage.schema_reader()
     if reader is not None and lost and not reader.tables():
@@ -301,8 +310,8 @@ def is_in_metadata(finding: Finding) -> bool:
 
 def _keys_of_tables(
     storage: Storage, request: RestoreRequest, chain: LoadedChain
-) -> tuple[KeySet, list[str]]:
-    """Return the key ranges of the tables that `--filter` selects, and warnings about them.
+) -> tuple[KeySet, KeySet, list[str]]:
+    """Return the keys of the tables that `--filter` selects, those of TiDB's own, and warnings.
 
     Tables are matched by the names that they have in the newest backup of the chain.
     """
@@ -326,7 +335,9 @@ def _keys_of_tables(
             "Select keys with --start-key and --end-key instead"
         )
     keys = keys_of_tables(tables, request.tables, (each.name for each in schemas.databases))
-    return keys, [e.unfinished for e in tables if e.unfinished and e.matches(request.tables)]
+    system = keys_of_ids(n for e in tables if e.database.is_system for n in e.physical_ids)
+    unfinished = [e.unfinished for e in tables if e.unfinished and e.matches(request.tables)]
+    return keys, system, unfinished
 
 
 def _has_plain_keys(backup: LoadedBackup) -> bool:

@@ -31,7 +31,9 @@ def test_a_backup_exits_with_8_and_doctor_saves_the_later_commits(tmp_path, monk
         ("restore", "--to", "db"),
         ("export", "--to", "x", "--format", "csv"),
     ):
-        assert advice in bkctl(*words, "--storage", "repo", "--warnings-only").stderr, words
+        done = bkctl(*words, "--storage", "repo", "--warnings-only")
+        assert done.stderr.count(advice) == 1, words
+        assert words == ("status",) or done.code == 8
     assert advice in bkctl("doctor", "--db", "store").stdout
     assert bkctl(*backup, *advice.split(), "--name", "all").code == 0
     assert advice not in bkctl("status", "--storage", "repo").stderr

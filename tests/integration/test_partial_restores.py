@@ -170,7 +170,7 @@ def test_printed_statements_repair_every_table(rescue, target):
 def test_tidb_builds_the_indexes(rescue, target):
     cluster, _ = target
     options = ("--tidb", cluster.tidb, "--filter", "late.*", "--rename", "late=late2")
-    restore(rescue, cluster, *options, exit_code=0)
+    restore(rescue, cluster, *options, exit_code=8)
     with cluster.sql() as sql:
         assert_consistent(sql, rescue, "late", "late2")
 

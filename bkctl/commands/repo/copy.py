@@ -15,6 +15,7 @@ from bkctl.commands.options.repository import OfStore, WaitLock
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.findings import record_corrupt_files
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.ui.metrics.outcome import Failure
@@ -45,7 +46,8 @@ Example:
 Exit codes: 0 all backups are in DST; 1 failure; 2 no such backup, DST has a
 different backup with that name, or invalid option, nothing was copied; 5 a
 backup is corrupt, has no base backup or was deleted during the copy, but all
-others were copied; 6 another run holds the lock on DST;
+others were copied; 6 another run holds the lock on DST; 8 findings cannot be
+read, or latest has skipped a backup that may be newer;
 129/130/143 interrupted.
 """
 
@@ -103,6 +105,8 @@ def copy(
     )
     result = plan_copy(request) if dry_run else _copy(request, progress)
     warn_of_skipped((), result.warnings)
+    for message in result.doubts:
+        current_gate().doubt("scope", message)
     corrupt = ((f"{b.name}/{each.file}", each.what) for b in result.backups for each in b.findings)
     record_corrupt_files(request.source, corrupt)
     document = copy_document(request, result)

@@ -101,7 +101,7 @@ invalid option, or --to is not empty or was modified; 5 the backup is corrupt
 or known to be wrong, or the restored data differs from it; 7 the backup was
 taken without a Raft quorum; 8 the backup may be wrong or not the newest,
 --tidb skipped tables that it cannot
-restore, keys are lost (--skip-damaged) or older (--fill-from), damaged
+restore, keys are missing, uncertain or older (--fill-from), damaged
 tables need repair, the backup lacks TiDB's accounts, or a refusal was
 overruled; 129/130/143 interrupted.
 """

@@ -46,15 +46,8 @@ def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
 
 
 def warn_of_scope(request: RestoreRequest, plan: RestorePlan) -> None:
-    """Warn if the backup may lack writes; tell if it has only some tables."""
-    from bkctl.repository.catalog.restore_checks import missing_data
-
+    """Tell if the backup has only some tables."""
     newest = plan.chain[-1]
-    if (missing := missing_data(newest)) and not (
-        plan.holes or plan.uncovered or plan.gate.minority
-    ):
-        message = f"{missing}; use another backup if you have one"
-        log.warning("incomplete", message, name=newest.name)
     if request.tables is None and plan.loaded.coverage.excluded & plan.requested:
         log.info(
             "limited",

@@ -78,7 +78,16 @@ class ChainContents(Contents):
         self.schemas, self.backups = schemas, reader.backups
         reader.admit(gate, spec, self.tables.keys | SCHEMA_KEYS if is_own else self.tables.keys)
         self.minority = tuple(sorted(gate.minority))
-        self.notes = [*reader.all_warnings, *self._gaps(reader)]
+        gaps = list(self._gaps(reader))
+        # The keys outside of the backup's own range are not lost, and need --allow-gaps.
+        if (
+            gaps
+            and not reader.chain.is_temporary
+            and reader.not_covered(b"", b"") & self.tables.keys
+        ):
+            lacks = f"the export lacks the keys that backup {reader.backups[-1]} does not have"
+            gate.doubt("gaps", f"{lacks}; use another backup for them")
+        self.notes = [*reader.all_warnings, *gaps]
         if self._excluded:
             scope = reader.chain.summary(reader.chain.backups[-1]).facts.scope
             self.notes.append(Routine(f"backup {reader.backups[-1]} has only {scope.describe()}"))

@@ -23,7 +23,7 @@ from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.checks import CheckRecords
-from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.listing import finding_by, open_backup
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.storage.base import DeniedError, NotFoundError, Storage
@@ -76,6 +76,7 @@ class CopyResult(Struct, frozen=True):
     backups: tuple[Copied, ...]
     seconds: float
     warnings: tuple[str, ...] = ()
+    doubts: tuple[str, ...] = ()
 
     @property
     def is_whole(self) -> bool:
@@ -96,9 +97,12 @@ def plan_copy(request: CopyRequest) -> CopyResult:
         _existing_result(plan, each) or _make_result(each, CopyState.PLANNED)
         for each in plan.backups
     ]
-    return CopyResult(
-        (*results, *_left_out(plan)), round(time.monotonic() - started_at, 3), plan.warnings
-    )
+    return _result(plan, results, started_at)
+
+
+def _result(plan: CopyPlan, results: list[Copied], started_at: float) -> CopyResult:
+    seconds = round(time.monotonic() - started_at, 3)
+    return CopyResult((*results, *_left_out(plan)), seconds, plan.warnings, plan.doubts)
 
 
 def copy(
@@ -124,9 +128,7 @@ def copy(
             plan = make_copy_plan(request, source, target)
             copying = _Copier(request, source, target, lock)
             results = copying.run(plan, advance, is_cancelled)
-    return CopyResult(
-        (*results, *_left_out(plan)), round(time.monotonic() - started_at, 3), plan.warnings
-    )
+    return _result(plan, results, started_at)
 
 
 class _Copier:
@@ -145,6 +147,7 @@ class _Copier:
         facts = [backup.facts for backup in plan.missing]
         count = FileCounter(sum(e.files for e in facts), sum(e.size for e in facts), advance)
         done: dict[str, Copied] = {}
+        records = CheckRecords(self._target)
         with PrivateFolder(_FOLDER, self._request.work_dir) as folder:
             rate = self._request.rate_limit
             bucket = rate and TokenBucket(RateLimit(rate, folder / "rate"))
@@ -156,8 +159,18 @@ class _Copier:
                 )
                 if done[backup.name].is_there:  # Unlike a corrupt file, wrong data is copied.
                     differences = [each for each in backup.findings if each.is_difference]
-                    CheckRecords(self._target).update(backup.subject, differences)
+                    if (later := plan.witnesses.get(backup.name)) and not self._has(later):
+                        differences.append(finding_by(later))
+                    records.update(backup.subject, differences)
+        for backup in plan.backups:
+            # The later backup has corrected the data, so it must not inherit its own finding.
+            if (later := plan.witnesses.get(backup.name)) and self._has(later):
+                stored = records.findings(backup.subject)
+                records.update(backup.subject, (), {finding_by(later)}.intersection(stored))
         return list(done.values())
+
+    def _has(self, backup: BackupSummary) -> bool:
+        return BackupDir(self._target, backup.name).is_complete()
 
     def _bases_of(self, name: str) -> Iterator[str]:
         while name := self._bases.get(name, ""):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
@@ -12,7 +12,8 @@ from msgspec import Struct
 from bkctl.errors import OutageError, ReadError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
-from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
+from bkctl.repository.catalog.latest import MayBeNewer
+from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog, skipped_warning
 from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import DeniedError, NotFoundError, Storage, map_concurrently
@@ -61,6 +62,8 @@ class CopyPlan(Struct, frozen=True):
     - `left_out`: (name, reason) for each backup that cannot be copied.
     - `damaged`: a message, by backup name, for each corrupt copy in the target, which the
       user must remove.
+    - `witnesses`: by backup name, the later backup that has found that it may have wrong data.
+    - `doubts`: why the copy may lack findings, or the newest backup.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -69,6 +72,8 @@ class CopyPlan(Struct, frozen=True):
     left_out: tuple[tuple[str, str], ...] = ()
     damaged: Mapping[str, str] = MappingProxyType({})
     warnings: tuple[str, ...] = ()
+    witnesses: Mapping[str, BackupSummary] = MappingProxyType({})
+    doubts: tuple[str, ...] = ()
 
     @property
     def missing(self) -> tuple[BackupSummary, ...]:
@@ -118,7 +123,10 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         except (DeniedError, ReadError) as e:
             if isinstance(e, OutageError) or not _has_meta(target, backup.name):
                 raise
-            warnings.append(f"backup {backup.name} was compared with its copy only by size: {e}")
+            warnings.append(
+                f"backup {backup.name} was compared with its copy only by size: {e}. Make its "
+                "metadata readable"
+            )
             return True
 
     in_target = map_concurrently(is_in_target, chosen)
@@ -138,7 +146,23 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         left_out,
         damaged,
         tuple(warnings),
+        {each.name: later for each in chosen if (later := catalog.chains.corrected_by(each))},
+        tuple(_doubts(catalog, request, chosen, warnings)),
     )
+
+
+def _doubts(
+    catalog: Catalog, request: CopyRequest, chosen: Iterable[BackupSummary], warnings: list[str]
+) -> Iterator[str]:
+    if suspect := next((each for each in chosen if each.name in catalog.suspects), None):
+        yield (
+            f"backup {suspect.name} may have findings that cannot be read, so its copy lacks them; "
+            "copy it again when they are readable"
+        )
+    if LATEST in request.names:
+        chain = catalog.resolve(LATEST, store_id=request.store_id)
+        yield from map(skipped_warning, catalog.passed_over(chain, store_id=request.store_id))
+        yield from (each for each in warnings if isinstance(each, MayBeNewer))
 
 
 def is_repository(target: Storage) -> bool:
@@ -156,7 +180,10 @@ def _damage_in_target(
     if not names:
         return {}
     if catalog.checks_error:
-        warn(f"the findings of earlier checks of the target are unknown: {catalog.checks_error}")
+        warn(
+            f"the findings of earlier checks of the target are unknown: {catalog.checks_error}. "
+            "Make them readable"
+        )
     checked = RestoreChecks(target, catalog).with_files(
         each for each in catalog.backups if each.name in names
     )

@@ -97,6 +97,8 @@ from bkctl.store.format.version_state import Lineage
 
 MODES = frozenset({"txn", "raw"})
 
+LATER_WRITES = "the store has writes that are later than this machine's current time"
+"""The stored beginning of the note that a slow clock has let GC pass the end unnoticed."""
 LATER_COMMITS = "the stores have commits up to "
 """The stored beginning of the note that a slow clock has left commits out."""
 

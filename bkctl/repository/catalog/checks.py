@@ -69,7 +69,7 @@ class OpenFinding(Struct, frozen=True, omit_defaults=True):
     - `level`: the least thorough verification level, such as `sha256`, that detects the problem.
     - `keys`: a range of raw user keys that has all differences.
     - `stores`: the stores whose replicas differ from the majority.
-    - `is_undecided`: whether a log differs from the backup, and either of them may be wrong.
+    - `is_undecided`: whether the backup only may be wrong, as when a log differs from it.
     """
 
     kind: FindingKind

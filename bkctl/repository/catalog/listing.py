@@ -8,7 +8,7 @@ URL/backupmeta ...          a single backup, as br writes it, named after its di
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -32,7 +32,7 @@ from bkctl.repository.backupmeta.names import (
 )
 from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
-from bkctl.repository.catalog.checks import CheckRecords, OpenFinding, same_backupmeta
+from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, same_backupmeta
 from bkctl.repository.catalog.clones import is_marked
 from bkctl.repository.catalog.latest import (
     MayBeNewer,
@@ -238,6 +238,20 @@ class Catalog(Struct, frozen=True):
             )
         return wrong
 
+    def findings_lost_with(self, removed: Collection[str]) -> dict[str, list[OpenFinding]]:
+        """Return, by subject, what only the `removed` backups record against the others."""
+        sources = {each.facts.sha256: each for each in self.backups if each.facts.sha256}
+        found: dict[str, list[OpenFinding]] = {}
+        for backup in (each for each in self.backups if each.name not in removed):
+            line = self.chains.ancestry(sources.get(backup.facts.merged_sha256))
+            is_heir = any(each.name in removed for each in line)
+            own = [each for each in backup.findings if is_heir and each.is_difference]
+            if (later := self.chains.corrected_by(backup)) and later.name in removed:
+                own.append(finding_by(later))
+            if own:
+                found[backup.subject] = own
+        return found
+
     def report_warnings(self, chosen: BackupSummary) -> Iterator[str]:
         """Yield a warning for each report in a backup's chain that is corrupt."""
         for each in self.chains.ancestry(chosen):
@@ -280,6 +294,15 @@ class Catalog(Struct, frozen=True):
             and backup not in chain
             and _may_be_newer(backup, chain[-1], at, store_id)
         )
+
+
+def finding_by(later: BackupSummary) -> OpenFinding:
+    """Return the finding that stands for a backup which doubts its bases, where that is absent."""
+    message = (
+        f"the later backup {later.name} has found that their chain differed from TiKV, and no "
+        "import explains that"
+    )
+    return OpenFinding(FindingKind.STORE, message, later.created, is_undecided=True)
 
 
 def _may_be_newer(
@@ -365,13 +388,14 @@ def read_catalog(
 def _with_inherited(catalog: Catalog) -> Catalog:
     """Give each merged backup the differences that were found in its sources after the merge."""
     sources = {each.facts.sha256: each for each in catalog.backups if each.facts.sha256}
-    merged = []
-    for backup in catalog.backups:
+    merged: dict[str, BackupSummary] = {}
+    for backup in catalog.chains.oldest_first:  # A source can be a merged backup too.
         line = catalog.chains.ancestry(sources.get(backup.facts.merged_sha256))
-        found = tuple(e for own in line for e in own.findings if e.is_difference)
+        known = (merged.get(each.name, each) for each in line)
+        found = tuple(e for own in known for e in own.findings if e.is_difference)
         if found and not backup.difference:
-            merged.append(replace(backup, findings=backup.findings + found))
-    return catalog.updated(merged) if merged else catalog
+            merged[backup.name] = replace(backup, findings=backup.findings + found)
+    return catalog.updated(merged.values()) if merged else catalog
 
 
 def read_catalog_for(

@@ -73,6 +73,11 @@ class LoadedChain:
         """Return the chain that ends with the base of this chain's last backup."""
         return LoadedChain(self._storage, self.backups[:-1], self._summaries.values())
 
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the chain ends with this command's own backup, as with `--log`."""
+        return self._storage.is_overlay(self.backups[-1].name)
+
     @cached_property
     def links(self) -> list[ChainLink]:
         """For each backup of the chain, oldest first, the key ranges that it contains."""

@@ -7,7 +7,7 @@
     with a key, all files are encrypted        warns or fails                `plaintext`
     the backup is not partial                  fails without --partial       `partial_refusal`
     no backup of the chain has left keys out   fails without --allow-gaps    `gap_refusal`
-    all requested keys and writes are there    warns                         `missing_data`
+    all requested keys and writes are there    ends with 8                   `missing_data`
 
 `status`, `verify`, `copy`, `prune` and the choice of a base use them through `RestoreChecks`, so
 that none of them accepts a backup that a restore refuses.

@@ -141,6 +141,7 @@ class ChainReader:
         """Pass the `keys` of this chain, which is stored in `spec`, through a run's `gate`."""
         gate.admit(spec, self.chain, keys, self.catalog)
         gate.note_choice(self.passed_over, self.warnings)
+        gate.note_missing_writes(self.chain, keys)
 
     def keys_after(self, number: int, keys: KeyRange) -> Iterator[bytes]:
         """Yield in order the keys in `keys` that the chain's newer backups put or delete.
@@ -264,13 +265,14 @@ class ChainReader:
     def not_covered(self, start: bytes, end: bytes) -> KeySet:
         """Return the keys in `[start, end)` that the backup chain cannot fully restore.
 
-        If `start` and `end` are both empty, the caller wants whatever was backed up. Keys that were
-        never backed up are then not returned, only those that one backup of the chain left out.
+        If `start` and `end` are both empty, the caller wants whatever the backup was asked to
+        save. Keys outside its key range and its table filter are then not returned.
         This exception does not apply to a partial backup, taken from a corrupt store.
         """
         with self._reporting_corruption():
             if not start and not end and not self.is_partial:
-                return KeySet.of(keys for hole in self.coverage.holes for keys in hole.keys.ranges)
+                holes = KeySet.of(keys for hole in self.coverage.holes for keys in hole.keys.ranges)
+                return holes | (self.coverage.uncovered - self.coverage.excluded)
             return KeySet.of([KeyRange(start, end)]) - self.coverage.complete_keys
 
     def _answer(self, number: int, version: BackedUpVersion) -> Answer:

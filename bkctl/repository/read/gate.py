@@ -3,6 +3,7 @@
     known about the keys that are read                  result
     a check has found wrong data                        refused with 5, or 8 if that is overruled
     the data may be wrong, or is not the newest         8
+    writes may be missing                               8
     the data was read without a Raft quorum             7
 
 Corrupt files need no gate, because every read checks them again.
@@ -18,12 +19,14 @@ from msgspec.structs import replace
 
 from bkctl.errors import WrongBackupError
 from bkctl.keys import ALL_KEYS, KeySet
+from bkctl.repository.backup_dir.report import LATER_COMMITS, LATER_WRITES
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER
 from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.repository.catalog.latest import MayBeNewer, series_key
 from bkctl.repository.catalog.listing import Catalog, read_catalog, skipped_warning
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
+from bkctl.repository.catalog.restore_checks import missing_data
 from bkctl.repository.overrules import Overrule, Overrules
 from bkctl.storage.base import DeniedError, NotFoundError
 from bkctl.storage.url import open_storage, split_url
@@ -77,7 +80,7 @@ class ReadGate:
                 if flaw.is_certain and not self._only_shows:
                     self.overrules.refuse(Overrule.FINDINGS, WrongBackupError(flaw.message), advice)
                 else:
-                    self._doubt("wrong_data", f"{flaw.message}. {advice}")
+                    self.doubt("wrong_data", f"{flaw.message}. {advice}")
         for name, regions in minority_regions(chain, keys):
             if not self.minority:
                 self._warn(
@@ -91,12 +94,34 @@ class ReadGate:
     def note_choice(self, passed_over: Iterable[str], warnings: Iterable[str]) -> None:
         """Record a doubt for each skipped backup that may be newer than the chosen one."""
         for name in passed_over:
-            self._doubt("damaged_backup", skipped_warning(name))
+            self.doubt("damaged_backup", skipped_warning(name))
         for warning in warnings:
             if isinstance(warning, MayBeNewer):
-                self._doubt("scope", str(warning))
+                self.doubt("scope", str(warning))
 
-    def _doubt(self, event: str, message: str) -> None:
+    def note_missing_writes(self, chain: LoadedChain, keys: KeySet) -> None:
+        """Record a doubt if a chain, read as the cluster's state, may lack writes to `keys`."""
+        is_continued = chain.is_temporary  # A log backup supplies the commits after the end.
+        while chain.is_temporary:
+            chain = chain.without_newest()
+        newest, report = chain.backups[-1], chain.backups[-1].report
+        for note in () if report is None else report.notes:
+            if note.startswith(LATER_WRITES) or (
+                note.startswith(LATER_COMMITS) and not is_continued
+            ):
+                self.doubt("scope", f"backup {newest.name} was taken with this warning: {note}")
+        if report is not None and report.complete_through:
+            return  # The summary and the coverage would cost requests.
+        summary, coverage = chain.summary(newest), chain.coverage
+        # The commands list uncertain keys themselves, and a minority has its own exit code.
+        reports = (each.report for each in chain.backups if each.report)
+        listed = KeySet.of(each.keys for own in reports for each in own.uncertain)
+        unsure = (keys & coverage.complete_keys) - coverage.through.keys - listed
+        if unsure and (missing := missing_data(summary)) and not any(minority_regions(chain, keys)):
+            self.doubt("incomplete", f"{missing}; use another backup if you have one")
+
+    def doubt(self, event: str, message: str) -> None:
+        """Warn once, and let the run end with 8."""
         if message not in self.doubts:
             self.doubts.append(message)
             self._warn(event, message)
@@ -140,6 +165,8 @@ def _catalog_with_findings(
                 has_checks = False
             if has_checks:
                 return read_catalog(parent, trusts_cache=True, may_be_brief=True)
+    if not first.backup_dir.object_name(""):  # Nothing is recorded at the URL of a backup.
+        return catalog or Catalog.of(first.backup_dir.storage.url, ())
     storage = first.backup_dir.storage
     if catalog is None and set(storage.list_folders()) <= {first.name}:
         return Catalog.of(storage.url, ())  # There is neither a finding nor a later backup.
@@ -179,7 +206,8 @@ def _own_flaws(backup: LoadedBackup, catalog: Catalog, *, is_newest: bool) -> It
             yield _Flaw(ALL_KEYS, f"backup {backup.name} may have findings that cannot be read")
         for each in summary.findings:
             if each.is_difference or (is_newest and each.kind is FindingKind.ROWS):
-                yield flaw(KeySet((each.keys,)), each.message, each.kind is FindingKind.STORE)
+                is_certain = each.kind is FindingKind.STORE and not each.is_undecided
+                yield flaw(KeySet((each.keys,)), each.message, is_certain)
 
 
 def _advice(backup: BackupSummary, catalog: Catalog) -> str:

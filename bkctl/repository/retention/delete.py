@@ -77,6 +77,7 @@ def plan_deletion(
         catalog.renamed,
         concurrent_clusters(catalog.backups),
         cloned_clusters(catalog.backups),
+        catalog.findings_lost_with(chosen.keys()),
     )
 
 

@@ -31,7 +31,7 @@ from bkctl.repository.backup_dir.schema_entries import schema_entries
 from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain import Chains
-from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.checks import CheckRecords, OpenFinding
 from bkctl.repository.catalog.clones import cloned_clusters
 from bkctl.repository.catalog.latest import concurrent_clusters
 from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog
@@ -82,7 +82,7 @@ class PrunePlan(Struct, frozen=True):
     `decisions` lists finished backups first, oldest first. `url` is the repository URL, in a form
     that is safe to display. `renamed` are the backups with findings under an earlier name.
     `clusters` are the pairs of clusters that were backed up side by side, and `clones` those
-    of which the second is the newcomer.
+    of which the second is the newcomer. `findings` are those that the remaining backups would lose.
     """
 
     url: str
@@ -91,6 +91,7 @@ class PrunePlan(Struct, frozen=True):
     renamed: tuple[BackupSummary, ...] = ()
     clusters: Collection[tuple[int, int]] = ()
     clones: Collection[tuple[int, int]] = ()
+    findings: Mapping[str, Collection[OpenFinding]] = {}
 
     @property
     def removals(self) -> tuple[PruneDecision, ...]:
@@ -205,7 +206,9 @@ def _plan(
         verdicts = judged(catalog.chains, held)
     backups = [_decide(verdict, removals.get(verdict.backup.name)) for verdict in verdicts]
     unreadable = (
-        f"cannot read the DDL history of {n}: {why}" for n, why in history.unreadable.items()
+        f"cannot read the DDL history of {name}: {why}. Older backups may be kept for dropped "
+        "tables; verify this one, or add --assume-dropped"
+        for name, why in history.unreadable.items()
     )
     warnings = *unreadable, *catalog.access_warnings
     return PrunePlan(
@@ -215,6 +218,7 @@ def _plan(
         catalog.renamed,
         concurrent_clusters(catalog.backups),
         cloned_clusters(catalog.backups),
+        catalog.findings_lost_with({each.name for each in backups if not each.is_kept}),
     )
 
 
@@ -362,6 +366,13 @@ def classify_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str
     return DirectoryKind.LEFTOVER, True, ""
 
 
+def _record_what_removals_prove(records: CheckRecords, plan: PrunePlan) -> None:
+    for subject, findings in plan.findings.items():
+        records.update(subject, findings)
+    records.add_newcomers(plan.clones)
+    records.add_concurrent_clusters(plan.clusters)
+
+
 def execute_plan(
     storage: Storage, plan: PrunePlan, check: Callable[[], None]
 ) -> Iterator[PruneDecision]:
@@ -374,8 +385,7 @@ def execute_plan(
     """
     records = CheckRecords(storage)
     with suppress(NoSpaceError):  # It is tried again after the deletions.
-        records.add_newcomers(plan.clones)
-        records.add_concurrent_clusters(plan.clusters)
+        _record_what_removals_prove(records, plan)
     for decision in plan.removals:
         check()
         BackupDir(storage, decision.name).delete()
@@ -384,8 +394,7 @@ def execute_plan(
     interrupts.settle()
     check()
     storage.discard_staging("")
-    records.add_newcomers(plan.clones)
-    records.add_concurrent_clusters(plan.clusters)
+    _record_what_removals_prove(records, plan)
     with suppress(DeniedError, NoSpaceError):
         for backup in plan.renamed:
             records.update(backup.subject, (), former=backup.former_subjects)

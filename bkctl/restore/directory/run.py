@@ -102,7 +102,7 @@ def restore(
                 hashes = _hashes_by_inode(ready)
                 findings = findings or builder.build(ready, folder.path / "db")
                 if not findings:
-                    if request.tables is None and not plan.is_inexact:
+                    if request.tables is None and not plan.differs_from_backup:
                         write_record(folder.path / "db", planned_contents(plan, request), hashes)
                     publish(folder.path / "db", target)
                     folder.close()

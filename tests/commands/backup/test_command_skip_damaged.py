@@ -52,7 +52,7 @@ def test_a_partial_backup_is_used_only_on_request(damaged: Path, tmp_path: Path)
     )
     refused = bkctl("restore", "x-partial", *repository, "--to", target)
     assert (refused.code, "--partial" in refused.stderr) == (2, True)
-    assert bkctl("restore", "x-partial", "--partial", *repository, "--to", target).code == 0
+    assert bkctl("restore", "x-partial", "--partial", *repository, "--to", target).code == 8
     assert len(rows_of(target)) == report["total_kvs"]
 
     assert bkctl("verify", "x-partial", "--level", "deep", *repository).code == 0

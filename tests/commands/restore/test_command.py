@@ -66,12 +66,14 @@ def test_possibly_missing_writes_cause_a_warning(repository: Path, tmp_path: Pat
         (0, "may be missing keys or writes"),
         (MID_TS - 1, "up to the recovery point"),
     ):
-        path.write_text(sealed(document | {"complete_through": through}))
+        covered = [each | {"through": through} for each in document["covered"]]
+        path.write_text(sealed(document | {"complete_through": through, "covered": covered}))
         assert told in bkctl("show", "full", "--storage", repository).stdout
         listed = bkctl("list", "--storage", repository, "--json").document["backups"]
         assert [each["complete_through"] for each in listed if each["name"] == "full"] == [through]
         done = bkctl("restore", "full", "--storage", repository, "--to", tmp_path / f"db{through}")
         assert ("full may be missing writes" in done.stderr) == (not through)
+        assert done.code == (0 if through else 8)
 
 
 def test_a_dry_run_changes_nothing(repository: Path, tmp_path: Path) -> None:

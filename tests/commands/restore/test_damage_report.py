@@ -109,7 +109,7 @@ def within(pairs: dict[bytes, bytes], keys: tuple[bytes, bytes]) -> dict[bytes, 
 def test_index_entries_of_lost_rows_are_removed(made: Made, tmp_path: Path) -> None:
     lost = made.rows("orders", 3, 6)
     outcome, contents = into_cluster(tmp_path, *made.partial(tmp_path, lost), "--partial", "--json")
-    assert outcome.code == 0, outcome.stderr
+    assert (outcome.code, outcome.document["status"]) == (8, "partial"), outcome.stderr
     handles = tuple(map(number, (3, 4, 5)))
     gone = {key for key in made.new if key.startswith(lost[0][:9]) and key.endswith(handles)}
     assert len(gone) == 6
@@ -150,7 +150,7 @@ def test_tidb_builds_the_indexes_of_a_damaged_backup(made: Made, tmp_path: Path)
 
     source = made.partial(tmp_path, made.rows("orders", 3, 6))
     outcome, keys, statements = restore(*source, "--partial")
-    assert (outcome.code, keys) == (0, [b"_r"] * 7)
+    assert (outcome.code, keys) == (8, [b"_r"] * 7)
     assert any("ADD KEY" in each for each in statements)
     assert "some rows are lost" in outcome.document["tables"][0]["notes"]
 
@@ -263,7 +263,7 @@ def test_a_filled_restore_finds_its_checkpoint_again(made: Made, tmp_path: Path)
 
 def test_lost_keys_without_tidb_need_no_action(made: Made, tmp_path: Path) -> None:
     outcome, _ = into_cluster(tmp_path, *made.partial(tmp_path, (b"", b"u")), "--partial")
-    assert (outcome.code, "TiDB" in outcome.stderr.replace("is not TiDB's", "")) == (0, False)
+    assert (outcome.code, "TiDB" in outcome.stderr.replace("is not TiDB's", "")) == (8, False)
 
 
 def test_a_table_that_was_never_covered_is_warned_of(made: Made, tmp_path: Path) -> None:

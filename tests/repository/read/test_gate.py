@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import time
 
 import pytest
 
+from bkctl.repository.backup_dir.report_confirmation import Confirmation
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
 from bkctl.repository.catalog.listing import read_catalog
+from bkctl.source.outcome import CLOCK_IS_BEHIND
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
+from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.partial_backups import make_partial
+from tests.support.stored_report import sealed
 
 pytestmark = pytest.mark.usefixtures("one_process")
 NOW = time.time()
@@ -74,6 +80,99 @@ def test_a_wrong_backup_is_refused_however_it_is_reached(repo, tmp_path):
     assert (done.code, "warning" in done.stderr) == (0, False)
 
 
+def change_report(backup, change):
+    document = json.loads((backup / "report.json").read_text())
+    (backup / "report.json").write_text(sealed(document | change(document)))
+
+
+def restored(repo, name):
+    """Return the exit code of a restore's dry run."""
+    return bkctl("restore", name, "--storage", repo, "--to", repo.parent / "db2", "--dry-run").code
+
+
+@pytest.mark.parametrize("option", ["--log", "--fill-from", "--schemas-from"])
+def test_a_wrong_backup_is_refused_as_a_second_source(repo, tmp_path, option):
+    out = tmp_path / "out"
+    if option == "--log":
+        writer = LogWriter(tmp_path / "log", ago(8))
+        writer.put(b"new", b"v", ago(5.5), ago(5.5) + 1)
+        command = "restore", "wrong", "--storage", repo, option, writer.finish(ago(5))
+    elif option == "--fill-from":
+        back_up(tmp_path / "healthy", tmp_path / "later", "whole", 5)
+        make_partial(tmp_path / "later", "whole", tmp_path / "rescued" / "p", [(b"m", b"n")])
+        source = "p", "--partial", "--storage", tmp_path / "rescued"
+        command = "restore", *source, option, repo / "wrong"
+    else:
+        back_up(tmp_path / "healthy", tmp_path / "later", "whole", 5)
+        with open_storage(parse_storage(str(repo))) as storage:
+            subject = read_catalog(storage).chains.find("wrong").subject
+            CheckRecords(storage).update(subject, [OpenFinding(FindingKind.STORE, "any key")])
+        source = "--storage", tmp_path / "later", "--format", "csv"
+        command = "export", *source, option, repo, "--schemas-backup", "wrong"
+    done = bkctl(*command, "--to", out, "--jobs", 1)
+    assert (done.code, out.exists()) == (5, False), done.stderr
+    assert "found wrong data in backup wrong" in done.stderr
+
+
+@pytest.mark.parametrize("removal", [("prune", "--keep-last", 1), ("delete", "next", "wrong")])
+def test_a_merged_backup_keeps_the_finding_of_a_removed_source(repo, removal):
+    assert bkctl(*removal, "--storage", repo).code == 0
+    assert not (repo / "wrong").exists()
+    assert restored(repo, "merged") == 5
+
+
+def test_a_later_backups_doubt_survives_a_copy_and_a_deletion(tmp_path):
+    back_up(db := make(tmp_path / "db", b"v"), repo := tmp_path / "repo", "full", 9)
+    back_up(db, repo, "next", 7, "--incremental")
+    doubting = Confirmation(doubts_bases=True).to_json_dict()
+    change_report(repo / "next", lambda _: {"confirmation": doubting})
+    assert bkctl("copy", repo, copy := tmp_path / "copy", "full").code == 0
+    assert (restored(copy, "full"), (copy / "next").exists()) == (8, False)
+    assert bkctl("copy", repo, copy).code == 0
+    assert (restored(copy, "full"), restored(copy, "next")) == (8, 0)
+    assert bkctl("delete", "next", "--storage", repo).code == 0
+    assert restored(repo, "full") == 8
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda _: {"notes": [CLOCK_IS_BEHIND]},
+        lambda old: {
+            "complete_through": 0,
+            "covered": [e | {"through": 0} for e in old["covered"]],
+        },
+    ],
+    ids=["slow clock", "no recovery point"],
+)
+def test_a_backup_that_may_lack_writes_ends_with_8(tmp_path, change):
+    back_up(make(tmp_path / "db", b"v"), repo := tmp_path / "repo", "full", 7)
+    change_report(repo / "full", change)
+    writer = LogWriter(tmp_path / "log", ago(8))
+    for command in (
+        ("restore", "--to", tmp_path / "out"),
+        ("restore", "--to", tmp_path / "later", "--log", writer.finish(ago(5)), "--allow-gaps"),
+        ("export", "--to", tmp_path / "rows", "--format", "csv", "--jobs", 1),
+        ("get", "61"),
+        ("scan",),
+    ):
+        done = bkctl(*command, "--storage", repo)
+        assert done.code == 8, done.stderr
+
+
+def test_keys_that_were_never_covered_change_the_exit_code(tmp_path):
+    with TikvStore(db := tmp_path / "db") as store:
+        store.set_regions([(2, b"", b"m", 5)])
+        store.must_prewrite_put(b"a", b"1", b"a", ago(9))
+        store.must_commit(b"a", ago(9), ago(9) + 1)
+    back_up(db, repo := tmp_path / "repo", "half", 7, "--allow-gaps")
+    for name, keys, codes in ("all", (), (8, 3)), ("covered", ("--end-key", "6C"), (0, 0)):
+        done = bkctl("restore", "--storage", repo, *keys, "--to", tmp_path / name)
+        assert (done.code, bkctl("scan", "--storage", repo, *keys).code) == codes
+    rows = "--to", tmp_path / "rows", "--format", "csv", "--jobs", 1
+    assert bkctl("export", "--storage", repo, "--allow-gaps", *rows).code == 8
+
+
 def test_nothing_is_written_to_a_cluster(repo, tmp_path):
     (folder := tmp_path / "cluster").mkdir()
     with Cluster(folder, stores=1) as cluster:
@@ -121,6 +220,7 @@ def test_an_older_backup_in_place_of_a_corrupt_one_ends_with_8(tmp_path):
     for name, code in ("latest", 8), ("old", 0):
         assert bkctl("restore", name, "--storage", repo, "--to", tmp_path / name).code == code
         assert bkctl("get", "61", name, "--storage", repo).code == code
+        assert bkctl("copy", repo, tmp_path / f"copy-{name}", name).code == code
 
 
 def test_the_choice_of_a_cluster_is_told_first_and_is_no_warning(tmp_path):

@@ -213,7 +213,10 @@ def test_the_ddl_history_shows_dropped_tables_or_causes_a_warning(storage, catal
     monkeypatch.setattr(prune, "DropHistory", History)
     plan = plan_prune(storage, LAST, DAY, NOW)
     assert [each.name for each in plan.removals] == ["1"]
-    assert plan.warnings == ("cannot read the DDL history of 2: it is corrupt",)
+    assert plan.warnings == (
+        "cannot read the DDL history of 2: it is corrupt. Older backups may be kept for dropped "
+        "tables; verify this one, or add --assume-dropped",
+    )
 
 
 def test_an_encrypted_backup_causes_a_warning(storage, catalog_of):

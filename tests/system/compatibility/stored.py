@@ -66,8 +66,8 @@ class Stored:
         )
 
 
-def scanned(repository: Path, name: str, *more: object) -> Pairs:
+def scanned(repository: Path, name: str, *more: object, code: int = 0) -> Pairs:
     """All pairs that a backup and its chain have."""
     done = bkctl("scan", name, "--storage", repository, "--limit", 0, "--json", *more)
-    assert done.code == 0, done.stderr
+    assert done.code == code, done.stderr
     return {pair["key"]: pair["value"] for pair in done.document["pairs"]}

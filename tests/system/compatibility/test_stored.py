@@ -139,7 +139,7 @@ def check_gap(stored: Stored, repository: Path, following: str) -> None:
     newest = ENDS[ENDS.index(following) - 1]
     start, end = (row_key(101, number(row)).hex().upper() for row in (8, 16))
     pairs = stored.pairs(newest).items()
-    assert scanned(repository, newest) == {k: v for k, v in pairs if not start <= k < end}
+    assert scanned(repository, newest, code=3) == {k: v for k, v in pairs if not start <= k < end}
     asked = bkctl("scan", "--start-key", start, "--end-key", end, "--storage", repository, "--json")
     assert (asked.code, asked.document["pairs"]) == (3, [])
     done = stored.backup(repository, following, following, "--incremental")

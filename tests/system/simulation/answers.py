@@ -156,7 +156,7 @@ def _restore(site: Site, own: Published) -> None:
         "--progress",
         "none",
     )
-    if outcome.code not in own.read_codes:
+    if outcome.code not in (*own.read_codes, *([8] if own.gaps else [])):
         raise WrongError("restore refused", outcome.stderr)
     pairs = rows_of(target, own.end_ts)
     shutil.rmtree(target)

@@ -43,8 +43,8 @@ class Published:
 
     @property
     def read_codes(self) -> tuple[int, ...]:
-        """The exit codes of a command that has read it; 7 says that it had no quorum."""
-        return (0, 7) if self.is_lacking else (0,)
+        """The exit codes of a command that has read it; 7 and 8 say that it may lack writes."""
+        return (0, 7, 8) if self.is_lacking else (0,)
 
     @property
     def is_complete(self) -> bool:
