@@ -17,7 +17,7 @@ from bkctl.source.gc_check import check_gc, stored_safe_point
 from bkctl.source.model.context import Reading, ReadPlan
 from bkctl.source.outcome import is_refused
 from bkctl.source.planned import PlannedStores
-from bkctl.source.planning import CheckedPlan, Sizes
+from bkctl.source.planning import CheckedPlan, Sizes, require_right_mode
 from bkctl.source.stores import StoreSource
 
 if TYPE_CHECKING:
@@ -76,6 +76,8 @@ def _refusals(reading: Reading, read: ReadPlan, pd: str | None, tls: Tls | None)
     try:
         request.scope.checked_of(stores.ident.api_version, stores.path)
         require_report_fits(read)
+        if scope.is_raw:
+            require_right_mode(stores.sources, scope)
         check_gc(request, replace(scope, start_ts=0), stores)
         if scope.start_ts:
             backup = "unless the repository has its base backup, a backup"

@@ -33,12 +33,12 @@ def check_cluster_time(opened: RenewableStores, end_ts: int, started_at: float) 
     if end_ts < compose(int((started_at - _MAX_CLOCK_ERROR_SECONDS) * 1000)):
         return
     proof = _proving_ts(end_ts, started_at)
-    if (before := _newest_commit(opened.stores, proof)) >= proof:
+    if (before := newest_commit(opened.stores, proof)) >= proof:
         return
     started_at = time.time()
     opened.renew()
     proof = _proving_ts(end_ts, started_at)
-    if before < (newest := _newest_commit(opened.stores, proof)) < proof:
+    if before < (newest := newest_commit(opened.stores, proof)) < proof:
         raise UsageError(
             f"cannot read running stores as of {format_ts(end_ts)}: their cluster has just "
             f"committed at {format_ts(newest)}, so this machine's clock is ahead, and transactions "
@@ -52,7 +52,7 @@ def _proving_ts(end_ts: int, started_at: float) -> int:
     return end_ts + min(elapsed, IN_FLIGHT // 2)
 
 
-def _newest_commit(stores: Stores, enough: int) -> int:
+def newest_commit(stores: Stores, enough: int) -> int:
     """Return the stores' newest commit timestamp, or the first one that is at least `enough`."""
     newest = 0
     for source in stores.sources:

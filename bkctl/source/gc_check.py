@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.codec.tso import compose, format_ts
 from bkctl.errors import GcPassedError
+from bkctl.source.cluster_time import newest_commit
 from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.model.base import NO_BASE, BaseBackup
 from bkctl.source.model.request import SourceRequest
@@ -21,6 +23,7 @@ from bkctl.source.plan.restored_stores import (
 from bkctl.source.plan.tidb_safe_point import (
     check_snapshot_safe_point,
     fallback_safe_point,
+    lack_safe_point_region,
     latest_pairs,
     parse_time,
     stored_safe_point,
@@ -38,6 +41,7 @@ __all__ = [
     "check_has_history",
     "check_restore_finished",
     "check_snapshot_safe_point",
+    "check_unread_safe_point",
     "has_accepted_gc",
     "latest_pairs",
     "parse_time",
@@ -46,6 +50,8 @@ __all__ = [
 ]
 
 _Request = TypeVar("_Request", bound=SourceRequest)
+_GC_LIFE_TIME = compose(600_000)
+"""TiDB's default and shortest GC life time, as a TSO difference."""
 
 
 class GcCheck(Struct, Generic[_Request], frozen=True):
@@ -75,6 +81,8 @@ def check_gc(
         request = replace(request, gc_safe_point=point)
     stored_point = fallback_safe_point(request, scope, stores)
     try:
+        if request.gc_safe_point is None and request.gc_hold is None and stored_point is None:
+            check_unread_safe_point(scope, stores)
         protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
     except GcPassedError as e:
         if scope.start_ts:
@@ -82,6 +90,19 @@ def check_gc(
         request = accept_gc_passed(request, e)
     safe_point = stored_point if request.gc_safe_point is None else request.gc_safe_point
     return GcCheck(request, safe_point, any((request.gc_safe_point, request.gc_hold, stored_point)))
+
+
+def check_unread_safe_point(scope: Scope, stores: Stores) -> None:
+    """Raise GcPassedError if GC may have passed the end, and only other stores can tell."""
+    if scope.is_raw or not lack_safe_point_region(stores):
+        return
+    too_late = scope.end_ts + _GC_LIFE_TIME
+    if newest_commit(stores, too_late) >= too_late:
+        raise GcPassedError(
+            f"cannot read the stores as of {format_ts(scope.end_ts)}: GC may have passed that "
+            "time, and TiDB's record of the GC safe point is on other stores. Add those stores, or "
+            "specify --pd or a later time"
+        )
 
 
 def protect_from_gc(

@@ -158,6 +158,7 @@ class OnlineCluster(Struct, frozen=True):
     - `settled`: a TSO at which the store snapshots of this run are complete, if one was taken.
     - `bypassed`: by end timestamp, the start_ts of the transactions that can only commit later.
     - `seen_running`: the IDs of the stores that were running at any snapshot of this run.
+    - `seen_members`: the IDs of the stores that PD has not removed, as found in this run.
     """
 
     pd: str
@@ -165,6 +166,7 @@ class OnlineCluster(Struct, frozen=True):
     settled: SettledTso | None = None
     bypassed: dict[int, set[int]] = field(default_factory=dict)
     seen_running: set[int] = field(default_factory=set)
+    seen_members: set[int] = field(default_factory=set)
 
     def bypassed_at(self, end_ts: int) -> set[int]:
         """Return the modifiable set of transactions whose locks a read at `end_ts` ignores."""

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.tso import IN_FLIGHT, compose, format_ts
+from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, is_in_future
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
 from bkctl.repository.backup_dir.report import LATER_COMMITS, RangeError, Report
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
-from bkctl.source.plan.absent_stores import absent_store_notes
+from bkctl.source.plan.absent_stores import absent_store_notes, unmapped_minority
 from bkctl.source.results import RunResult
 
 if TYPE_CHECKING:
@@ -31,6 +31,10 @@ CLOCK_IS_BEHIND = (
     "the store has writes that are later than this machine's current time, so one of the clocks "
     "is wrong; GC may have removed versions that the backup needs, so it has no recovery point. "
     "Correct the clock, or specify --pd or --gc-safe-point"
+)
+_ENDS_IN_FUTURE = (
+    "TiKV is running and the end timestamp has not been reached, so the backup lacks the commits "
+    "between now and then"
 )
 
 
@@ -57,16 +61,29 @@ def outcome_of(reading: Reading, read: ReadPlan, result: RunResult) -> ScanOutco
             (*result.uncertain, *read.uncertain), ALL_KEYS - KeySet.of(e.keys for e in lost)
         ),
         uncovered=read.cover.uncovered,
-        minority=read.minority,
+        minority=read.minority or unmapped_minority(reading, read),
         errors=failures_to_errors(result.failures),
         repairs=tuple(dict.fromkeys((*read.repairs, *result.repairs))),
         notes=(
             *read.notes,
             *absent_store_notes(reading.stores),
             *later_commit_notes(reading, result),
+            *((_ENDS_IN_FUTURE,) if _ends_in_future(reading, result) else ()),
         ),
         total_kvs=sum(file.total_kvs for file in result.files),
         total_bytes=sum(file.total_bytes for file in result.files),
+    )
+
+
+def _ends_in_future(reading: Reading, result: RunResult) -> bool:
+    """Return whether running stores can still commit before the end, by every clock at hand."""
+    end_ts, cluster = reading.scope.end_ts, reading.request.cluster
+    settled_ts = 0 if cluster is None or cluster.settled is None else cluster.settled.ts
+    return (
+        not reading.scope.has_plain_keys
+        and max(settled_ts, result.newest_ts) < end_ts < MAX_TS
+        and is_in_future(end_ts, reading.start_time)
+        and any(source.is_live for source in reading.stores.sources)
     )
 
 
@@ -113,8 +130,9 @@ def exit_code_of_published(report: Report, *, ends_by_clock: bool) -> int:
     has specified. A slow clock then costs the backup commits that the user expects in it.
     """
     has_slow_clock = bool(report.later_commits) or CLOCK_IS_BEHIND in report.notes
+    lacks_commits = has_slow_clock if ends_by_clock else _ENDS_IN_FUTURE in report.notes
     return published_exit_code(
-        is_damaged=report.is_damaged or (ends_by_clock and has_slow_clock),
+        is_damaged=report.is_damaged or lacks_commits,
         has_minority=bool(report.minority),
     )
 

@@ -171,9 +171,8 @@ class ClusterProver:
         obstacle = (
             _HIDDEN if owner is None else lasting_obstacle(self._stores[owner.store_id], owner)
         )
-        if obstacle and self._note(
-            warning := f"--flush has no effect on {path}, because {obstacle}"
-        ):
+        warning = f"--flush has no effect on {path}, because {obstacle}. Omit it for now"
+        if obstacle and self._note(warning):
             self._notify(warning)
         if obstacle or wal_bytes <= _LARGE_WAL:
             return

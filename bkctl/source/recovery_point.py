@@ -35,6 +35,7 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME, RecoveryPoints
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
+from bkctl.source.plan.absent_stores import unmapped_minority
 from bkctl.source.plan.settled_regions import running_quorums, settled_regions
 from bkctl.store.datadir.last_write import state_of_files
 
@@ -252,6 +253,8 @@ def _recovery_points_by_region(reading: Reading, read: ReadPlan) -> Mapping[int,
     stores = reading.stores
     # A store that is read without its Raft log beside others supplies only uncertain keys.
     if all(source.is_log_ignored for source in stores.sources):
+        return {0: 0}
+    if unmapped_minority(reading, read):
         return {0: 0}
     by_region = dict.fromkeys(read.minority, 0)
     if reading.is_part:

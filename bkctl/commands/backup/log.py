@@ -31,6 +31,7 @@ _EMPTY = (
     "the backup is empty: the store has no transactional data as of --end-ts; if it holds RawKV "
     "data, add --raw"
 )
+_AFTER_REPAIRS = ". The store itself is not repaired: check its disk, and replace it if it fails"
 _MAX_SHOWN = 20
 _MAX_REASONS = 3
 
@@ -51,8 +52,8 @@ def log_ending(report: Report, *, salvages: bool = False, is_part: bool = False)
         log.warning("empty", _EMPTY)
     if report.uncovered:
         _log_uncovered(report)
-    for repair in report.repairs:
-        log.warning("repair", repair)
+    for number, repair in enumerate(report.repairs, 1):
+        log.warning("repair", repair + _AFTER_REPAIRS * (number == len(report.repairs)))
     if report.lost:
         _log_lost(report)
     if report.uncertain:
@@ -152,7 +153,9 @@ def _log_replicas(report: Report) -> None:
 
     This can happen if a Region was read from a replica that is not known to be up to date.
     """
+    minority = set(report.minority)  # Their own warning says the same.
     unconfirmed = [each for each in report.replicas if each.replica != "complete"]
+    unconfirmed = [e for e in unconfirmed if e.replica == "behind" or e.region_id not in minority]
     if not unconfirmed:
         return
     behind = sum(each.replica == "behind" for each in unconfirmed)

@@ -195,8 +195,8 @@ def pd_of_topology(
 ) -> tuple[str | None, TlsOptions]:
     """Return the values of --pd and the TLS options, with defaults from the cluster's topology.
 
-    If the topology's PD does not answer, warn and return no address, so that the stores of a
-    cluster that is down can still be read.
+    If the topology's PD does not answer, return no address, so that the stores of a cluster that
+    is down can still be read. That causes a warning only if one of them turns out to be running.
     """
     from bkctl.clients.safe_point import fetch_gc_safe_point
 
@@ -213,10 +213,12 @@ def pd_of_topology(
     try:
         fetch_gc_safe_point(topology.pd, settings)
     except UsageError as e:
-        log.warning(
-            "pd_down",
-            f"continuing without PD, so this machine's clock is used and GC is not held back: {e}",
+        log.info("notice", "PD does not answer, so the stores are read without it")
+        message = (
+            "TiKV is running, but bkctl is continuing without PD, so this machine's clock is used "
+            f"and GC is not held back: {e}. Start PD, or let this machine reach it"
         )
+        cluster.if_running.append(partial(log.warning, "pd_down", message))
         return None, tls
     return topology.pd, tls
 

@@ -192,7 +192,11 @@ class OutcomeReporter:
             before = read_samples(path)
             others = read_other_commands_series(path, metrics.prefix)
         except BkctlError as e:
-            log.warning("metrics_file", f"--metrics-file {e}; its counters restart from zero")
+            log.warning(
+                "metrics_file",
+                f"--metrics-file {e}; its counters restart from zero. Check that no other program "
+                "writes this file",
+            )
             before = {}
         metrics.finish(report, code, time.time())
         metrics.set_warnings(log.count_warnings())

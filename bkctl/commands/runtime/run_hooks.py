@@ -163,4 +163,6 @@ def _end_group(process: subprocess.Popen[bytes]) -> None:
 
 
 def _warn(option: str, what: str) -> None:
-    log.warning("hook", f"{option}: the command {what}", option=option)
+    log.warning(
+        "hook", f"{option}: the command {what}; check it, and run it by hand", option=option
+    )

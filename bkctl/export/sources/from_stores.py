@@ -27,6 +27,7 @@ from bkctl.source.gc_check import (
     accept_gc_passed,
     check_has_history,
     check_restore_finished,
+    check_unread_safe_point,
     stored_safe_point,
 )
 from bkctl.source.model.context import RunContext
@@ -34,7 +35,7 @@ from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.planned import PlannedStores
-from bkctl.source.planning import Regions, digest_of_keys, may_have_schemas_in
+from bkctl.source.planning import Regions, digest_of_keys, may_have_schemas_in, require_right_mode
 from bkctl.source.recovery_point import with_store_states
 from bkctl.source.results import RunResult
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
@@ -215,12 +216,12 @@ def store_contents(
 def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
     """Check that the `--raw` option suits the data in the stores: RawKV or transactional.
 
-    Raise UsageError if the stores have only RawKV data but `--raw` is not set. If the stores may
-    have both kinds of data, yield a warning in these cases:
-
-    - With `--raw` on TiKV API V1, the export would also contain transactional values.
-    - Without `--raw` on TiKV API V2, the export would leave out the RawKV data.
+    Raise UsageError if it does not. Without `--raw` on TiKV API V2, yield a warning if the export
+    may leave out RawKV data.
     """
+    if scope.is_raw:
+        require_right_mode(stores.sources, scope)
+        return
     files = [file for source in stores.sources for file in source.live_files()]
     has_transactions = any(
         file.family == "write" and file.largest_key >= DATA_PREFIX for file in files
@@ -235,13 +236,6 @@ def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
         and (not end or file.smallest_key < end)
         for file in files
     )
-    if scope.is_raw:
-        if has_transactions and scope.api_version != API_V2:
-            yield (
-                f"{stores.path}: the store has transactional data, whose default CF values --raw "
-                "exports as if they were RawKV data. Omit --raw if the store has no RawKV data"
-            )
-        return
     if not has_transactions and has_values:
         raise UsageError(
             f"{stores.path}: the store has only RawKV data and no transactional data; add --raw"
@@ -274,6 +268,8 @@ def check_has_versions(stores: Stores, scope: Scope) -> None:
     if scope.has_plain_keys:
         return
     point = max(stored_safe_point(stores) or 0, stores.pd_safe_point or 0)
+    if not point and stores.pd_safe_point is None:
+        check_unread_safe_point(scope, stores)
     if point > scope.end_ts:
         raise GcPassedError(
             f"{stores.path}: cannot export as of {format_ts(scope.end_ts)}: the GC safe point is "

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TypeVar
 from uuid import uuid4
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, SourceError, WorkerDiedError, missing_library
@@ -48,13 +48,15 @@ class RemoteCluster(Struct, frozen=True):
     """A TiUP cluster whose stores are read on their own hosts.
 
     `jobs` is the number of worker processes per store. If it is None, a host's stores share a
-    quarter of its CPU cores, which leaves the rest to TiKV.
+    quarter of its CPU cores, which leaves the rest to TiKV. The functions in `if_running` are
+    called once, when an opened store turns out to have a running TiKV.
     """
 
     topology: Topology
     login: Login
     jobs: int | None = None
     work_dir: Path | None = None
+    if_running: list[Callable[[], None]] = field(default_factory=list)
 
     @property
     def paths(self) -> list[Path]:
@@ -84,9 +86,11 @@ class TopologyExecutor(DaskExecutor):
         relay: RelayServer,
         warn: Callable[[str], None],
         skipped: int = 0,
+        if_running: Sequence[Callable[[], None]] = (),
     ) -> None:
         super().__init__(scheduler, stores, grace=_GRACE_SECONDS)
         self._relay, self._warn, self._store_count = relay, warn, len(stores) + skipped
+        self._if_running = list(if_running)
         self._lost_host_messages: set[str] = set()
         self._specs: dict[tuple[str, StorageSpec, Path | None], StorageSpec] = {}
         self._pool: HostPool | None = None
@@ -108,6 +112,8 @@ class TopologyExecutor(DaskExecutor):
             old=old,
         )
         stores.reported_absent = self._store_count - len(stores.sources)
+        while self._if_running and any(source.is_live for source in stores.sources):
+            self._if_running.pop()()
         return stores
 
     def among(self, cluster: RemoteCluster) -> TopologyExecutor:
@@ -254,7 +260,9 @@ def topology_executor(
             warn(f"{message}; continuing without its stores. Check it before the next run")
         up = [store for (host, _), store in stores.items() if host not in deployment.down]
         scheduler = stack.enter_context(Scheduler(deployment.address, deployment.security))
-        yield TopologyExecutor(scheduler, up, relay, warn, len(stores) - len(up))
+        yield TopologyExecutor(
+            scheduler, up, relay, warn, len(stores) - len(up), cluster.if_running
+        )
 
 
 def _storage_environment(storages: Sequence[StorageSpec]) -> dict[str, str]:

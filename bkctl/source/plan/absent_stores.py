@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from bkctl.raft.replica_choice import Choice
     from bkctl.raft.stores import Stores
     from bkctl.source.locks import OnlineCluster
-    from bkctl.source.model.context import Reading
+    from bkctl.source.model.context import Reading, ReadPlan
 
 
 def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> tuple[str, ...]:
@@ -77,6 +77,17 @@ def absent_store_warnings(stores: Stores) -> tuple[str, ...]:
     """Return `absent_store_notes`, unless other warnings have accounted for that many stores."""
     absent = absent_stores(stores.choices or {}, {each.ident.store_id for each in stores.sources})
     return absent_store_notes(stores) if len(absent) > stores.reported_absent else ()
+
+
+def unmapped_minority(reading: Reading, read: ReadPlan) -> tuple[int, ...]:
+    """Return the Regions with several voters that are read from one store, by a map without peers.
+
+    Neither a quorum nor a leader then shows that the store has their acknowledged writes.
+    """
+    if reading.stores.choices is not None or any(e.region.peers for e in read.plan.ranges):
+        return ()
+    shared = {each.region_id for each in reading.stores.replica_statuses if len(each.voters) > 1}
+    return tuple(each.region_id for each in read.replicas if each.region_id in shared)
 
 
 def outage_of_stores(stores: Stores) -> Outage | None:

@@ -16,7 +16,7 @@ from bkctl.process.events import Routine
 from bkctl.process.phases import phase
 from bkctl.source.plan.pd_safe_point import record_safe_point
 from bkctl.source.plan.proof_scope import begin_proof, prover_of
-from bkctl.source.plan.store_kind import require_tikv_keys, wrong_mode_warnings
+from bkctl.source.plan.store_kind import require_right_mode, require_tikv_keys
 from bkctl.store.open_store import Source
 
 if TYPE_CHECKING:
@@ -197,11 +197,14 @@ def _is_blocked_by_raft_logs(stores: Stores) -> bool:
 def _check(stores: Stores, request: SourceRequest, notify: Callable[[str], None]) -> None:
     scope = request.scope
     stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
+    if scope.is_raw and (request.skips_damaged or request.repairs):
+        # A backup of damaged stores omits this check, which only for RawKV is still reliable.
+        require_right_mode(stores.sources, scope)
     for each in stores.old_disks:
         notify(f"{each}; leave it out of the command")
     for source in stores.sources:
         require_tikv_keys(source, scope, is_damaged=request.skips_damaged or request.repairs)
-        for warning in (*source.warnings, *wrong_mode_warnings(source, scope)):
+        for warning in source.warnings:
             notify(warning)
         if scope.is_raw and not source.is_ttl_known:
             _require_no_sign_of_ttl(source, notify)

@@ -6,21 +6,23 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.errors import ClusterError, UsageError
+from bkctl.process.deadline import ELECTION_SECONDS
 from bkctl.raft.histories import Disk, OldDisk, OldDisksError, RivalHistoriesError
 from bkctl.raft.salvaged_stores import SalvagedStores
+from bkctl.source.locks import WITHOUT_PD
 
 if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
     from bkctl.source.locks import OnlineCluster
 
-_PD_SECONDS = 3.0
+_PD_SECONDS, _OPTIONAL_SECONDS = ELECTION_SECONDS, 3.0
 
 
 def refuse_removed(stores: Stores, cluster: OnlineCluster | None, *, has_old: bool) -> None:
     """Raise OldDisksError if the cluster has removed some of the open `stores`.
 
     `has_old` means that other stores were already left out as old. Raise UsageError if PD has
-    removed all of the stores.
+    removed all of the stores, and ClusterError if only PD can tell, and it has stopped answering.
     """
     disks = stores.disks
     if has_old and isinstance(stores, SalvagedStores) and stores.elected:
@@ -44,10 +46,19 @@ def settle_by_pd(error: RivalHistoriesError, cluster: OnlineCluster | None) -> N
 def _refuse_by_pd(disks: Sequence[Disk], cluster: OnlineCluster, stores: Stores | None) -> None:
     from bkctl.clients.pd import PdClient
 
+    # A PD that gave no timestamp has caused a warning. A running store's records are current.
+    is_needed = cluster.settled is not None and not (
+        cluster.seen_running or cluster.seen_members or any(each.is_live for each in disks)
+    )
+    seconds = _PD_SECONDS if is_needed else _OPTIONAL_SECONDS
     try:
-        with PdClient(cluster.pd, cluster.tls, seconds=_PD_SECONDS) as pd:
+        with PdClient(cluster.pd, cluster.tls, seconds=seconds) as pd:
             is_tombstone = pd.tombstone_states()
-    except (ClusterError, UsageError):
+    except (ClusterError, UsageError) as e:
+        if is_needed:
+            raise ClusterError(
+                f"cannot check that PD has not removed these stopped stores: {e}; {WITHOUT_PD}"
+            ) from None
         return  # PD can have stopped with the stores, whose records must then suffice.
     own = [each for each in disks if each.ident.cluster_id == pd.cluster_id]
     members = [each for each in own if is_tombstone.get(each.ident.store_id) is False]
@@ -65,6 +76,7 @@ def _refuse_by_pd(disks: Sequence[Disk], cluster: OnlineCluster, stores: Stores 
         raise UsageError(f"{old[0]}; to read what is left on it, use --db without --pd")
     if old:
         raise OldDisksError(old)
+    cluster.seen_members.update(each.ident.store_id for each in disks)
 
 
 def _voters(stores: Stores, disks: Sequence[Disk]) -> set[int]:

@@ -1,6 +1,6 @@
 """Recognize a store whose data the requested kind of backup would silently leave out.
 
-The key ranges of the SST files tell, so no data is read.
+The key ranges of the SST files tell, so at most one record is read.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bkctl.errors import SourceError, UsageError
-from bkctl.mvcc.format.keys import DATA_PREFIX
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.tablecodec import table_prefix
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from bkctl.raft.open_store import OpenStore
     from bkctl.source.model.scope import Scope
+    from bkctl.store.open_store import Source
 
 TABLE_DATA_PREFIX = DATA_PREFIX + table_prefix(0)[:5]
 _LOCAL_PREFIX = b"\x01"
@@ -55,14 +56,14 @@ def has_table_keys(stores: Iterable[OpenStore]) -> bool:
 def require_right_mode(stores: Sequence[OpenStore], scope: Scope) -> None:
     """Raise UsageError if a backup needs --raw and does not have it, or the reverse.
 
-    With a key range, --raw is accepted, because RawKV data can lie between transactional keys.
+    --raw is accepted for a key range without transactional keys, even if the store has others.
     """
     if scope.is_raw:
-        for store in () if scope.start_key or scope.end_key else stores:
+        for store in stores:
             if _takes_transactions_for_raw(store, scope):
                 raise UsageError(
-                    f"{store.path}: {_HAS_TRANSACTIONS}. If the store also has RawKV data, specify "
-                    "its keys with --start-key and --end-key"
+                    f"{store.path}: {_HAS_TRANSACTIONS}. If the store also has RawKV data, back up "
+                    "only its keys, with --start-key and --end-key"
                 )
         return
     files = (file for store in stores for file in store.live_files())
@@ -75,20 +76,17 @@ def require_right_mode(stores: Sequence[OpenStore], scope: Scope) -> None:
         )
 
 
-def wrong_mode_warnings(store: OpenStore, scope: Scope) -> tuple[str, ...]:
-    """Return a warning if RawKV data is requested from keys that transactions have written."""
-    is_wrong = _takes_transactions_for_raw(store, scope)
-    return (f"{store.path}: {_HAS_TRANSACTIONS}",) if is_wrong else ()
-
-
 def _takes_transactions_for_raw(store: OpenStore, scope: Scope) -> bool:
     # With API V2, a store can have both kinds of data, under different prefixes.
     if not scope.is_raw or scope.family != "default" or store.ident.api_version == API_V2:
         return False
-    start, end = DATA_PREFIX + scope.start_key, DATA_PREFIX + scope.end_key
+    start = DATA_PREFIX + scope.start_key
+    end = DATA_PREFIX + scope.end_key if scope.end_key else DATA_END
     return any(
-        file.family == "write"
-        and start <= file.largest_key
-        and (not scope.end_key or file.smallest_key < end)
+        file.family == "write" and start <= file.largest_key and file.smallest_key < end
         for file in store.live_files()
-    )
+    ) and store.run_on_host(_has_write_record, start, end)
+
+
+def _has_write_record(source: Source, start: bytes, end: bytes) -> bool:
+    return next(source.records("write", start, end), None) is not None

@@ -42,6 +42,7 @@ from bkctl.mvcc.format.write import DELETE, PUT, WriteRecord, parse_write
 from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.plan.build_plan import may_have_schemas_in
 from bkctl.source.plan.gc_passed import has_accepted_gc
+from bkctl.source.plan.store_kind import has_table_keys
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import TablePart, table_prefix
@@ -130,6 +131,17 @@ def _held_keys(source: OpenStore, bounds: tuple[bytes, bytes]) -> KeySet:
         return KeySet((keys,))  # A store that is read without its Raft log may have any key.
     replicas = (each for each in source.replica_statuses if each.has_data)
     return KeySet.of(KeyRange(each.start_key, each.end_key) for each in replicas).within(keys)
+
+
+def lack_safe_point_region(stores: Stores) -> bool:
+    """Return whether the stores have TiDB's tables, but lack a Region that may hold mysql.tidb."""
+    if stores.ident.api_version != API_V1 or not has_table_keys(stores.sources):
+        return False
+    bounds = _data_bounds(*_FIRST_TABLES)
+    unheld = KeySet((KeyRange(*map(encode, _FIRST_TABLES)),))
+    for source in stores.sources:
+        unheld -= _held_keys(source, bounds)
+    return bool(unheld)
 
 
 def _may_have_safe_point(stores: Stores) -> bool:

@@ -12,7 +12,7 @@ from bkctl.codec.tso import compose
 from bkctl.codec.varint import encode_uvarint
 from examples.tikv_store import TikvStore
 from tests.support.backup_schedule import chain_shows, store_shows
-from tests.support.console import Outcome, bkctl
+from tests.support.console import Outcome, bkctl, process
 
 HOUR = 3600
 
@@ -116,6 +116,15 @@ def test_commit_before_a_future_end_ts_is_in_the_next_backup(
     clock.ahead = 3 * HOUR
     back_up(store, "three", "--end-ts", "-5m", "--incremental", *BY_TIMESTAMPS)
     assert shown(store, "three") == store_shows(store.path)
+
+
+def test_future_end_ts_of_a_running_store_exits_with_8(store: TikvStore, clock: Clock) -> None:
+    """Only another process sees the store's lock."""
+    backup = "backup", "--db", store.path, "--storage", "noop://", "--end-ts", clock.ts(HOUR)
+    done = process(*backup)
+    assert (done.returncode, "is in the future" in done.stderr) == (8, True), done.stderr
+    store.close()
+    assert bkctl(*backup).code == 0
 
 
 def test_chain_recovers_from_a_clock_that_was_ahead(store: TikvStore, clock: Clock) -> None:

@@ -229,7 +229,8 @@ def test_a_hook_that_fails_changes_nothing(night: Night) -> None:
     assert done.returncode == 0
     assert done.stderr.splitlines()[-2:] == [
         "no",
-        "bkctl: warning: --on-success: the command failed with exit code 9",
+        "bkctl: warning: --on-success: the command failed with exit code 9; check it, and run it "
+        "by hand",
     ]
 
 

@@ -75,7 +75,8 @@ def test_a_hook_that_fails_is_a_warning(
     command: str, what: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     run_hook("--on-success", command, a_report(), 0)
-    assert capfd.readouterr().err == f"bkctl: warning: --on-success: the command {what}\n"
+    expected = f"bkctl: warning: --on-success: the command {what}; check it, and run it by hand\n"
+    assert capfd.readouterr().err == expected
 
 
 def test_a_hook_that_hangs_is_ended_with_all_it_started(
@@ -107,7 +108,7 @@ def test_a_signal_terminates_only_the_hook(
     err = capfd.readouterr().err
     assert (
         err == "bkctl: warning: --on-success: the command was terminated because "
-        "bkctl was interrupted\n"
+        "bkctl was interrupted; check it, and run it by hand\n"
     )
 
 

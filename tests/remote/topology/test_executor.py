@@ -22,6 +22,7 @@ from bkctl.commands.options import topology
 from bkctl.remote.dask import open_stores
 from bkctl.remote.dask.remote import RemoteAgent
 from bkctl.remote.topology import executor
+from examples.tikv_store import TikvStore
 from tests.cluster import writes
 from tests.cluster.stores import write_rocksdb
 from tests.raft.test_replica_selection import VOTERS, left_of, region_of
@@ -68,7 +69,7 @@ def test_a_backup_needs_only_a_quorum_and_no_shared_directory(hosts, stores, tmp
     assert figures(done.document) == figures(window)
     assert f"host 127.0.0.1:{down_port} is down" in done.stderr
     assert "warning: store" not in done.stderr
-    assert "continuing without PD" in done.stderr
+    assert "PD" not in done.stderr  # No TiKV is running.
     assert "tiup cluster stop" not in done.stderr
     assert all(line.startswith("bkctl: warning: ") for line in done.stderr.splitlines())
     assert "TiKV 127.0.0.1:20162: " in done.stderr
@@ -78,6 +79,21 @@ def test_a_backup_needs_only_a_quorum_and_no_shared_directory(hosts, stores, tmp
     compared = run(hosts, "verify", *storage, "--level", "deep", "--json", "--against")
     assert compared.code == 0, compared.stderr
     assert compared.document["differences"]["total"] == 0
+
+
+def test_a_running_store_without_pd_causes_one_warning(hosts, tmp_path):
+    with TikvStore(tmp_path / "store") as store, socket.socket() as closed:
+        store.set_regions([(2, b"", b"", 5)])
+        store.must_prewrite_put(b"key", b"value", b"key", 10)
+        store.must_commit(b"key", 10, 11)
+        closed.bind(("127.0.0.1", 0))
+        hosts.add([store.path])
+        meta = yaml.safe_load((hosts.cluster_dir / "meta.yaml").read_text())
+        pd = {"host": "127.0.0.1", "client_port": closed.getsockname()[1]}
+        meta["topology"]["pd_servers"] = [pd]
+        (hosts.cluster_dir / "meta.yaml").write_text(yaml.safe_dump(meta))
+        done = run(hosts, "backup", "--storage", tmp_path / "backups", "--warnings-only")
+    assert (done.code, done.stderr.count("continuing without PD")) == (0, 1), done.stderr
 
 
 def assert_exports_one_table(hosts, store_dir, output):

@@ -1,4 +1,4 @@
-"""Tests that a backup of the wrong kind of store is refused, or warns."""
+"""Tests that a backup of the wrong kind of store is refused."""
 
 import json
 
@@ -42,10 +42,28 @@ def test_store_without_region_metadata_names_the_option(tmp_path):
     assert (done.code, "--region-map none" in done.stderr) == (2, True)
 
 
-@pytest.mark.parametrize(("keys", "code"), [((), 2), (("--start-key", "00"), 0)])
-def test_raw_backup_of_transactional_data_needs_a_key_range(store, tmp_path, keys, code):
-    done = bkctl("backup", "--db", store, "--raw", *keys, "--storage", tmp_path / "repository")
-    assert (done.code, "has transactional data" in done.stderr) == (code, True)
+@pytest.mark.parametrize("options", [(), ("--start-key", "00"), ("--skip-damaged",)])
+def test_raw_backup_of_transactional_keys_is_refused(store, tmp_path, options):
+    done = bkctl("backup", "--db", store, "--raw", *options, "--storage", tmp_path / "repository")
+    assert (done.code, "has transactional data" in done.stderr) == (2, True)
+
+
+def test_raw_export_of_transactional_keys_is_refused(store, tmp_path):
+    done = bkctl("export", "--db", store, "--raw", "--to", tmp_path / "rows")
+    assert (done.code, "has transactional data" in done.stderr) == (2, True)
+
+
+def test_raw_keys_between_transactional_keys_cause_no_warning(tmp_path):
+    with TikvStore(tmp_path / "store") as made:
+        made.set_regions([(2, b"", b"", 5)])
+        for key in (b"a", b"z"):
+            made.must_prewrite_put(key, b"long" * 100, key, 10)
+            made.must_commit(key, 10, 11)
+        made.put_raw(b"m", b"value")
+        made.flush()
+    keys = "--raw", "--start-key", b"m".hex(), "--end-key", b"n".hex()
+    done = bkctl("backup", "--db", made.path, *keys, "--storage", "noop://", "--json")
+    assert (done.code, done.document["total_kvs"], "warning" in done.stderr) == (0, 1, False)
 
 
 def raw_store(path, values):

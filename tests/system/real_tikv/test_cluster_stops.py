@@ -11,6 +11,8 @@ import pytest
 
 from bkctl.backup import pipeline
 from bkctl.clients import pd_server, settled_tso
+from bkctl.clients.pd import PdClient
+from bkctl.errors import ClusterError
 from bkctl.source import gc_hold, locks
 from bkctl.source.plan import pd_safe_point
 from bkctl.store.open_store import Source, SourceOptions
@@ -111,6 +113,17 @@ def test_without_any_safe_point_the_advice_gets_a_backup(site):
     assert "run the command again, with no --pd" in done.stderr
     assert site.backup().code == 0
     assert site.lacking() == []
+
+
+def test_stopped_stores_are_refused_if_pd_cannot_say_that_it_has_them(site, monkeypatch):
+    def fail(self):
+        raise ClusterError("PD does not answer")
+
+    site.stop(with_pd=False)
+    monkeypatch.setattr(PdClient, "tombstone_states", fail)
+    done = site.backup(*site.with_pd)
+    assert (done.code, "PD has not removed these" in done.stderr) == (1, True), done.stderr
+    assert locks.WITHOUT_PD in done.stderr
 
 
 def test_locks_are_not_waited_for_if_neither_a_store_nor_pd_runs(site):

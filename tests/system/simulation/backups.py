@@ -15,7 +15,7 @@ from tests.system.simulation.site import Published, Site, Unfinished, WrongError
 from tests.system.simulation.truth import Answers, either
 
 _RESUMABLE = (3, 4, 128 + signal.SIGTERM)
-_MINORITY, _SLOW_CLOCK = 7, 8
+_MINORITY, _WRONG_TIME = 7, 8
 
 
 @dataclass
@@ -72,7 +72,8 @@ def take(
     answers, gaps = facts.answers(end_ts), facts.gaps
     if begun is not None:
         answers, gaps = either(answers, begun.answers), gaps | begun.gaps
-    if outcome.code not in (0, _MINORITY, *([_SLOW_CLOCK] if wrong_by < 0 else [])):
+    has_wrong_time = wrong_by < 0 or end_ts > site.clock.ago(-5 * MINUTE)
+    if outcome.code not in (0, _MINORITY, *[_WRONG_TIME] * has_wrong_time):
         reasons = facts.reasons(end_ts) + ["it was cut off"] * (is_cut and outcome.code > 128)
         if begun and begun.others != site.here.keys():
             reasons.append("it would build on another backup now")
