@@ -9,6 +9,8 @@ from pathlib import Path
 import pymysql
 import pytest
 
+from bkctl.commands.history.undo_unseen import _SAFE_POINT
+from bkctl.source.gc_check import parse_time
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.sql import Session
 from tests.integration.tools import bkctl
@@ -114,3 +116,11 @@ def test_recipe_reaches_both_servers(release, tmp_path):
                 query = port, "SELECT b FROM test.t", *login
                 cluster.wait_for("a login", lambda query=query: ask(*query) == ((2,),))
             assert ask(port, "SELECT 1", "eve") is None
+
+        # An undo reads the GC safe point as its user, who may not read mysql.tidb.
+        with Session(ports[0]) as sql:
+            point = "'tikv_gc_safe_point', '20200101-00:00:00.000 +0000', ''"
+            sql.run(f"INSERT IGNORE INTO mysql.tidb VALUES ({point})")
+        assert ask(ports[1], "SELECT 1 FROM mysql.tidb", "bob", "two") is None
+        [(_, shown)] = ask(ports[1], _SAFE_POINT, "bob", "two")
+        assert parse_time(shown)
