@@ -25,8 +25,8 @@ recent_base.pause_for = lambda seconds, *_: offset.append(offset.pop() + seconds
 # The second set of snapshots has a commit that the first lacks.
 BUSY = """
 from bkctl.source import cluster_time
-newest, more = cluster_time._newest_commit, [1, 0]
-cluster_time._newest_commit = lambda *given: newest(*given) + more.pop()
+newest, more = cluster_time.newest_commit, [1, 0]
+cluster_time.newest_commit = lambda *given: newest(*given) + more.pop()
 """
 
 
