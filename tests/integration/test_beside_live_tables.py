@@ -41,8 +41,7 @@ def restore_options(cluster, repository, table):
 
 
 def restore(cluster, repository, table, *options, code=0):
-    done = run_bkctl(*restore_options(cluster, repository, table), *options)
-    assert done.returncode == code, done.stderr
+    done = run_bkctl(*restore_options(cluster, repository, table), *options, exit_code=code)
     return json.loads(done.stdout), done.stderr
 
 
@@ -105,7 +104,7 @@ def test_the_orphans_of_a_restored_child_are_counted(cluster, sql, tmp_path):
     back_up(cluster, tmp_path)
     sql.run("DROP TABLE item")
     sql.run("DELETE FROM orders WHERE who = 1")
-    document, _ = restore(cluster, tmp_path, "item")
+    document, _ = restore(cluster, tmp_path, "item", code=8)
     assert [(each["child"], each["rows"]) for each in document["orphans"]] == [("shop.item", 1)]
 
 
