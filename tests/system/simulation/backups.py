@@ -87,7 +87,8 @@ def take(
     # What an hour ago was there may be collected, and nobody tells.
     is_long_past = wrong_by < -10 * MINUTE
     is_lacking = facts.is_lacking or is_long_past or outcome.code == _MINORITY
-    own = Published(name, end_ts, site.clock.ago(0), answers, gaps, crypter, is_lacking)
+    taken_ts = site.clock.ago(0)
+    own = Published(name, end_ts, taken_ts, answers, gaps, crypter, is_lacking, wrong_by < 0)
     site.here[name] = own
     if "--start-ts" in options and not outcome.document["base"]:
         # It has no base: there is nothing to be read of it alone.

@@ -35,6 +35,7 @@ class Published:
     crypter: tuple[str, ...] = ()
     is_lacking: bool = False
     """Whether it could not know all there was to know, and may say so."""
+    has_slow_clock: bool = False
 
     @property
     def as_of(self) -> int:
@@ -44,7 +45,9 @@ class Published:
     @property
     def read_codes(self) -> tuple[int, ...]:
         """The exit codes of a command that has read it; 7 and 8 say that it may lack writes."""
-        return (0, 7, 8) if self.is_lacking else (0,)
+        if self.is_lacking:
+            return 0, 7, 8
+        return (0, 8) if self.has_slow_clock else (0,)
 
     @property
     def is_complete(self) -> bool:
