@@ -90,7 +90,7 @@ def test_the_statements_double_no_row_of_a_table_without_a_key(
         sql.run("ALTER TABLE t TRUNCATE PARTITION p1")
         sql.insert("t", [(91, *rows[1][1:])])
     copy = "--partition", "p1", "--rename", "shop.t=shop.copy"
-    document, _ = restore(cluster, tmp_path, "t", *copy)
+    document, _ = restore(cluster, tmp_path, "t", *copy, code=0 if is_truncated else 8)
     with cluster.sql() as other:
         for statement in document["statements"]:
             other.run(statement)

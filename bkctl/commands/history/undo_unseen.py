@@ -58,6 +58,8 @@ def _reaches_present(history: History) -> bool:
 
 
 def _safe_point(sql: SqlClient) -> int | None:
-    """Return the cluster's GC safe point, or None if it has none."""
+    """Return the cluster's GC safe point: 0 before the first GC, and None without a GC worker."""
     rows = sql.rows(_SAFE_POINT)
-    return parse_time(str(rows[0][1])) if rows else None
+    if not rows:
+        return None
+    return parse_time(str(rows[0][1])) if rows[0][1] else 0

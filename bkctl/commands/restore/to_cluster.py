@@ -254,7 +254,8 @@ def _status(result: ClusterResult, *, dry_run: bool) -> str:
     needs_action = (
         result.repair.needs_action or result.missing.is_unusable or result.has_unusable_data
     )
-    return "partial" if result.plan.is_inexact or needs_action else "ok"
+    is_partial = result.plan.is_inexact or needs_action or result.has_late_subscriber
+    return "partial" if is_partial else "ok"
 
 
 def _document(

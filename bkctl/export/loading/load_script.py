@@ -3,7 +3,7 @@
 It runs the files in dependency order, and checks what the servers do not treat as errors: the
 data files' digests, the warnings of LOAD DATA, and each table's row count and checksums. A table
 that fails does not stop the others. The exit code is 1 after a failure, and 8 if the export lacks
-rows or a value may have changed.
+rows, a value may have changed, or the server cannot hold a constraint or an index.
 
 The client's option files are read, because they have the login. Options after the user's own
 reset what else they can change, and an answer of an unexpected form is an error.
@@ -68,7 +68,7 @@ client+=(--skip-{show-warnings,safe-updates,named-commands,reconnect} --delimite
 # This follows the client's init-command, which is kept because it may select a role.
 session="SET NAMES utf8mb4; SET sql_mode = '', sql_select_limit = 9223372036854775807; COMMIT;"
 directory=$(dirname -- "${BASH_SOURCE[0]}")
-failures=0 differences=0 unfinished=0 create_settings=''
+failures=0 differences=0 unfinished=0 create_settings='' has_checks=1 has_foreign_keys=1
 # The schema files that have run, the table that this run is filling, and those that it left wrong.
 created=() filling='' incomplete=()
 
@@ -83,6 +83,13 @@ fail() {
 # differs MESSAGE: reports data that is not as in the source, although the load has worked.
 differs() {
   [ "$mode" = --schema-only ] && return
+  printf 'error: %s\n' "$1" >&2
+  differences=$((differences + 1))
+}
+
+# lacks MESSAGE: reports a part of a table's definition that the server has not created.
+lacks() {
+  [ "$mode" = --check-only ] && return
   printf 'error: %s\n' "$1" >&2
   differences=$((differences + 1))
 }
@@ -254,7 +261,7 @@ require_check_constraints() {
     fail 'nothing was loaded, because a setting cannot be read; see the error above' || exit 1
   case $value in
     ON) ;;
-    '') warn 'TiDB before 7.2 has no CHECK constraints, so the tables are created without them.' ;;
+    '') has_checks=0 ;;
     *)
       fail 'nothing was loaded, because TiDB would discard the CHECK constraints of this export.
 Run SET GLOBAL tidb_enable_check_constraint = ON; and then run this script again.'
@@ -266,9 +273,7 @@ Run SET GLOBAL tidb_enable_check_constraint = ON; and then run this script again
 # TiDB accepts a foreign key and never enforces it, unless the feature is enabled.
 check_foreign_keys() {
   [ "$mode" = --check-only ] || [ "$is_tidb" = 0 ] ||
-    [ "$(setting tidb_enable_foreign_key)" = ON ] ||
-    warn 'TiDB will not enforce the foreign keys. To have them enforced, set
-tidb_enable_foreign_key to ON, and load the tables again.'
+    [ "$(setting tidb_enable_foreign_key)" = ON ] || has_foreign_keys=0
 }
 
 # A table is loaded as it was, also into a server that requires a primary key of new tables.
@@ -301,7 +306,10 @@ if [ "$failures" != 0 ]; then
     printf 'First drop the table %s, which this run has created.\n' "${incomplete[@]}" >&2
   exit 1
 fi
-if [ "$differences" != 0 ]; then
+if [ "$differences" != 0 ] && [ "$mode" = --schema-only ]; then
+  echo 'error: the schema was created, but it lacks the parts named above.' >&2
+  exit 8
+elif [ "$differences" != 0 ]; then
   echo 'error: all rows are loaded, but the data named above can differ from the source.' >&2
   exit 8
 elif [ "$mode" = --schema-only ]; then
@@ -408,12 +416,23 @@ def _table_commands(
         remedy = f"ALTER TABLE {quoted(table.database, table.name)} CACHE"
         warning = _command("warn", f"table {table.shown_name} is no longer cached; run: {remedy}")
         yield f'{{ [ "$is_tidb" = 0 ] || {warning}; }}'
-    if names := ", ".join(each.name.text for each in table.model.indexes if each.condition):
-        lacks = f"table {table.shown_name} lacks the partial indexes {names}, which need TiDB."
-        yield f'{{ [ "$is_tidb" = 1 ] || {_command("warn", lacks)}; }}'
+    for variable, problem in _needed_features(table.model):
+        report = _command("lacks", f"table {table.shown_name}: {problem}.")
+        yield f'{{ [ "${variable}" = 1 ] || {report}; }}'
     if table.unfinished:
         yield _command("differs", f"{table.unfinished}.")
     yield from _changed_values(table, files, is_csv=is_csv)
+
+
+def _needed_features(model: Table) -> Iterator[tuple[str, str]]:
+    """Yield each variable of `load.sh` that must be 1 for a table, and what is wrong otherwise."""
+    if any(each.enforced for each in model.constraints):
+        yield "has_checks", "TiDB before 7.2 has no CHECK constraints, so it has none"
+    if model.foreign_keys:
+        remedy = "Set tidb_enable_foreign_key to ON, and load the table again"
+        yield "has_foreign_keys", f"TiDB will not enforce the foreign keys. {remedy}"
+    if names := ", ".join(each.name.text for each in model.indexes if each.condition):
+        yield "is_tidb", f"it lacks the partial indexes {names}, which need TiDB"
 
 
 def _zone_commands(

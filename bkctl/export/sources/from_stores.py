@@ -23,6 +23,7 @@ from bkctl.raft.stores import Stores
 from bkctl.regions.spans import Span
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.repository.read.table_key_ranges import key_selector
+from bkctl.source.cluster_time import newest_commit
 from bkctl.source.gc_check import (
     accept_gc_passed,
     check_has_history,
@@ -62,6 +63,7 @@ class StoreContents(Contents):
         request, stores = source.with_consistent_end(source.request), source.stores
         scope = request.scope.checked_of(stores.ident.api_version, stores.path)
         self.notes = list(check_mode(stores, scope))
+        _check_reached(request, stores, scope)
         check_has_history(stores, scope, needs_start=False)
         request = source.request = check_restore_finished(request, stores, scope)
         try:
@@ -275,6 +277,22 @@ def check_has_versions(stores: Stores, scope: Scope) -> None:
             f"{stores.path}: cannot export as of {format_ts(scope.end_ts)}: the GC safe point is "
             f"{format_ts(point)}, so older row versions may have been garbage-collected. Specify "
             "a later --at, or export a backup from that time"
+        )
+
+
+def _check_reached(request: SourceRequest, stores: Stores, scope: Scope) -> None:
+    """Raise UsageError if running stores can still commit before the end, by every clock."""
+    end_ts, settled = scope.end_ts, request.cluster and request.cluster.settled
+    if (
+        not scope.has_plain_keys
+        and (settled.ts if settled else 0) < end_ts < MAX_TS
+        and is_in_future(end_ts, time.time())
+        and any(source.is_live for source in stores.sources)
+        and newest_commit(stores, end_ts) < end_ts
+    ):
+        raise UsageError(
+            f"cannot export as of {format_ts(end_ts)}: that is in the future, and TiKV is running. "
+            "Check the time and its zone, or omit --at"
         )
 
 

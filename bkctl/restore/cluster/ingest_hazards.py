@@ -33,6 +33,8 @@ from bkctl.restore.cluster.table_id_guard import TIDB_KEYS, TableIds
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.restore_marks import mark_range
 
+_RESTORED = "the restored rows"
+
 
 class Hazard(Struct, frozen=True):
     """A subscriber or a TiKV release, by its `label`, and the `harm` that an ingestion does."""
@@ -124,7 +126,14 @@ def check_ingestion(
             hazards = []
         advice = _advise(request, hazards, is_of_tidb=is_of_tidb)
         refuse_ingestion(hazards, request.what.overrules, "the backup's files", advice)
-    return [describe_bypass(each, "the restored rows") for each in missing]
+    return [describe_bypass(each, _RESTORED) for each in missing]
+
+
+def describe_bypassed(pd: PdClient, layout: Layout, windows: Sequence[KeyRange]) -> list[str]:
+    """Return the warnings of `check_ingestion` for the cluster's current subscribers."""
+    keys = KeySet.of(windows)
+    missing = find_raw_changefeeds(pd) if layout.is_raw else find_subscribers(pd).of_keys(keys)
+    return [describe_bypass(each, _RESTORED) for each in missing]
 
 
 def _has_data(stores: StoreClient, layout: Layout, keys: KeySet) -> bool:

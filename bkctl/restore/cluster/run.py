@@ -51,7 +51,7 @@ from bkctl.restore.cluster.hosts import HostWork, choose_route
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
 from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.cluster.ingest_hazards import check_ingestion
+from bkctl.restore.cluster.ingest_hazards import check_ingestion, describe_bypassed
 from bkctl.restore.cluster.keyspaces import check_keyspaces
 from bkctl.restore.cluster.load import Group, in_groups, load_files
 from bkctl.restore.cluster.other_applications import warn_of_other_application
@@ -107,6 +107,7 @@ class ClusterResult(Struct, frozen=True):
       keys are restored.
     - `has_unusable_data`: a keyspace cannot get its ID, or TiDB will refuse a table, finds one
       half loaded, or may delete data.
+    - `has_late_subscriber`: a log backup task or a changefeed began during the ingestion.
     - `run_id`: identifies the cluster and what is restored into it.
     - `repair`: the tables that lost, uncertain or older keys affect.
     - `route`: whether the cluster's hosts or this machine read the backup.
@@ -132,6 +133,7 @@ class ClusterResult(Struct, frozen=True):
     missing: MissingTables = MissingTables()
     run_id: str = ""
     has_unusable_data: bool = False
+    has_late_subscriber: bool = False
 
     @property
     def has_failed_settings(self) -> bool:
@@ -381,9 +383,11 @@ class _ClusterRestore:
             self._request, pool, self._pd.cluster_id, self._layout, permit, self._is_in_use
         )
         settings, findings = self._ingest(workers, advance)
-        for message in (*self._bypassed, *self._queued_jobs, *self._incomplete):
+        bypassed = describe_bypassed(self._pd, self._layout, self._windows)
+        late = [each for each in bypassed if each not in self._bypassed]
+        for message in (*self._bypassed, *late, *self._queued_jobs, *self._incomplete):
             self._warn(message)
-        result = self.result(started_at, findings)
+        result = replace(self.result(started_at, findings), has_late_subscriber=bool(late))
         if findings:
             return result
         self._table_ids.check_again(self._pd, self._layout)

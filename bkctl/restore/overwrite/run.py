@@ -144,6 +144,8 @@ class AsNewResult(Struct, frozen=True):
     - `keyspaces`: the recorded API V2 keyspaces within the restored keys.
     - `disable_ttl`: a statement for each table in which TiDB may delete restored rows as expired.
     - `orphan_queries`: a query for each foreign key whose rows may have lost their parents.
+    - `is_incomplete`: the backup lacks requested keys that it was meant to have, or a log backup
+      task or a changefeed has missed ingested changes.
     """
 
     cluster_id: int
@@ -158,11 +160,12 @@ class AsNewResult(Struct, frozen=True):
     keyspaces: tuple[Keyspace, ...] = ()
     disable_ttl: tuple[str, ...] = ()
     orphan_queries: tuple[str, ...] = ()
+    is_incomplete: bool = False
 
     @property
     def needs_attention(self) -> bool:
-        """Whether the user has to run SQL to keep the restored rows, or to check them."""
-        return bool(self.disable_ttl or self.orphan_queries)
+        """Whether the user has to keep, check or complete the restored rows."""
+        return bool(self.disable_ttl or self.orphan_queries) or self.is_incomplete
 
 
 def put_back(
@@ -215,6 +218,7 @@ def put_back(
             run.keyspaces,
             tuple(run.expiry.statements),
             tuple(run.orphans.queries),
+            run.is_incomplete,
         )
 
 
@@ -286,6 +290,9 @@ class _OverwriteRun:
         warn_of_other_application(chain, self._scope.keys, warn)
         self.keyspaces = chain.chain.keyspaces_within(self._scope.keys)
         self.uncovered = asked - chain.coverage.complete_keys if what.tables is None else NO_KEYS
+        coverage = chain.coverage
+        gaps = (coverage.uncovered - coverage.excluded, *(each.keys for each in coverage.holes))
+        self.is_incomplete = not chain.chain.is_temporary and any(e & self.uncovered for e in gaps)
         self.tables = tuple(f"{each.database.name}.{each.name}" for each in self._scope.tables)
         self._names = [(each.database.name, each.name) for each in self._scope.tables]
         listed = ", ".join(quoted(*name) for name in self._names)
@@ -367,6 +374,7 @@ class _OverwriteRun:
         """Warn about each log backup task and changefeed that misses the ingested changes."""
         for each in find_subscribers(self._pd).of_keys(part.keys, self._names or None):
             self._warn(describe_bypass(each, "the changes"))
+            self.is_incomplete = True
 
     def write(self) -> int:
         """Overwrite or delete the cluster's keys that differ from the backup, so that they match.

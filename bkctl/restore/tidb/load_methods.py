@@ -7,16 +7,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from msgspec import Struct
 
 from bkctl.codec.size import format_size
+from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import Routine
 from bkctl.repository.overrules import Overrules
 from bkctl.restore.cluster.ingest_hazards import Hazard, refuse_ingestion
 from bkctl.restore.cluster.subscribers import ALL_TABLES, Subscribers, describe_bypass
-from bkctl.restore.tidb.backed_up_tables import BackedUpTables
+from bkctl.restore.tidb.backed_up_tables import BackedUpTables, physical_ids
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.progress import Stage, TableProgress
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.tablecodec import TablePart
 
 MOST_BYTES = 4 << 30
 """The size of keys and values up to which `--overrule` does not replace transactions."""
@@ -143,8 +145,14 @@ class LoadMethods(Struct, frozen=True):
             )
 
     def bypasses_subscriber(self) -> bool:
-        """Return whether a log backup task or a changefeed covers a table that is ingested."""
-        return any(
+        """Return whether a log backup task or a changefeed covers a table that is ingested.
+
+        A task with a filter counts if it observed the table that is restored under its old name.
+        """
+        same = (each.table for each in self.tables.remaining if each.new_name == each.old_name)
+        rows = (TablePart(own) for table in same for own in physical_ids(table))
+        old = KeySet.of(KeyRange(each.prefix, each.end) for each in rows)
+        return any(ALL_TABLES - e.keys and e.keys & old for e in self.subscribers.tasks) or any(
             self.subscribers.of_new_table(each.new_name)
             for each in self.tables.remaining
             if each.has_rows

@@ -629,7 +629,12 @@ class _TableRestore:
                     put_back = PutBack(
                         self._sql, each, name, live[each.old_name], is_same_cluster=is_same_cluster
                     )
-                    self._statements += put_back.statements()
+                    self._statements += (statements := put_back.statements())
+                if not statements:
+                    self._changed.append(
+                        f"table {each.display_name}: no statements put its rows back into the "
+                        "live table; see its notes, and copy the rows with INSERT ... SELECT"
+                    )
                 self._tables.notes[each.new_name] += put_back.notes
 
     def _publish(self, created: dict[TableName, Table]) -> None:

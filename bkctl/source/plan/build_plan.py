@@ -127,6 +127,10 @@ def plan_reads(
         replicas = replica_notes(plan, stores.replica_statuses, reading.store_id or None)
     planned = {brange.region.id for brange in plan.ranges}
     minority = [] if chosen is None else [each for each in chosen.minority if each in planned]
+    if chosen is None and regions.region_map.origin == "pd":
+        # Neither a quorum nor a leader shows that this store has the writes of these Regions.
+        shared = {each.region_id for each in stores.replica_statuses if len(each.voters) > 1}
+        minority = sorted(shared & {e.region.id for e in plan.ranges if e.region.leader is None})
     if regions.assignment is not None:
         minority = [each for each in minority if each not in regions.assignment.settled]
     if scope.compares:

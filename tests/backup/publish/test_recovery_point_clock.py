@@ -127,6 +127,15 @@ def test_future_end_ts_of_a_running_store_exits_with_8(store: TikvStore, clock: 
     assert bkctl(*backup).code == 0
 
 
+def test_a_running_store_is_not_exported_as_of_the_future(
+    store: TikvStore, clock: Clock, tmp_path: Path
+) -> None:
+    to = tmp_path / "exported"
+    done = process("export", "--db", store.path, "--to", to, "--at", clock.ts(HOUR))
+    assert (done.returncode, "is in the future, and TiKV" in done.stderr) == (2, True), done.stderr
+    assert not to.exists()
+
+
 def test_chain_recovers_from_a_clock_that_was_ahead(store: TikvStore, clock: Clock) -> None:
     """It was a day ahead, and so was the end of that backup; then it was set right."""
     clock.ahead = 24 * HOUR

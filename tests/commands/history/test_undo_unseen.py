@@ -37,12 +37,12 @@ def tidb(safe_point):
     def rows(query):
         if "mysql.tidb" in query:
             raise StatementRejectedError("SELECT command denied", 1142)
-        return [("tidb_gc_safe_point", safe_point)] if safe_point else []
+        return [("tidb_gc_safe_point", safe_point)] if safe_point is not None else []
 
     return SimpleNamespace(rows=rows)
 
 
-@pytest.mark.parametrize(("safe_point", "code"), [(EARLY, 2), (LATE, 0), (None, 0)])
+@pytest.mark.parametrize(("safe_point", "code"), [(EARLY, 2), ("", 2), (LATE, 0), (None, 0)])
 def test_copied_stores_are_applied_only_if_the_cluster_cannot_replace_them(
     shop, monkeypatch, safe_point, code
 ):

@@ -46,7 +46,7 @@ def run_script(
     [
         ("ON", 0, ""),
         ("OFF", 1, "Run SET GLOBAL tidb_enable_check_constraint = ON;"),
-        ("", 0, "warning: TiDB before 7.2 has no CHECK constraints"),
+        ("", 8, "TiDB before 7.2 has no CHECK constraints"),
         ("error", 1, "a setting cannot be read"),
     ],
 )
@@ -66,7 +66,7 @@ def test_the_load_says_how_to_cache_a_table_again(tmp_path: Path) -> None:
 @pytest.mark.parametrize("setting", ["ON", "OFF", ""])
 def test_foreign_keys_that_tidb_will_not_enforce_are_reported(tmp_path: Path, setting: str) -> None:
     done = create_schema(tmp_path, setting, fk_info=[foreign_key("t") | {"version": 1}])
-    assert done.returncode == 0
+    assert done.returncode == (0 if setting == "ON" else 8)
     assert ("will not enforce the foreign keys" in done.stderr) == (setting != "ON")
 
 

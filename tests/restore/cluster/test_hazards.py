@@ -16,6 +16,7 @@ from bkctl.errors import ClusterError
 from bkctl.keys import ALL_KEYS
 from bkctl.restore.cluster.ingest_hazards import _has_data
 from bkctl.restore.cluster.preflight import Layout
+from bkctl.restore.cluster.run import _ClusterRestore
 from bkctl.tidb.tablecodec import string_key
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
@@ -87,6 +88,15 @@ def test_unsafe_ingestion_into_a_cluster_in_use_is_refused(tmp_path, version, et
             assert b"k" not in cluster.contents()
         done = bkctl(*command, *["--overrule", kind] * bool(kind))
         assert (done.code, cluster.contents()[b"k"]) == (8 if kind else 0, b"1"), done.stderr
+
+
+def test_a_log_task_that_begins_during_the_ingestion_needs_attention(tmp_path, monkeypatch):
+    restore, etcd, load = saved(tmp_path, b"k"), {}, _ClusterRestore._load
+    monkeypatch.setattr(_ClusterRestore, "_load", lambda *e: etcd.update(LOG) or load(*e))
+    with Cluster(tmp_path, stores=1) as cluster:
+        cluster.placement.etcd = etcd
+        done = bkctl(*restore, cluster.pd_address)
+    assert (done.code, "because they are ingested" in done.stderr) == (8, True), done.stderr
 
 
 def test_the_advised_as_new_writes_the_keys(tmp_path):

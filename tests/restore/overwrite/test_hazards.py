@@ -89,6 +89,14 @@ def test_transactions_are_used_if_needed_and_safe(site, etcd, is_moved, ingestio
     assert site.cluster.contents() == site.before
 
 
+def test_a_changefeed_that_begins_during_the_ingestion_needs_attention(site, monkeypatch):
+    etcd, load = {}, as_new._OverwriteRun._load
+    site.cluster.placement.etcd = etcd
+    monkeypatch.setattr(as_new._OverwriteRun, "_load", lambda *e: etcd.update(feed()) or load(*e))
+    done = put_back(site.cluster)
+    assert (done.code, "because they are ingested" in done.stderr) == (8, True), done.stderr
+
+
 def test_a_moved_unique_value_under_a_changefeed_is_refused(site):
     site.cluster.placement.etcd = feed() | LOG
     site.move_unique_value()

@@ -64,6 +64,14 @@ def test_one_partition_is_read_into_a_copy(made, tmp_path, monkeypatch):
     assert 0 < sum(sizes.get(name, 0) for name in files) < 0.03 * sum(sizes.values())
 
 
+def test_withheld_statements_need_attention(made, tmp_path, monkeypatch):
+    monkeypatch.setattr(PutBack, "_fits_zone", lambda self: False)
+    with in_use(made, tmp_path) as (cluster, _, sql):
+        assert restore(made, cluster, sql, "monday", "--filter", "shop.days").code == 0
+        done = restore(made, cluster, sql, "monday", *ONE, *COPY, "--json")
+    assert (done.code, done.document["statements"]) == (8, []), done.stderr
+
+
 def test_the_advised_command_exports_the_partition_of_a_dropped_table(made, tmp_path):
     done = bkctl(
         "export", "--storage", made.repository, *ONE, "--format", "csv", "--to", tmp_path / "to"

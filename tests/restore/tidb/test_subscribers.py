@@ -176,6 +176,13 @@ def test_a_log_task_with_a_filter_cannot_get_a_new_table(site):
     assert "To log shop.orders, start a new task" in site.restore("--dry-run").stderr
 
 
+@pytest.mark.parametrize(("end", "code"), [(b"t\x80", 0), (b"t\x81", 8)])
+def test_a_filtered_log_task_needs_attention_if_it_observed_the_old_table(site, end, code):
+    ranges = {b"/tidb/br-stream/ranges/pitr/t1": end}
+    site.cluster.placement.etcd = FILTERED_LOG | ranges
+    assert site.restore().code == code
+
+
 def test_replicated_tables_are_renamed_one_by_one(site):
     site.cluster.placement.etcd = feed()
     assert site.restore("--filter", "shop.by_id").code == 0

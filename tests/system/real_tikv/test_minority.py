@@ -67,7 +67,7 @@ def test_a_later_complete_backup_ends_the_doubt(unpacked: Unpacked, tmp_path: Pa
     stores, repository = unpacked("txn-three"), tmp_path / "repository"
     code, out, _ = back_up(stores[2:], repository, "--end-ts", END, "--allow-minority")
     assert code == 7
-    caught_up = "--store-id", json.loads(out)["store_id"], "--region-map", "none"
-    code, _, err = back_up(stores[:1], repository, "--end-ts", END + 1, "--incremental", *caught_up)
-    assert code == 0, err
+    caught_up = "--store-id", json.loads(out)["store_id"]
+    code, out, err = back_up(stores, repository, "--end-ts", END + 1, "--incremental", *caught_up)
+    assert (code, json.loads(out)["start_ts"]) == (0, END), err
     assert bkctl("scan", "--storage", repository).code == 0

@@ -89,7 +89,7 @@ def test_an_export_has_the_index_only_for_tidb(made, tmp_path):
 def test_mariadb_loads_the_table_without_the_index(made, tmp_path):
     export(tmp_path, "--storage", made[0].repository, "--filter", "shop.plain", "--format", "sql")
     with running() as server:
-        assert "lacks the partial indexes some" in run(recipe(SCRIPT), tmp_path, server)
+        assert "lacks the partial indexes some" in run(recipe(SCRIPT), tmp_path, server, 8)
         assert server.rows("SELECT * FROM shop.plain") == [(b"1", b"one")]
 
 
