@@ -175,7 +175,7 @@ def test_an_invalid_recorded_name_is_never_used(repository, target, tmp_path):
     report = copy / "full/report.json"
     report.write_text(report.read_text().replace('"shop"', '"$(id)"'))
     refused = restore(copy, target, "full", "--keyspace", "billing", code=5)
-    done = restore(copy, target, "full")
+    done = restore(copy, target, "full", code=8)
     assert "cannot be checked" in done.stderr
     assert "$(id)" not in refused.stderr + done.stdout + done.stderr
 

@@ -43,7 +43,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
         for name, start_ts, end_ts in (("a", 0, MID_TS), ("b", MID_TS, END_TS), ("c", 0, END_TS)):
             times = {"start_ts": start_ts, "end_ts": end_ts}
             backup(path / "store", path / "repo", name=name, load_regions=load_regions, **times)
-        raw = {"is_raw": True, "start_key": b"\0"}
+        raw = {"is_raw": True, "start_key": b"\xfe"}
         backup(path / "store", path / "repo", name="other", end_ts=END_TS, **raw)
         restore(RestoreRequest(BackupChoice(parse_storage(str(path / "repo")), "a"), path / "db"))
     return path

@@ -119,7 +119,8 @@ def test_a_store_that_was_outvoted_is_not_backed_up_alone(tmp_path):
     assert bkctl("seal", "next", "--storage", tmp_path / "repo").code == 0
     assert chain_shows(tmp_path / "repo", "next") == ROWS
     other_keys = "--region-map", "none", "--start-key", row(101, 0).hex()
-    assert backup(stores[:1], tmp_path, "other", *other_keys).code == 0
+    done = backup(stores[:1], tmp_path, "other", *other_keys)
+    assert (done.code, "wrong data on store 1" in done.stderr) == (7, False)
     done = backup(stores[:1], tmp_path, "last", "--allow-minority")
     assert (done.code, "wrong data on store 1" in done.stderr) == (7, True)
 
