@@ -4,7 +4,7 @@ A log has only transactional writes. It lacks the SST files that ADD INDEX, impo
 ingest, and the keys that its task's filter excludes. It has all data of a table only if the table
 was created after the base backup. The evidence for missing rows comes from these modules:
 
-    this one          records of a load: DDL jobs, import jobs, and the record of `restore --as-new`
+    loads             records of a load: DDL jobs, import jobs, and the record of `restore --as-new`
     point_restores    the definitions that `br restore point` writes
     task_scope        the task's filter
     row_audit         index entries, ID counters, statistics, and deletes of unknown rows
@@ -29,7 +29,8 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs
 from bkctl.pitr.replay.commit_counts import CommitCounts
-from bkctl.pitr.replay.point_restores import loader_in, marked_loads
+from bkctl.pitr.replay.loads import Load, RecordedLoads
+from bkctl.pitr.replay.point_restores import loader_in
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed
 from bkctl.pitr.replay.row_audit import MOST_INDEXES, AuditedTable, AuditResult, Recent, RowAuditor
 from bkctl.pitr.replay.table_events import TableEvents, Tables, TableShape, decode_json
@@ -41,7 +42,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION
-from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, TEMPORARY_SUFFIX, IngestRecord
+from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Records, TableInfo
 from bkctl.tidb.schema.table_info_header import PUBLIC, read_head
 from bkctl.tidb.tablecodec import (
@@ -59,7 +60,6 @@ _NEXT_ID = string_key(b"NextGlobalID")
 # Some system tables have fixed IDs from here on.
 _RESERVED_ID = MAX_TABLE_ID - 1001
 _INDEX_BEING_FILLED = re.compile(rb'"backfill_state":[1-9]')
-_BY_BR = "/*from(br)*/"
 # A load often shows only in later writes, such as the accident after the selected time.
 _LOOK_AHEAD = compose(24 * 3_600_000, 0)
 
@@ -75,23 +75,6 @@ class LogGap(Struct, frozen=True):
     reason: str
     index: tuple[int, int] | None = None
     is_inferred: bool = False
-
-
-class Load(Struct, frozen=True):
-    """An import or restore that ingested rows into a table at about `ts`, bypassing the log.
-
-    `overwrites` means that it may have replaced existing rows.
-    """
-
-    ts: int
-    evidence: str
-    loader: str = ""
-    overwrites: bool = False
-
-    @classmethod
-    def by(cls, loader: str, ts: int, *, overwrites: bool = False) -> Load:
-        """Return a `Load` for rows that the statement or command `loader` ingested at `ts`."""
-        return cls(ts, f"{loader} loaded it after the base backup", loader, overwrites)
 
 
 class LogBaseChain(Struct, frozen=True, dict=True):
@@ -378,7 +361,7 @@ class GapFinder:
 
     def loads(self, physical_id: int) -> list[Load]:
         """Return the imports and restores that the log records for a table or partition."""
-        found = self._looking_ahead(lambda: self._loads.get(physical_id, []))
+        found = self._looking_ahead(lambda: self._loads.by_id.get(physical_id, []))
         return [each for each in found if each.ts <= self._log.end_ts]
 
     def is_overwritten(self, physical_id: int) -> bool:
@@ -418,7 +401,7 @@ class GapFinder:
             return AuditResult()
         log, ids = self._log, self.audited_with(physical_id)
         rows = KeySet.of(KeyRange(part.prefix, part.end) for part in map(TablePart, ids))
-        loads = [load for each in ids for load in self._loads.get(each, ())]
+        loads = [load for each in ids for load in self._loads.by_id.get(each, ())]
         loads += self._witnessed(rows & known, wanted)
         # Later signs of ingested rows say nothing once a later load explains them.
         last = min([self._ahead.end_ts, *(each.ts - 1 for each in loads if each.ts > log.end_ts)])
@@ -428,7 +411,7 @@ class GapFinder:
                 log if base_rows is None else replace(self._ahead, end_ts=last),
                 replace(
                     self._subject(physical_id, last),
-                    copied_until=max(self._logged.get(each, 0) for each in ids),
+                    copied_until=max(self._loads.logged.get(each, 0) for each in ids),
                 ),
                 base_rows,
                 rows & known & wanted if base_rows is None else rows,
@@ -523,9 +506,7 @@ class GapFinder:
         observed = None if cluster is None else cluster.observed
         self._scope = TaskScope(self._ahead, base.chain, self._events, observed, self._has_ddl)
         self._why_unobserved: dict[int, str] = {}
-        self._known_loads: Mapping[int, list[Load]] | None = None
-        # When `restore --tidb` had filled a table by transactions. It is read with the loads.
-        self._logged: dict[int, int] = {}
+        self._known_loads: RecordedLoads | None = None
 
     def _has_ddl(self) -> bool:
         return any(each.job.seq_num and each.commit_ts <= self._ahead.end_ts for each in self._jobs)
@@ -598,41 +579,11 @@ class GapFinder:
         return found
 
     @property
-    def _loads(self) -> Mapping[int, list[Load]]:
+    def _loads(self) -> RecordedLoads:
         if self._known_loads is None:
-            found: dict[int, list[Load]] = {}
-            for ids, load in self._read_loads():
-                for each in ids:
-                    found.setdefault(each, []).append(load)
-            self._known_loads = found
+            at = self._log.end_ts
+            self._known_loads = RecordedLoads(self._ahead, at, self._events, self._jobs)
         return self._known_loads
-
-    def _read_loads(self) -> Iterator[tuple[Iterable[int], Load]]:
-        stored = (each.value for each in self._ahead.versions(*INGEST_RECORDS) if each.value)
-        records = [decode_json(each, IngestRecord, self._log.log.where) for each in stored]
-        self._logged = {each: e.ts for e in records if e.is_logged for each in e.ids}
-        for each in self._jobs:
-            query, ts = each.job.query, min(each.commit_ts, self._log.end_ts)
-            if each.job.creates_tables and query.startswith(_BY_BR):
-                yield each.job.resulting_ids, Load.by("br restore", ts)
-            elif TEMPORARY_SUFFIX.search(query):
-                ingested = (own for own in each.job.resulting_ids if own not in self._logged)
-                yield ingested, Load.by("bkctl restore --tidb", ts)
-        for restore in self._log.log.restores:
-            first, last = restore.times.first, restore.times.last
-            if last > self._log.start_ts:
-                for ts in (first, max(first, min(last, self._log.end_ts))):
-                    load = Load.by(restore.command, ts, overwrites=restore.is_point)
-                    yield restore.table_ids, load
-        for marked, loader, ts in marked_loads(self._events, self._jobs):
-            yield marked, Load.by(loader, ts, overwrites=True)
-        for ts, row in self._events.system_rows("tidb_import_jobs"):
-            shapes = self._events.shapes(table_id := int(row.get("table_id") or 0))
-            ids = {table_id, *(each for _, shape in shapes for each in shape.row_ids)}
-            yield ids, Load.by("IMPORT INTO", ts)
-        for record in records:
-            if not record.is_logged:
-                yield record.ids, Load.by("bkctl restore --as-new", record.ts, overwrites=True)
 
 
 def _ingested(table: TableInfo, ids: Iterable[int], loader: str, evidence: str) -> LogGap:

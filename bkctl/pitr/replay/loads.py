@@ -1,0 +1,77 @@
+"""Read the records that imports and restores leave in a log, whose rows bypass it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from msgspec import Struct
+
+from bkctl.pitr.log.schemas import FinishedJob
+from bkctl.pitr.replay.point_restores import marked_loads
+from bkctl.pitr.replay.table_events import TableEvents, decode_json
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, TEMPORARY_SUFFIX, IngestRecord
+
+_BY_BR = "/*from(br)*/"
+
+
+class Load(Struct, frozen=True):
+    """An import or restore that ingested rows into a table at about `ts`, bypassing the log.
+
+    `overwrites` means that it may have replaced existing rows.
+    """
+
+    ts: int
+    evidence: str
+    loader: str = ""
+    overwrites: bool = False
+
+    @classmethod
+    def by(cls, loader: str, ts: int, *, overwrites: bool = False) -> Load:
+        """Return a `Load` for rows that the statement or command `loader` ingested at `ts`."""
+        return cls(ts, f"{loader} loaded it after the base backup", loader, overwrites)
+
+
+class RecordedLoads:
+    """The loads that left a record in `log`, which may reach beyond the selected time `at`.
+
+    `by_id` has them by table and partition ID. `logged` has, by the same IDs, when `restore --tidb`
+    had filled a table by transactions.
+    """
+
+    def __init__(
+        self, log: LogWindow, at: int, events: TableEvents, jobs: Sequence[FinishedJob]
+    ) -> None:
+        self._log, self._at, self._events, self._jobs = log, at, events, jobs
+        stored = (each.value for each in log.versions(*INGEST_RECORDS) if each.value)
+        self._records = [decode_json(each, IngestRecord, log.log.where) for each in stored]
+        self.logged = {each: e.ts for e in self._records if e.is_logged for each in e.ids}
+        found: dict[int, list[Load]] = {}
+        for ids, load in self._read():
+            for each in ids:
+                found.setdefault(each, []).append(load)
+        self.by_id: Mapping[int, list[Load]] = found
+
+    def _read(self) -> Iterator[tuple[Iterable[int], Load]]:
+        for each in self._jobs:
+            query, ts = each.job.query, min(each.commit_ts, self._at)
+            if each.job.creates_tables and query.startswith(_BY_BR):
+                yield each.job.resulting_ids, Load.by("br restore", ts)
+            elif TEMPORARY_SUFFIX.search(query):
+                ingested = (own for own in each.job.resulting_ids if own not in self.logged)
+                yield ingested, Load.by("bkctl restore --tidb", ts)
+        for restore in self._log.log.restores:
+            first, last = restore.times.first, restore.times.last
+            if last > self._log.start_ts:
+                for ts in (first, max(first, min(last, self._at))):
+                    load = Load.by(restore.command, ts, overwrites=restore.is_point)
+                    yield restore.table_ids, load
+        for marked, loader, ts in marked_loads(self._events, self._jobs):
+            yield marked, Load.by(loader, ts, overwrites=True)
+        for ts, row in self._events.system_rows("tidb_import_jobs"):
+            shapes = self._events.shapes(table_id := int(row.get("table_id") or 0))
+            ids = {table_id, *(each for _, shape in shapes for each in shape.row_ids)}
+            yield ids, Load.by("IMPORT INTO", ts)
+        for record in self._records:
+            if not record.is_logged:
+                yield record.ids, Load.by("bkctl restore --as-new", record.ts, overwrites=True)
