@@ -131,7 +131,7 @@ def test_another_range_is_refused_and_another_cluster_starts_a_chain(
 
 
 def test_rawkv_backup_is_not_a_base_for_transactional_data(store: Path, tmp_path: Path) -> None:
-    backup(store, tmp_path / "r", end_ts=day(1), is_raw=True, name="raw", start_key=b"\0")
+    backup(store, tmp_path / "r", end_ts=day(1), is_raw=True, name="raw", start_key=b"\xfe")
     with pytest.raises(UsageError, match="raw holds raw data"):
         follow(store, tmp_path / "r", day(4))
 
