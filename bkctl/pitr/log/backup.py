@@ -94,6 +94,13 @@ class LogBackup:
         """The runs of `br restore` during the task. `versions` lacks the rows that they loaded."""
         return read_restores(self._storage, self._backup_dir, self._migrations.restores)
 
+    def metadata_digest(self, after_ts: int, through_ts: int) -> str:
+        """Identify the `.meta` files that can have commits in (`after_ts`, `through_ts`].
+
+        The result does not change when the log grows, or is truncated before that time.
+        """
+        return self.index.digest(after_ts + 1, through_ts)
+
     def warnings(self) -> list[str]:
         """Return the warnings that concern every use of the log."""
         return unknown_entry_warnings(self._storage, self._backup_dir)

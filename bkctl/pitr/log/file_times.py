@@ -78,6 +78,11 @@ def likely_times_of(name: str) -> TimestampRange | None:
     The estimate is not a guarantee. A caller that skips files by it must check, by the names of the
     data files, that it has missed nothing.
     """
-    if (match := _RESOLVED.search(name)) is None:
+    if not (resolved := resolved_ts_of(name)):
         return None
-    return TimestampRange(int(match[1]) - _USUAL_LAG, int(match[1]) + _USUAL_LAG)
+    return TimestampRange(resolved - _USUAL_LAG, resolved + _USUAL_LAG)
+
+
+def resolved_ts_of(name: str) -> int:
+    """Return the timestamp in the name of a `.meta` file of TiKV 8.5.2 or older, or else 0."""
+    return int(match[1]) if (match := _RESOLVED.search(name)) else 0

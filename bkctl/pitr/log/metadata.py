@@ -16,6 +16,7 @@ from msgspec import Struct
 from bkctl.codec.proto.log_backup_pb2 import DataFileGroup, DataFileInfo, Metadata
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
+from bkctl.pitr.log.file_times import TimestampRange, span_of
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.proto_fields import parsed
@@ -118,6 +119,11 @@ def read_parts(backup_dir: BackupDir, name: str) -> list[LogPart]:
     if not are_valid or any(map(_has_lost_part, metadata.file_groups)):
         raise CorruptionError(f"{where}: the file is corrupt: it describes an invalid data file")
     return parts
+
+
+def times_of_parts(parts: Sequence[LogPart]) -> TimestampRange:
+    """Return the range of the timestamps in the keys of `parts`, or all times if there are none."""
+    return span_of(TimestampRange(each.info.min_ts, each.info.max_ts) for each in parts)
 
 
 def _is_consistent(part: LogPart) -> bool:

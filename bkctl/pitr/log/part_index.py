@@ -8,6 +8,7 @@ if its name shows that it is of another time.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import sqlite3
 import weakref
 from collections import Counter
@@ -18,8 +19,14 @@ from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError, TempSpaceError
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE
 from bkctl.pitr.log.compactions import Compactions, LostLogRecords
-from bkctl.pitr.log.file_times import TimestampRange, likely_times_of, times_of
-from bkctl.pitr.log.metadata import LogPart, read_parts
+from bkctl.pitr.log.file_times import (
+    ALL_TIMES,
+    TimestampRange,
+    likely_times_of,
+    resolved_ts_of,
+    times_of,
+)
+from bkctl.pitr.log.metadata import LogPart, read_parts, times_of_parts
 from bkctl.process import phases
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.sqlite_files import sqlite_folder
@@ -81,7 +88,7 @@ class PartIndex:
         self.has_guesses = False
         self.records = Counter[int]()
         """The number of indexed records by the rounded time at which their parts end."""
-        self._read_names: set[str] = set()
+        self._read_names: dict[str, TimestampRange] = {}
         self._corrupt: dict[str, CorruptionError] = {}
         self._sizes: dict[str, int] = {}
         self.add(sizes)
@@ -104,6 +111,23 @@ class PartIndex:
         if self.has_guesses:
             self._unread = {name: times_of(name) for name in self._unread}
             self._read_times, self.has_guesses = (MAX_TS, 0), False
+
+    def digest(self, min_ts: int, max_ts: int) -> str:
+        """Hash the names and sizes of the `.meta` files that can have records in a time range."""
+        wanted, start = TimestampRange(min_ts, max_ts), TimestampRange(min_ts, min_ts)
+        found = hashlib.sha256()
+        for name in sorted(self._sizes):
+            if (times := times_of(name)) == ALL_TIMES:
+                if (resolved := resolved_ts_of(name)) >= min_ts:
+                    times = TimestampRange(resolved, resolved)
+                elif (likely_times_of(name) or ALL_TIMES).overlaps(start):
+                    self.load(min_ts, min_ts)
+                    times = self._read_names[name]
+                else:
+                    continue
+            if times.overlaps(wanted):
+                found.update(f"{name} {self._sizes[name]}\n".encode(errors="surrogateescape"))
+        return found.hexdigest()[:32]
 
     def holes(self, min_ts: int, max_ts: int) -> list[LostLogRecords]:
         """Return the losses in `[min_ts, max_ts]` where br deleted log data without a copy."""
@@ -276,8 +300,8 @@ class PartIndex:
                 self._db.executemany("INSERT OR IGNORE INTO files VALUES (?, ?, ?)", files)
             for name in batch:
                 del self._unread[name]
-                left -= self._sizes.pop(name)
-            self._read_names.update(batch)
+                left -= self._sizes[name]
+            self._read_names.update(zip(batch, map(times_of_parts, listed), strict=True))
             with phases.phase(f"reading the log's metadata ({first:,} of {len(names):,} files)"):
                 phases.waiting()
         if names or not self._read_names:

@@ -2,6 +2,7 @@
 
     .bkctl-checks/SUBJECT.findings    the open findings; exists only while there are some
     .bkctl-checks/SUBJECT.verified    when each level of verification last passed
+    .bkctl-checks/SUBJECT.KIND        further records, which `CheckRecords.write` stores
     .bkctl-checks/clusters-A-B        an empty file, if two clusters were backed up side by side
     .bkctl-checks/newcomer-B          an empty file, if B was the later one of them
     .bkctl-checks/clone-MARKER        an empty file; see `bkctl.repository.catalog.clones`
@@ -21,7 +22,7 @@ import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from enum import Enum
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -48,6 +49,7 @@ _MAX_BYTES = 4 << 20
 _MAX_OF_A_KIND = 32
 _MAX_MESSAGE = 500
 _ALL_KEYS = KeyRange(b"", b"")
+_T = TypeVar("_T")
 _UnixTime = Annotated[float, Meta(ge=0, le=1 << 36)]
 
 
@@ -198,6 +200,27 @@ class CheckRecords:
         if not self._is_single_backup():
             times = self.verified(subject) | {level: round(now, 3)}
             self._storage.write(f"{CHECKS_FOLDER}/{subject}{_VERIFIED}", json.dumps(times).encode())
+
+    def kinds(self, subject: str) -> list[str]:
+        """Return the kinds of the records that exist for `subject`."""
+        own = f"{subject}."
+        return [name.removeprefix(own) for name in self._names() if name.startswith(own)]
+
+    def read(self, subject: str, kind: str, shape: type[_T]) -> _T | None:
+        """Return the record of one `kind` about `subject`, or None if it is absent or invalid."""
+        try:
+            return decode(self._read(f"{subject}.{kind}"), shape)
+        except (NotFoundError, ValueError, CorruptionError):
+            return None
+
+    def write(self, subject: str, kind: str, record: object) -> None:
+        """Store a struct as the record of one `kind` about `subject`. `kind` has no hyphen."""
+        if not self._is_single_backup():
+            self._storage.write(f"{CHECKS_FOLDER}/{subject}.{kind}", encode(record))
+
+    def delete(self, subject: str, kinds: Iterable[str]) -> None:
+        """Delete the records of these `kinds` about `subject`."""
+        self._storage.delete_all(f"{CHECKS_FOLDER}/{subject}.{kind}" for kind in kinds)
 
     def concurrent_clusters(self) -> set[tuple[int, int]]:
         """Return the pairs of cluster IDs that `add_concurrent_clusters` has recorded."""
