@@ -222,17 +222,21 @@ def check_empty(
 
 def check_not_deleted(
     pd: PdClient, layout: Layout, windows: Sequence[KeyRange], end_ts: int
-) -> None:
+) -> int:
     """Raise UsageError if empty key ranges of transactional API V2 data had keys at `end_ts`.
 
-    Their delete records would hide the restored keys. API V2 allows no scan of the records.
+    Their delete records would hide the restored keys. API V2 allows no scan of the records, so
+    those of newer keys show only after the load. Return a time as of which they show, and the
+    restore's own marks do not, or else 0.
     """
     if layout.is_raw or layout.api_version != API_V2:
-        return
+        return 0
     reader = Reader(layout, pd, end_ts)
     for keys in _with_visible_keys(windows, reader):
         for key, _ in reader.pairs(keys.start_key, keys.end_key):
             raise _not_empty(f"still has MVCC versions of deleted key {key.hex().upper()}")
+    now, mark = pd.tso(), unfinished_mark(is_raw_v2=False)
+    return 0 if any(Reader(layout, pd, now).pairs(mark.start_key, mark.end_key)) else now
 
 
 def has_other_data(stores: StoreClient, layout: Layout, windows: Sequence[KeyRange]) -> bool:

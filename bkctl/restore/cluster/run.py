@@ -245,6 +245,7 @@ class _ClusterRestore:
         self._commands = Commands(request, plan)
         self._incomplete: list[str] = []
         self._is_unreachable = False
+        self._compared_at = 0
 
     @cached_property
     def _chain(self) -> ChainReader:
@@ -255,13 +256,13 @@ class _ClusterRestore:
         request, plan = self._request, self._plan
         if not (self._is_undisturbed if request.read_back is None else request.read_back):
             return None
-        return ReadBack(request.what, plan.loaded, plan.schemas, self._layout)
+        return ReadBack(request.what, plan.loaded, plan.schemas, self._layout, self._compared_at)
 
     @property
     def _is_undisturbed(self) -> bool:
         """Whether the restored keys can have nothing that a client wrote.
 
-        Transactional data is compared as of the backup's timestamp, which hides later writes.
+        Transactional data is compared as of a time before the load, which hides later writes.
         """
         if self._request.into_nonempty:
             return False
@@ -360,7 +361,8 @@ class _ClusterRestore:
             return
         try:
             check_empty(self._pd, self._stores, self._layout, self._windows)
-            check_not_deleted(self._pd, self._layout, self._windows, self._plan.end_ts)
+            end_ts = self._plan.end_ts
+            self._compared_at = check_not_deleted(self._pd, self._layout, self._windows, end_ts)
         except UsageError as not_empty_error:
             if is_started():
                 raise UsageError(

@@ -289,10 +289,19 @@ class ReadBack:
     """Compares the requested keys of a backup chain with the cluster."""
 
     def __init__(
-        self, what: RestoreRequest, loaded: LoadedChain, schemas: LoadedChain, layout: Layout
+        self,
+        what: RestoreRequest,
+        loaded: LoadedChain,
+        schemas: LoadedChain,
+        layout: Layout,
+        ts: int = 0,
     ) -> None:
-        """Divide the keys into ranges. `schemas` is the chain that has the table names."""
+        """Divide the keys into ranges. `schemas` is the chain that has the table names.
+
+        The cluster is read as of `ts`, or by default as of the backup's end.
+        """
         self._layout, self._backups = layout, loaded.backups
+        self._ts = ts or loaded.backups[-1].meta.end_version
         self._asks_tikv = what.fetching.verify and not layout.is_raw
         self._may_expire = layout.may_expire
         self._excerpts = Excerpts(loaded, what.backup.cipher)
@@ -342,7 +351,7 @@ class ReadBack:
                 yield from compared
 
     def _comparison(self, keys: KeyRange, now: int) -> _Comparison:
-        source, ts = self._source(keys), self._backups[-1].meta.end_version or now
+        source, ts = self._source(keys), self._ts or now
         asks = self._asks_tikv and not any(each.replacements for each in source.excerpt.layers)
         known, seconds = self._known.get(keys), physical_ms(now) // 1000
         if known is not None and known.is_derived:

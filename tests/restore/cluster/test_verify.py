@@ -209,6 +209,21 @@ def test_delete_records_that_would_hide_api_v2_keys_are_refused(tmp_path):
     assert (done.code, "deleted key" in done.stderr) == (2, True)
 
 
+@pytest.mark.parametrize(("deleted", "code"), [(b"x\0\0\0k", 5), (b"x\0\0\0other", 0)])
+def test_newer_delete_records_that_hide_api_v2_keys_fail_the_restore(tmp_path, deleted, code):
+    with Cluster(tmp_path, stores=1, api_version=API_V2) as old:
+        old.commit(b"x\0\0\0k", old.now(), old.now(), b"value")
+        source = "--db", old.store_path(1), "--region-map", "none", "--end-ts", old.now()
+        kind = "--api-version", "v2", "--no-raw"
+        assert bkctl("backup", *source, *kind, "--storage", tmp_path / "repo").code == 0
+    with Cluster(tmp_path / "new", stores=1, api_version=API_V2) as new:
+        with PdClient(new.pd_address) as pd:
+            for value in b"newer", None:
+                Transaction(StoreClient(pd, API_V2), pd.tso(), [(deleted, value)], 1).run()
+        done = restore(Archive(tmp_path / "repo", ({}, {})), new, tmp_path)
+    assert done.code == code, done.stdout + done.stderr
+
+
 def test_a_healthy_restore_of_other_data_prints_no_warning(chain, tmp_path):
     with Cluster(tmp_path, stores=1) as cluster:
         done = restore(chain, cluster, tmp_path, "--warnings-only")
