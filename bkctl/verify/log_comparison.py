@@ -19,6 +19,7 @@ from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
 from bkctl.pitr.log.schemas import has_meta_keys
+from bkctl.pitr.replay.differences import Certainty, ReplayCounts
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
@@ -43,7 +44,6 @@ from bkctl.verify.against.comparison_plan import (
     place_segment,
     source_request,
 )
-from bkctl.verify.against.replay_differences import Certainty, ReplayCounts
 from bkctl.verify.against.replay_findings import Judge
 from bkctl.verify.against.replay_plan import (
     Replayed,

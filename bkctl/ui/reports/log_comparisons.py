@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from bkctl.codec.tso import format_ts
+from bkctl.pitr.replay.differences import ReplayFault
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.keys import describe_key
-from bkctl.verify.against.replay_differences import ReplayFault
 from bkctl.verify.against.replay_report import (
     Cause,
     DifferingKind,

@@ -7,18 +7,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from bkctl.keys import KeyRange, KeySet
-from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
-from bkctl.tidb.schema.table_info_header import PUBLIC
-from bkctl.tidb.schema.table_names import TableNames
-from bkctl.tidb.tablecodec import TablePart, hash_range
-from bkctl.verify.against.replay_differences import (
+from bkctl.pitr.replay.differences import (
     DifferingKeyExample,
     GroupDifferences,
     KeyGroup,
     ReplayCounts,
     ReplayFault,
 )
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
+from bkctl.tidb.schema.table_info_header import PUBLIC
+from bkctl.tidb.schema.table_names import TableNames
+from bkctl.tidb.tablecodec import TablePart, hash_range
 from bkctl.verify.against.replay_plan import Replayed
 from bkctl.verify.against.replay_report import Cause, DifferingKind, Handled, ReplayFinding
 

@@ -21,6 +21,7 @@ from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
+from bkctl.pitr.replay.differences import Certainty, ReplayCounts, count_differences
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.process.sqlite_files import sqlite_files_in
 from bkctl.regions.plan import to_data_bounds
@@ -30,7 +31,6 @@ from bkctl.repository.read.file_batches import pairs_of_records
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.db.database import Database
-from bkctl.verify.against.replay_differences import Certainty, ReplayCounts, count_differences
 from bkctl.verify.files.file import Advance
 
 if TYPE_CHECKING:

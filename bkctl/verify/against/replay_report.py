@@ -6,8 +6,8 @@ from enum import Enum
 
 from msgspec import Struct
 
+from bkctl.pitr.replay.differences import GroupDifferences
 from bkctl.tidb.schema.table_names import TableNames
-from bkctl.verify.against.replay_differences import GroupDifferences
 
 
 class DifferingKind(str, Enum):

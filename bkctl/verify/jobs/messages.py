@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.keys import KeySet
+from bkctl.pitr.replay.differences import Certainty, ReplayCounts
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.verify.against.difference_counts import Counts, KeyDifference
-from bkctl.verify.against.replay_differences import Certainty, ReplayCounts
 from bkctl.verify.against.replay_range import ReplaySpec
 from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
 from bkctl.verify.files.file import Finding

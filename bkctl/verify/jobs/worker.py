@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, DamagedBackupError, UsageError
 from bkctl.pitr.log.part_reader import DamagedLogError
+from bkctl.pitr.replay.differences import ReplayCounts
 from bkctl.process import bugs, heartbeat
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.catalog.listing import open_backup
@@ -23,7 +24,6 @@ from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database
 from bkctl.verify.against.compare_backup import compare_segment
 from bkctl.verify.against.compare_chain import compare_chain
-from bkctl.verify.against.replay_differences import ReplayCounts
 from bkctl.verify.against.replay_range import ReplayReader
 from bkctl.verify.files.file import Finding, PairCheck
 from bkctl.verify.jobs.messages import (

@@ -13,7 +13,7 @@ the log.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import Enum
 
 import numpy as np
@@ -27,7 +27,6 @@ from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.tidb.schema.counters import KINDS
 from bkctl.tidb.tablecodec import META, META_KEYS, part_of, split_hash_key
-from bkctl.verify.files.file import Advance
 
 MAX_EXAMPLES = 5
 
@@ -141,7 +140,7 @@ def count_differences(
     logged: Iterator[PairBatch],
     later: Iterator[PairBatch],
     certainty: Certainty,
-    advance: Advance,
+    advance: Callable[[int, int], None],
 ) -> ReplayCounts:
     """Apply the changes `logged` to the data `base`, and count the keys that differ from `later`.
 
