@@ -39,6 +39,7 @@ from bkctl.pitr.log.base import open_base, recovery_point, replay_start
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
+from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
 from bkctl.pitr.replay.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.versions import LogWindow
@@ -225,6 +226,11 @@ class _LogHistory:
                 f"{format_ts(self._log.range.start_ts)}, so some old values may be outdated"
             )
         return notes
+
+    @property
+    def cross_check(self) -> CrossCheck:
+        """How far later backups have checked the tables that were read so far."""
+        return self._gaps.cross_check
 
     def unobserved(self, physical_id: int) -> str:
         return self._gaps.unobserved(physical_id)

@@ -23,6 +23,7 @@ from bkctl.codec.tso import describe_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
@@ -96,6 +97,7 @@ class ReplayedBackup(Struct, frozen=True):
     - `empty_indexes`: the table and index IDs of the indexes that must be rebuilt.
     - `passed_over`: the names of corrupt backups that may be newer than the base backup.
     - `warnings`: messages for the user, such as about other skipped backups.
+    - `cross_check`: how far later backups have checked it.
     """
 
     storage: StorageSpec
@@ -105,6 +107,7 @@ class ReplayedBackup(Struct, frozen=True):
     passed_over: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     seconds: float = 0.0
+    cross_check: CrossCheck = CrossCheck()
 
 
 def select_keys(
@@ -347,6 +350,7 @@ class _Replayer:
             frozenset(gap.index for gap in rebuilt if gap.index),
             base.passed_over,
             (*warnings, *self._finder.warnings),
+            cross_check=self._finder.cross_check,
         )
 
     def _is_rebuilt(self, gap: LogGap) -> bool:

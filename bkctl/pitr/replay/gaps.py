@@ -29,6 +29,7 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs
 from bkctl.pitr.replay.commit_counts import CommitCounts
+from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.loads import Load, RecordedLoads
 from bkctl.pitr.replay.point_restores import loader_in
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed
@@ -110,6 +111,7 @@ class GapFinder:
     def __init__(self, log: LogWindow, base: LogBaseChain, cluster: Witness | None = None) -> None:
         self._log, self._base, self._br_tables = log, base, base.br_tables
         self._cluster, self.unaudited = cluster, NO_KEYS
+        self._passed, self.cross_check = NO_KEYS, CrossCheck(unchecked_after=log.start_ts)
         self.warnings = [
             f"{each.command} was running during the base backup, so tables that it created may "
             f"be missing; use a backup from after {format_ts(each.times.last)}"
@@ -117,6 +119,10 @@ class GapFinder:
             if each.is_point and each.times.first <= log.start_ts < min(each.times.last, log.end_ts)
         ]
         self._look_until(max(log.end_ts, min(log.log.range.end_ts, log.end_ts + _LOOK_AHEAD)))
+
+    def passed(self, keys: KeySet) -> KeySet:
+        """Return those of `keys` that equal a backup from the selected time or later."""
+        return keys & self._passed
 
     @cached_property
     def _tables(self) -> list[TableInfo]:
