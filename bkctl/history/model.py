@@ -45,12 +45,6 @@ class KeyHistory(Struct, frozen=True, gc=False, array_like=True):
     doubt: str = ""
 
 
-class Doubt(str):
-    """A note that says why the changes may be wrong. The command then exits with code 8."""
-
-    __slots__ = ()
-
-
 class NoQuorum(str):
     """A note that the changes come from a minority of replicas. The exit code is then 7."""
 

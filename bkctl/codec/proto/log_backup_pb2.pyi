@@ -232,3 +232,32 @@ class RewrittenTableID(_message.Message):
     UPSTREAM_FIELD_NUMBER: _ClassVar[int]
     upstream: int
     def __init__(self, upstream: _Optional[int] = ...) -> None: ...
+
+class RestoredIds(_message.Message):
+    __slots__ = ("databases",)
+    class Pair(_message.Message):
+        __slots__ = ("restored_id",)
+        RESTORED_ID_FIELD_NUMBER: _ClassVar[int]
+        restored_id: int
+        def __init__(self, restored_id: _Optional[int] = ...) -> None: ...
+    class Table(_message.Message):
+        __slots__ = ("id", "partitions", "filtered_out")
+        ID_FIELD_NUMBER: _ClassVar[int]
+        PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+        FILTERED_OUT_FIELD_NUMBER: _ClassVar[int]
+        id: RestoredIds.Pair
+        partitions: _containers.RepeatedCompositeFieldContainer[RestoredIds.Pair]
+        filtered_out: bool
+        def __init__(self, id: _Optional[_Union[RestoredIds.Pair, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[RestoredIds.Pair, _Mapping]]] = ..., filtered_out: bool = ...) -> None: ...
+    class Database(_message.Message):
+        __slots__ = ("name", "tables", "filtered_out")
+        NAME_FIELD_NUMBER: _ClassVar[int]
+        TABLES_FIELD_NUMBER: _ClassVar[int]
+        FILTERED_OUT_FIELD_NUMBER: _ClassVar[int]
+        name: bytes
+        tables: _containers.RepeatedCompositeFieldContainer[RestoredIds.Table]
+        filtered_out: bool
+        def __init__(self, name: _Optional[bytes] = ..., tables: _Optional[_Iterable[_Union[RestoredIds.Table, _Mapping]]] = ..., filtered_out: bool = ...) -> None: ...
+    DATABASES_FIELD_NUMBER: _ClassVar[int]
+    databases: _containers.RepeatedCompositeFieldContainer[RestoredIds.Database]
+    def __init__(self, databases: _Optional[_Iterable[_Union[RestoredIds.Database, _Mapping]]] = ...) -> None: ...

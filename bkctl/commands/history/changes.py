@@ -17,6 +17,7 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.table_filter import table_filter
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
 from bkctl.errors import UsageError, missing_library
 from bkctl.ui.reports.changes import describe_ddl, print_transactions, print_transactions_json
 from bkctl.ui.terminal import log
@@ -137,6 +138,7 @@ def changes(
         if commits := sorted(found.values()):
             is_incomplete = _warn_of_gaps(history, selected, commits, is_read=False)
         is_incomplete |= _warn_of_gaps(history, selected, commits, is_read=True)
+        log_cross_check()
         if code := exit_code(history.notes, is_incomplete=is_incomplete):
             raise typer.Exit(code)
 
@@ -146,7 +148,7 @@ def _warn_of_gaps(
 ) -> bool:
     """Warn about tables whose changes `history` may lack, and return whether there are any.
 
-    With `is_read`, the changes have been read, and the warnings concern rows ingested by an import.
+    With `is_read`, the changes have been read, and the warnings concern rows that bypassed the log.
     Without it, they concern tables that the source does not fully record. `commits`, unless empty,
     has the sorted commit timestamps of the only transactions that matter.
     """
@@ -168,7 +170,7 @@ def _warn_of_gaps(
         for table in tables
         if (reason := explain(table))
     }
-    problem = "ingested rows are not listed, and writes to them can have wrong old values"
+    problem = "some rows are not listed, and writes to them can have wrong old values"
     problem = problem if is_read else "changes may be missing"
     for name, reason in reasons.items():
         log.warning("gaps", f"table {name}: {problem}, because {reason}")
@@ -281,7 +283,7 @@ def _list_transactions(
     with scratch_database(sources.access.work_dir) as database:
         found = Transactions(database, batches, history.end_ts if history.is_net else None)
         if as_json:
-            print_transactions_json(history, found, ddl)
+            print_transactions_json(history, found, ddl, cross_check_fields())
         else:
             print_transactions(Page.of_stdout(), history, found, ddl)
 
@@ -322,7 +324,7 @@ def _write_files(
             "with a tool that merges their schemas, or use --format csv",
         )
     if as_json:
-        print_json(document)
+        print_json({**document, **cross_check_fields()})
     else:
         counts = format_count(files.rows, "row change"), format_count(len(files.names), "file")
         Page.of_stdout().line(f"{spec}: {counts[0]} in {counts[1]}")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from bkctl.history.model import Doubt, NoQuorum
-from bkctl.process.events import Routine
+from bkctl.history.model import NoQuorum
+from bkctl.process.events import Doubt, Routine
 from bkctl.source.outcome import published_exit_code
 from bkctl.ui.terminal import log
 

@@ -24,7 +24,7 @@ from bkctl.commands.options.store_choice import overridden_options, with_default
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
-from bkctl.commands.runtime.point_in_time import state_log_assumption
+from bkctl.commands.runtime.cross_check import keep_cross_check
 from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.errors import BkctlError, GcPassedError, UsageError
 from bkctl.history.sources.safe_point import OLDER_SOURCES, STOP_GC, Collected
@@ -398,7 +398,7 @@ def _log_history(
             admit=partial(_admit, sources, rules),
         )
         earlier = stack.enter_context(opened)
-        state_log_assumption()
+        keep_cross_check(lambda: earlier.cross_check)
         yield earlier if later is None else JoinedHistory(earlier, later)
 
 

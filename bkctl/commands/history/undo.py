@@ -22,6 +22,7 @@ from bkctl.commands.history.undo_remains import UNCERTAIN, plan_remains
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.table_filter import table_filter
 from bkctl.commands.options.tidb_login import TidbLogin
+from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
 from bkctl.errors import ClusterError, GcPassedError, UsageError
 from bkctl.ui.progress.periodic import PERIOD_SECONDS
 from bkctl.ui.terminal import log
@@ -203,7 +204,7 @@ def _report(
         log.warning("damage_remains", f"table {table}: {damage}")
     holds = hold.announce()
     if output.json:
-        reports.print_undo_json(plan, holds, is_uncertain=is_uncertain)
+        reports.print_undo_json(plan, holds, cross_check_fields(), is_uncertain=is_uncertain)
     elif apply:
         reports.print_result(Page.of_stdout(), plan)
     else:
@@ -211,6 +212,7 @@ def _report(
         reports.print_script(plan, title, is_atomic=all_or_nothing, is_uncertain=is_uncertain)
         for line in reports.summary_lines(plan, is_applied=False):
             log.info("summary", f"uncertain: {line}" if is_uncertain else line)
+    log_cross_check()
     if is_uncertain:
         log.warning("uncertain", f"nothing was changed. {UNCERTAIN}")
     elif not plan.counts and not plan.left_out:

@@ -15,6 +15,7 @@ from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
+from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
@@ -159,7 +160,7 @@ def get(
             raise typer.Exit(code)
         entry = row_reader(reader).entry(answer)
     if output.json:
-        print_json(answers.answer_document(entry, reader.end_ts))
+        print_json(answers.answer_document(entry, reader.end_ts) | cross_check_fields())
     elif is_found:
         answers.print_answer(Page.of_stdout(), entry)
     if not is_found:
@@ -228,6 +229,7 @@ def open_reader(
             backup = BackupChoice(replay.storage, replay.name, None, backups.store_id, cipher)
         reader = backup.open(stack.enter_context(open_storage(backup.storage)))
         warn_of_skipped(reader.passed_over, reader.warnings)
+        log_cross_check()
         yield reader
 
 

@@ -24,6 +24,7 @@ from bkctl.commands.query.get import (
     open_reader,
     row_reader,
 )
+from bkctl.commands.runtime.cross_check import cross_check_fields
 from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.tidb.tablecodec import table_of
 from bkctl.ui.terminal import log
@@ -284,4 +285,4 @@ def _print_json(found: _LimitedScan) -> None:
             columns = ("start_key", "end_key", "tables", "reason", "row_ranges")
             yield "lost", OutputRows(columns, lost)
 
-    print_json_lists(lists())
+    print_json_lists(lists(), cross_check_fields())

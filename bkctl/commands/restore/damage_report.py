@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from bkctl.commands.runtime.cross_check import cross_check_fields
 from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.ui.terminal import log, redaction
@@ -79,7 +80,8 @@ def ranges_document(plan: RestorePlan) -> dict[str, object]:
     lost = keys_of(plan.losses.lost)
     if of_log := [each for each in plan.lost if not lost.has(each.keys)]:
         listed["lost"] = (*listed.get("lost", ()), *of_log)
-    return plan.gate.fields() | {
+    fields = plan.gate.fields() | cross_check_fields()
+    return fields | {
         kind: [{**tables.document(each.keys), "reason": each.reason} for each in losses]
         for kind, losses in listed.items()
     }

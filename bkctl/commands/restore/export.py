@@ -27,6 +27,7 @@ from bkctl.commands.restore.export_sources import (
 from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
+from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.remedies import doctor_advice
@@ -243,7 +244,7 @@ def print_report(report: ExportReport, *, as_json: bool) -> None:
     if redaction.is_on():
         report = without_names(report)
     _warn(report)
-    document = current_gate().fields() | export_document(report)
+    document = current_gate().fields() | export_document(report) | cross_check_fields()
     tasks.record_result(
         document,
         files=sum(table.files for table in report.tables),
@@ -257,7 +258,8 @@ def print_report(report: ExportReport, *, as_json: bool) -> None:
     if as_json:
         print_json(document)
     else:
-        print_export(Page.of_stdout(), report)
+        print_export(page := Page.of_stdout(), report)
+        print_cross_check(page, "log: ")
 
 
 def _warn(report: ExportReport) -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, option
 from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.process.events import Routine
@@ -115,6 +116,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
         "orphan_queries": list(result.orphan_queries),
         **keyspace_fields(result.keyspaces),
         **request.what.backup.gate.fields(),
+        **cross_check_fields(),
     }
 
 
@@ -130,6 +132,7 @@ def _print(page: Page, result: AsNewResult, *, dry_run: bool) -> None:
     page.line(f"  from    {' → '.join(result.backups)}")
     if result.end_ts:
         page.line(f"  as of   {result.end_ts} ({format_ts(result.end_ts)})")
+    print_cross_check(page)
     if result.tables:
         page.line(f"  tables  {format_names(result.tables)}")
     verbs = (

@@ -18,6 +18,7 @@ from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.overwrite import AsNew
 from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
@@ -322,6 +323,7 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
     page.line(f"  from    {' → '.join(backup.name for backup in plan.chain)}")
     if plan.end_ts:
         page.line(f"  as of   {plan.end_ts} ({format_ts(plan.end_ts)})")
+    print_cross_check(page)
     parts = [f"{format_count(len(plan.files))}, {format_size(plan.size)}"]
     if result.taken_up:
         parts.append(f"{format_count(result.taken_up)} of them restored by an earlier run")

@@ -20,6 +20,7 @@ from bkctl.commands.restore.damage_report import (
     warn_of_gaps,
 )
 from bkctl.commands.restore.to_cluster import record_restore_result
+from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.process import interrupts
@@ -172,6 +173,7 @@ def _print_plan(page: Page, plan: RestorePlan) -> None:
     page.line(f"  from    {' → '.join(backup.name for backup in plan.chain)}")
     if plan.end_ts:
         page.line(f"  as of   {plan.end_ts} ({format_ts(plan.end_ts)})")
+    print_cross_check(page)
     parts = [f"{format_count(len(plan.files))}, {format_size(plan.size)}"]
     if plan.partial:
         parts.append(f"{format_count(plan.partial)} of them cut to the needed keys")

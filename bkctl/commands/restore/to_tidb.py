@@ -16,6 +16,7 @@ from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
+from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
@@ -214,6 +215,7 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
     page.line(f"  from    {' → '.join(backup.name for backup in result.plan.chain)}")
     if end_ts := result.plan.end_ts:
         page.line(f"  as of   {end_ts} ({format_ts(end_ts)})")
+    print_cross_check(page)
     if result.taken_up:
         page.line(f"  resumed {format_size(result.taken_up)} were restored by an earlier run")
     if result.cluster_id:

@@ -9,8 +9,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.commands.runtime.cross_check import keep_cross_check
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.process.events import Doubt
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
@@ -18,16 +21,6 @@ if TYPE_CHECKING:
     from bkctl.pitr.replay.backup import ReplayedBackup, ReplayRequest
     from bkctl.pitr.replay.gaps import LogGap
     from bkctl.security import Tls
-
-
-def state_log_assumption() -> None:
-    """Say what every read of a log assumes, because the log's files cannot prove it."""
-    log.caveat(
-        "log_assumed_complete",
-        "the log is assumed to have all writes since the base backup. An import, br restore "
-        "point, a log task's filter or deleted log files can leave rows out without a trace. To "
-        "check the log against a later backup, run bkctl verify with the same --storage and --log",
-    )
 
 
 @contextmanager
@@ -92,9 +85,11 @@ def replayed(
                 raise
         for message in salvage.warnings:
             log.warning("note", message)
+        for doubt in (each for each in replay.warnings if isinstance(each, Doubt)):
+            current_gate().doubt("incomplete", doubt)
         warn_of_skipped(replay.passed_over, replay.warnings)
         refuse(replay.gaps)
         for gap in replay.gaps:
             log.warning("gaps", gap.reason)
-        state_log_assumption()
+        keep_cross_check(lambda: replay.cross_check)
         yield replace(replay, seconds=time.monotonic() - started_at)

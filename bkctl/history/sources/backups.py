@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.history.model import Doubt, History, KeyHistory, Schemas, Version
+from bkctl.history.model import History, KeyHistory, Schemas, Version
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.base import recovery_point
 from bkctl.pitr.log.schemas import base_records, has_meta_keys
-from bkctl.process.events import Routine
+from bkctl.process.events import Doubt, Routine
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.gate import minority_regions

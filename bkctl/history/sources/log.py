@@ -41,10 +41,11 @@ from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
+from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
-from bkctl.process.events import Routine
+from bkctl.process.events import Doubt, Routine
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
@@ -76,7 +77,7 @@ def log_history(
     work_dir: Path | None = None,
     cluster: Witness | None = None,
     admit: Callable[[History, ChainReader], None] = lambda history, chain: None,
-) -> Iterator[History]:
+) -> Iterator[_LogHistory]:
     """Yield the history of (`start_ts`, `end_ts`] from a log and the repository `storage`.
 
     An `end_ts` of None means the log's checkpoint. `cluster` is the log's running cluster, and
@@ -207,24 +208,31 @@ class _LogHistory:
         if self._assumes_bounds:
             notes.append(
                 Routine(
-                    "for the old values in busy tables, the key ranges in the log's metadata are "
-                    "assumed to be correct; they have no checksum. bkctl undo and bkctl verify "
+                    "for the old values in busy tables, the key ranges in the log's metadata "
+                    "were not checked; they have no checksum. bkctl undo and bkctl verify "
                     "--level deep check them"
                 )
             )
         if self._has_cut_audit:
             notes.append(
                 Routine(
-                    "inserts into busy tables are assumed to be new rows: the log before "
-                    f"{format_ts(self.start_ts)} was not searched for signs of an unrecorded "
-                    "import. bkctl undo searches that part too"
+                    f"in busy tables, the log before {format_ts(self.start_ts)} was not searched "
+                    "for signs of rows that it lacks. bkctl undo searches that part too"
                 )
             )
         if recovery_point(self._chain) < self._replay_start:
             notes.append(
-                f"backup {self._chain.backups[-1]} may lack writes from before the log's start at "
-                f"{format_ts(self._log.range.start_ts)}, so some old values may be outdated"
+                Doubt(
+                    f"backup {self._chain.backups[-1]} may lack writes from before the log's start "
+                    f"at {format_ts(self._log.range.start_ts)}, so some old values may be outdated"
+                )
             )
+        window = LogWindow(self._log, self._replay_start, self.end_ts, self._work_dir)
+        for restore in restores_during_base(window):
+            known = {id for each in self._schemas.all_tables() for id in each.physical_ids}
+            unknown = keys_of_ids(restore.table_ids - known).ranges
+            if any(self._log.has_parts(self.start_ts, self.end_ts, each, 1) for each in unknown):
+                notes.append(missing_tables(restore))
         return notes
 
     @property
@@ -298,7 +306,7 @@ class _LogHistory:
             return _UNPROVEN
         self._ingested[row[0]] = verdict.evidence
         return (
-            "the row's old values are unknown, because the table has ingested rows: "
+            "the row's old values are unknown, because the table has rows that the log lacks: "
             f"{verdict.evidence}"
         )
 

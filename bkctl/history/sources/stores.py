@@ -22,7 +22,7 @@ from bkctl.clients.settled_tso import take_settled_tso
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
 from bkctl.errors import BkctlError, KeyIsLockedError, StorageError, UsageError
-from bkctl.history.model import Doubt, KeyHistory, NoQuorum, Schemas, Version
+from bkctl.history.model import KeyHistory, NoQuorum, Schemas, Version
 from bkctl.history.sources.history_files import HistoryWriter, read_histories
 from bkctl.history.sources.remains import remains_of, split_oldest
 from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_history
@@ -30,7 +30,7 @@ from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unre
 from bkctl.history.sources.time_range import limit_end
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.process.events import Listener, Routine
+from bkctl.process.events import Doubt, Listener, Routine
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores

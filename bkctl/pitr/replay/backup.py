@@ -26,12 +26,14 @@ from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
+from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
 from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.pitr.replay.temporary_backup import publish_temporary, write_schemas
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
+from bkctl.process.events import Doubt
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids, scoped_table
@@ -41,6 +43,7 @@ from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.backupmeta.table_meta import TableNotes
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader, open_chain
+from bkctl.repository.read.gate import minority_regions
 from bkctl.repository.read.table_key_ranges import keys_of_tables
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
@@ -273,11 +276,7 @@ class _Replayer:
         )
         choice.gate.admit(choice.storage, base.chain, read | SCHEMA_KEYS, base.catalog)
         self._warnings += check_cut_tables(self._log, selected)
-        self._warnings += (
-            f"table {each.full_name} was not checked for rows that the log lacks: {each.problem}"
-            for each in self._tables
-            if each.problem
-        )
+        self._warnings += self._doubts(selected)
         if request.indexes is Indexes.IGNORE:
             selected -= _index_keys(self._tables)
         # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
@@ -301,6 +300,24 @@ class _Replayer:
         gaps += (gap for gap in certain if gap.keys - found)
         return self._finish(parent / name, replayed, keys, selected, needed, gaps)
 
+    def _doubts(self, selected: KeySet) -> Iterator[Doubt]:
+        """Yield a warning for selected tables whose definitions are unreadable or missing."""
+        for each in self._tables:
+            if each.problem and keys_of_ids(each.physical_ids) & selected:
+                yield Doubt(
+                    f"table {each.full_name} was not checked for rows that the log lacks: "
+                    f"{each.problem}"
+                )
+        for restore in restores_during_base(self._log):
+            since = max(restore.times.first - 1, self._log.log.range.start_ts)
+            br_tables = self._base.tables() if self._is_of_br else []
+            schemas = schemas_after(self._base, br_tables, replace(self._log, start_ts=since))
+            ids = restore.table_ids - {each.id for each in self._tables}
+            missing = [e for e in schemas.all_tables(keep_unreadable=True) if e.id in ids]
+            keys = keys_of_ids(id for each in missing for id in each.physical_ids)
+            if keys & self._request.select([*self._tables, *missing]):
+                yield missing_tables(restore)
+
     def _finish(
         self,
         folder: Path,
@@ -321,10 +338,12 @@ class _Replayer:
         files = self._complete(folder, replayed, ((changed | in_full) - empty) & keys)
         uncertain = changed - base.coverage.through.keys
         if uncertain & selected:
-            warnings.append(
+            message = (
                 f"backup {base.backups[-1]} may be missing writes that the cluster acknowledged, "
                 "and the log has only those after that backup"
             )
+            has_own_code = any(minority_regions(base.chain, uncertain & selected))
+            warnings.append(message if has_own_code else Doubt(message))
         parts = (
             (in_full, 0, self._log.end_ts),
             (changed - uncertain, self._log.start_ts, self._log.end_ts),

@@ -112,12 +112,7 @@ class GapFinder:
         self._log, self._base, self._br_tables = log, base, base.br_tables
         self._cluster, self.unaudited = cluster, NO_KEYS
         self._passed, self.cross_check = NO_KEYS, CrossCheck(unchecked_after=log.start_ts)
-        self.warnings = [
-            f"{each.command} was running during the base backup, so tables that it created may "
-            f"be missing; use a backup from after {format_ts(each.times.last)}"
-            for each in log.log.restores
-            if each.is_point and each.times.first <= log.start_ts < min(each.times.last, log.end_ts)
-        ]
+        self.warnings: list[str] = []
         self._look_until(max(log.end_ts, min(log.log.range.end_ts, log.end_ts + _LOOK_AHEAD)))
 
     def passed(self, keys: KeySet) -> KeySet:
@@ -261,26 +256,30 @@ class GapFinder:
     def indexes(self) -> Iterator[LogGap]:
         """Yield the indexes that have entries in neither the base backup nor the log."""
         ingested, unsaved = self._ingested_indexes(), self._indexes_unfinished_at_base()
-        is_filtered = self._looking_ahead(lambda: self._scope.is_filtered)
+        is_complete = self._looking_ahead(lambda: self._scope.is_complete)
         for table in self._tables:
             shape = _shape(table)
             for index in shape.index_info or ():
                 is_stored = not ((index.is_primary and shape.is_common_handle) or index.is_columnar)
                 parts = [TablePart(each, index.id) for each in table.physical_ids]
-                is_inferred = False
+                keys, is_inferred = _keys_of(parts), False
                 if index.backfill_state and index.state != PUBLIC:
                     why = "was being added at that time"
                 elif not ingested.isdisjoint(parts):
                     why = "was ingested by ADD INDEX after the base backup"
                 elif not unsaved.isdisjoint(parts):
                     why = "was being added during the base backup"
-                elif is_stored and is_filtered and self._has_writes(table):
+                elif is_stored and not is_complete and self._has_writes(table):
+                    if not keys - self.passed(keys):
+                        continue
                     why = "is not observed by a log backup task with a --filter"
+                    if not self._scope.is_filtered:
+                        why += ", which a log without any index entry may have"
                     is_inferred = True
                 else:
                     continue
                 gap = LogGap(
-                    KeySet.of(KeyRange(part.prefix, part.end) for part in parts),
+                    keys,
                     f"index `{index.name.text}` of {_describe(table)} {why}, so the log does "
                     "not have all of its entries",
                     (table.id, index.id),
@@ -352,18 +351,14 @@ class GapFinder:
         return self._why_unobserved[physical_id]
 
     def _unobserved(self, physical_id: int) -> str:
-        if self._scope.is_complete:
+        if self._log.start_ts >= self._log.end_ts or self._scope.is_complete:
             return ""
         owner = self._events.owner(physical_id)
         if owner is not None and not any(shape.row_ids for _, shape in self._events.shapes(owner)):
             return ""  # a view or a sequence
-        part, log = TablePart(physical_id), self._ahead
+        rows = _keys_of([TablePart(physical_id)])
         reason = self._scope.excludes(physical_id)
-        if reason or log.log.has_keys(log.start_ts, log.end_ts, part.prefix, part.end):
-            return reason
-        rows = KeySet.of([KeyRange(part.prefix, part.end)])
-        found = () if self._scope.is_filtered else self._witnessed(rows, ALL_KEYS)
-        return next((f"{each.evidence}, and the log has no write to it" for each in found), "")
+        return reason if reason and rows - self.passed(rows) else ""
 
     def loads(self, physical_id: int) -> list[Load]:
         """Return the imports and restores that the log records for a table or partition."""
@@ -456,14 +451,10 @@ class GapFinder:
             reason = f"{loader_in(shape.mode)} was still loading {_describe(table)} at that time"
             yield LogGap(keys_of_ids(table.physical_ids), reason)
             return
-        if self._log.log.salvage is not None and self._looking_ahead(
-            lambda: not self._scope.is_filtered and self._scope.is_in_doubt
-        ):
-            self.unaudited |= keys_of_ids(table.physical_ids)
         audited: set[int] = set()
         for each in ids:
             keys = keys_of_ids([each])
-            if reason := self.unobserved(each):
+            if (reason := self.unobserved(each)) and (keys & wanted) - self.passed(keys & wanted):
                 reason = f"the log may lack writes to {_describe(table)}, because {reason}"
                 yield from self._unless_salvaged(LogGap(keys, reason))
             elif loads := self.loads(each):

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec import Struct
 
 from bkctl.pitr.log.schemas import FinishedJob
-from bkctl.pitr.replay.point_restores import marked_loads
+from bkctl.pitr.replay.point_restores import POINT_RESTORE, marked_loads
+from bkctl.pitr.replay.restore_registry import registered_restores
 from bkctl.pitr.replay.table_events import TableEvents, decode_json
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, TEMPORARY_SUFFIX, IngestRecord
@@ -69,9 +70,25 @@ class RecordedLoads:
         for marked, loader, ts in marked_loads(self._events, self._jobs):
             yield marked, Load.by(loader, ts, overwrites=True)
         for ts, row in self._events.system_rows("tidb_import_jobs"):
-            shapes = self._events.shapes(table_id := int(row.get("table_id") or 0))
-            ids = {table_id, *(each for _, shape in shapes for each in shape.row_ids)}
-            yield ids, Load.by("IMPORT INTO", ts)
+            yield self._events.all_ids(int(row.get("table_id") or 0)), Load.by("IMPORT INTO", ts)
+        yield from self._of_lightning()
+        for ids, loader, first, last in registered_restores(self._log, self._events, self._jobs):
+            for ts in (first, max(first, min(last, self._at))):
+                yield ids, Load.by(loader, ts, overwrites=loader == POINT_RESTORE)
         for record in self._records:
             if not record.is_logged:
                 yield record.ids, Load.by("bkctl restore --as-new", record.ts, overwrites=True)
+
+    def _of_lightning(self) -> Iterator[tuple[Iterable[int], Load]]:
+        """Yield the parallel imports, which can add rows next to existing ones."""
+        seen: set[tuple[bytes | None, int]] = set()
+        for ts, row in self._events.lightning_rows():
+            table_id = int(row.get("table_id") or 0)
+            times = [ts]
+            if (task := (row.get("task_id"), table_id)) not in seen:
+                seen.add(task)
+                if row.get("status") != b"initialized":  # It began before the base backup.
+                    times.append(self._log.start_ts + 1)
+            for each in times:
+                load = Load.by("TiDB Lightning", each, overwrites=True)
+                yield self._events.all_ids(table_id), load

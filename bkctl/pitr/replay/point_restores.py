@@ -14,9 +14,13 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 
+from bkctl.codec.tso import format_ts
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.log.restores import Restore
 from bkctl.pitr.log.schemas import FinishedJob
 from bkctl.pitr.replay.table_events import TableEvents
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.process.events import Doubt
 from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE
 
 POINT_RESTORE, ANY_LOADER = "br restore point", "an import or a restore"
@@ -27,6 +31,23 @@ _CHECKPOINTS = "__TiDB_BR_Temporary_Log_Restore_Checkpoint"
 def loader_in(mode: int) -> str:
     """Return what loads a table while its definition has the nonzero `mode`."""
     return POINT_RESTORE if mode == _RESTORE_MODE else ANY_LOADER
+
+
+def restores_during_base(log: LogWindow) -> list[Restore]:
+    """Return the runs whose definitions may be in neither the base backup nor `log`."""
+    return [
+        each
+        for each in log.log.restores
+        if each.is_point and each.times.first <= log.start_ts < min(each.times.last, log.end_ts)
+    ]
+
+
+def missing_tables(restore: Restore) -> Doubt:
+    """Return the warning for a result that lacks tables of one of those runs."""
+    return Doubt(
+        f"{restore.command} was running during the base backup, so tables that it created are "
+        f"missing; use a backup from after {format_ts(restore.times.last)}"
+    )
 
 
 def marked_loads(

@@ -21,6 +21,7 @@ from bkctl.tidb.schema.table_info_header import (
     PUBLIC,
     IndexHead,
     PartitionsHead,
+    peek_name,
 )
 from bkctl.tidb.tablecodec import RECORD_SIZE, SCHEMAS, SCHEMAS_END, TablePart, split_hash_key
 
@@ -28,7 +29,8 @@ _T = TypeVar("_T")
 _COUNTERS = (ROW_ID, INCREMENT_ID, RANDOM_ID)
 _MOST_KEPT = 16
 _BATCH = 4096
-_MYSQL = Needed(lambda database: database.name.lower() == "mysql")
+_LIGHTNING_TABLE = "table_meta"
+_OWN = Needed(lambda each: each.name.lower() == "mysql" or "lightning" in each.name.lower())
 
 Tables = Callable[[Needed], Iterable[TableInfo]]
 """Returns at least the needed tables, as of some time after the base backup."""
@@ -68,6 +70,7 @@ class TableShape(Struct, frozen=True):
     view: object = None
     sequence: object = None
     mode: int = 0
+    update_timestamp: int = 0
 
     @property
     def row_ids(self) -> tuple[int, ...]:
@@ -124,6 +127,8 @@ class _Logged(Struct):
     keys: set[bytes] = set()
     shapes: list[tuple[int, TableShape]] = []
     counters: dict[tuple[bytes, bytes], list[tuple[int, int]]] = {}
+    of_lightning: bytes = b""
+    """The whole definition, if the table has the name of Lightning's."""
 
 
 class TableEvents:
@@ -144,6 +149,8 @@ class TableEvents:
                 table.keys.add(version.key)
                 if value is not None:
                     table.shapes.append((version.commit_ts, self._shape(value)))
+                    if (head := peek_name(value)) and head.name == _LIGHTNING_TABLE:
+                        table.of_lightning = value
             elif value is not None and value.removeprefix(b"-").isdigit():
                 values = table.counters.setdefault((kind, version.key), [])
                 if len(values) < _MOST_KEPT:
@@ -180,6 +187,10 @@ class TableEvents:
         first = [(0, self._shape(value)) for key in logged.keys for value in self._in_base(key)]
         return first + sorted(logged.shapes, key=lambda each: each[0])
 
+    def all_ids(self, table_id: int) -> set[int]:
+        """Return a table's ID, and those of the partitions that it had at any time."""
+        return {table_id, *(each for _, shape in self.shapes(table_id) for each in shape.row_ids)}
+
     def allocations(self, table_id: int) -> list[Allocation]:
         """Return the first changes of a table's ID counters, oldest first."""
         found: list[Allocation] = []
@@ -215,14 +226,31 @@ class TableEvents:
     @cached_property
     def system_tables(self) -> Mapping[str, TableInfo]:
         """The known tables of the database `mysql` by name."""
-        tables = (each for each in self.tables(_MYSQL) if _MYSQL.database(each.database))
-        return {each.name.lower(): each for each in tables if not each.problem}
+        return {e.name.lower(): e for e in self._own_tables if e.database.name.lower() == "mysql"}
+
+    @cached_property
+    def _own_tables(self) -> list[TableInfo]:
+        return [e for e in self.tables(_OWN) if _OWN.database(e.database) and not e.problem]
 
     def system_rows(self, name: str) -> Iterator[tuple[int, dict[str, bytes | None]]]:
         """Yield each logged row of a table in `mysql`, with its commit timestamp."""
-        if (table := self.system_tables.get(name)) is None:
-            return
-        part = TablePart(table.id)
+        if (table := self.system_tables.get(name)) is not None:
+            yield from self.rows(table.id, table.stored)
+
+    def lightning_rows(self) -> Iterator[tuple[int, dict[str, bytes | None]]]:
+        """Yield the logged rows of the tables in which Lightning coordinates parallel imports.
+
+        Their database can have any name, and Lightning drops it at the end.
+        """
+        found = {e.id: e.stored for e in self._own_tables if e.name == _LIGHTNING_TABLE}
+        found |= {id: each.of_lightning for id, each in self._logged.items() if each.of_lightning}
+        for table_id, stored in found.items():
+            if b'"total_kvs_base"' in stored:
+                yield from self.rows(table_id, stored)
+
+    def rows(self, table_id: int, stored: bytes) -> Iterator[tuple[int, dict[str, bytes | None]]]:
+        """Yield each logged row of a table with the definition `stored`, and its commit time."""
+        part = TablePart(table_id)
         puts = (each for each in self._log.versions(part.prefix, part.end) if each.value)
         while batch := list(islice(puts, _BATCH)):
             from bkctl.tidb.values.supported_features import read_known_model
@@ -230,7 +258,8 @@ class TableEvents:
 
             handles = ByteStrings.of([each.key[RECORD_SIZE:] for each in batch])
             values = ByteStrings.of([each.value or b"" for each in batch])
-            rows = shown_rows(read_known_model(table.document), handles, values)
+            document = decode_json(stored, dict[str, object], self._log.log.where)
+            rows = shown_rows(read_known_model(document), handles, values)
             yield from zip((each.commit_ts for each in batch), rows, strict=True)
 
     def _in_base(self, key: bytes) -> Iterator[bytes]:

@@ -2,7 +2,8 @@
 
 With any `--filter` other than `*.*`, a task observes the meta keys, and the rows of the matching
 tables and partitions that existed at its start. It observes no index and no ID that is allocated
-later. The log does not record the filter, but one index entry in it proves that there is none.
+later. The log does not record the filter, so a table counts as observed only with a proof: the
+task's key ranges in PD, a logged row of that table, or any logged index entry.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ from collections.abc import Callable, Iterator
 from functools import cached_property
 from itertools import islice
 
-from bkctl.codec.tso import physical_ms
-from bkctl.errors import DamagedBackupError
+from bkctl.codec.tso import compose, physical_ms
+from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.pitr.log.backup import encoded_range
 from bkctl.pitr.replay.table_events import TableEvents
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.read.chain_reader import ChainReader
@@ -25,14 +27,16 @@ _RESERVED = table_prefix(MAX_TABLE_ID - 1001), table_prefix(MAX_TABLE_ID)
 # The GC leader renews its lease in mysql.tidb every minute, even if GC is disabled.
 _LEASE_MS = 3 * 60_000
 _MOST_EXAMINED = 256
+_HOUR = compose(3_600_000, 0)
+# Where an encoded key has the `_i` of an index entry.
+_KIND = slice(10, 12)
 
 
 class TaskScope:
     """Determines which rows and indexes `log` may lack because of its task's filter.
 
     `observed` are the task's key ranges if PD still has them. `has_ddl` returns whether a DDL job
-    that went through TiDB's job table finished during `log`. `is_in_doubt` becomes true if skipped
-    damage in `base` may hide a sign of a filter.
+    that went through TiDB's job table finished during `log`.
     """
 
     def __init__(
@@ -45,24 +49,45 @@ class TaskScope:
     ) -> None:
         self._log, self._base, self._events = log, base, events
         self._observed, self._has_ddl = observed, has_ddl
-        self.is_in_doubt = False
 
     @cached_property
     def is_complete(self) -> bool:
         """Whether the task is known to observe all tables."""
         if self._observed is not None:
             return self._observed.has(KeyRange(TABLE, b"u"))
-        prefixes = (table_prefix(each) for table in self._tables() for each in table.physical_ids)
-        return any(self._has_keys(each + b"_i", each + b"_j") for each in prefixes)
+        # A task that was started again can have another filter, so nearer evidence comes first.
+        return self._has_index_entries or (not self._shows_filter and self._ever_logged_an_index())
 
-    @cached_property
+    @property
     def is_filtered(self) -> bool:
         """Whether the log backup task is known to have a table filter.
 
-        For a short log, both this and `is_complete` can be False.
+        For a short or idle log, both this and `is_complete` can be False.
         """
-        if self.is_complete or self._observed is not None:
-            return not self.is_complete
+        return not self.is_complete and (self._observed is not None or self._shows_filter)
+
+    @cached_property
+    def _has_index_entries(self) -> bool:
+        prefixes = (table_prefix(each) for table in self._tables() for each in table.physical_ids)
+        return any(self._has_keys(each + b"_i", each + b"_j") for each in prefixes)
+
+    def _ever_logged_an_index(self) -> bool:
+        """Return whether the log has an index entry at any time, also of an unknown table."""
+        log, keys = self._log.log, encoded_range(TABLE, b"u")
+        first, last = log.range.start_ts, log.range.end_ts
+        # The times around the read usually suffice, and spare the metadata of a long log.
+        near = max(first, self._log.start_ts - _HOUR), min(last, self._log.end_ts + _HOUR)
+        try:
+            return any(
+                part.info.start_key[_KIND] == b"_i"
+                for times in (near, (first, last))
+                for part in log.index.select(*times, *keys, is_write=True, in_order=False)
+            )
+        except (CorruptionError, DamagedBackupError):
+            return False  # A damaged file proves no write.
+
+    @cached_property
+    def _shows_filter(self) -> bool:
         log = self._log
         if self._has_ddl() and not self._has_keys(*_RESERVED):
             return True
@@ -72,7 +97,7 @@ class TaskScope:
         return any(map(self._lacks_index_entries, self._tables()))
 
     def excludes(self, physical_id: int) -> str:
-        """Return why the log may lack the writes to a table or partition, or "" if it has them."""
+        """Return why the log may lack the writes to a table or partition, or "" with a proof."""
         if self.is_complete:
             return ""
         rows = TablePart(physical_id)
@@ -83,21 +108,17 @@ class TaskScope:
                 "the log backup task does not observe it: its --filter covers only the matching "
                 "tables and partitions that existed at its start"
             )
-        if self._has_keys(rows.prefix, rows.end):
+        if self._has_keys(rows.prefix, rows.end) or self._was_ever_logged(rows):
             return ""
         if self.is_filtered:
-            if self._was_ever_logged(rows):
-                return ""
             return (
                 "the log backup task has a --filter, and the log has no write to this table, so "
                 "the task may not observe it"
             )
-        owner = self._events.owner(physical_id)
-        if owner == physical_id and self._lacks_system_rows and self._events.allocations(owner):
-            return (
-                "it allocated IDs, but the log has no write to it, so the task may not observe it"
-            )
-        return ""
+        return (
+            "the log has no write to this table and no index entry, so its task may have a "
+            "--filter, and not observe it"
+        )
 
     def _was_ever_logged(self, rows: TablePart) -> bool:
         log = self._log.log.strict()
@@ -134,12 +155,10 @@ class TaskScope:
             # In a table that was empty, what looks like an insert may update an imported row.
             had_rows = next(self._base.pairs(part.prefix, part.end), None) is not None
             return had_rows and any(self._base.get(key).value is None for key in keys)
-        except DamagedBackupError as e:
-            if (salvage := self._log.log.salvage) is None:
+        except DamagedBackupError:
+            if self._log.log.salvage is None:
                 raise
-            salvage.warnings[f"cannot look for signs of a log task's filter: {e}"] = None
-            self.is_in_doubt = True
-            return False
+            return False  # Without this sign, a table still needs a proof.
 
     def _tables(self) -> Iterator[TableInfo]:
         """Yield the tables to check for signs of a task filter, the system tables first.

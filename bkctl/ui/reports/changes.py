@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import LOGICAL_BITS, format_ts
@@ -60,7 +60,7 @@ def print_transactions(
 
 
 def print_transactions_json(
-    history: History, transactions: Transactions, ddl: Sequence[Ddl]
+    history: History, transactions: Transactions, ddl: Sequence[Ddl], fields: Mapping[str, object]
 ) -> None:
     """Print the transactions and DDL statements as a JSON document, with timestamps as strings."""
     window = [(str(history.start_ts), str(history.end_ts), history.is_net)]
@@ -88,7 +88,8 @@ def print_transactions_json(
             ("time_ranges", OutputRows(("start_ts", "end_ts", "net"), window)),
             ("transactions", OutputRows(_FIELDS, rows)),
             ("ddl", OutputRows(("commit_ts", "database", "statement", "restore_ts"), statements)),
-        ]
+        ],
+        fields,
     )
 
 

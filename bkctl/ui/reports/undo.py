@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 
 import msgspec
@@ -75,7 +75,11 @@ def print_result(page: Page, plan: UndoPlan) -> None:
 
 
 def print_undo_json(
-    plan: UndoPlan, gc_holds: Sequence[tuple[str, str]] = (), *, is_uncertain: bool = False
+    plan: UndoPlan,
+    gc_holds: Sequence[tuple[str, str]] = (),
+    fields: Mapping[str, object] | None = None,
+    *,
+    is_uncertain: bool = False,
 ) -> None:
     """Print an undo's row counts, conflicts and pending SQL statements as a JSON document.
 
@@ -107,7 +111,8 @@ def print_undo_json(
             ("statements", OutputRows(_STATEMENT, () if is_uncertain else statements)),
             ("uncertain_statements", OutputRows(_STATEMENT, statements if is_uncertain else ())),
             ("gc_holds", OutputRows(("service", "until"), gc_holds)),
-        ]
+        ],
+        fields,
     )
 
 

@@ -9,7 +9,7 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 from msgspec import Struct
@@ -99,13 +99,19 @@ class FormattedRows(Struct, frozen=True):
         return iter(self.chunks)
 
 
-def print_json_lists(lists: Iterable[tuple[str, OutputRows | FormattedRows]]) -> None:
+def print_json_lists(
+    lists: Iterable[tuple[str, OutputRows | FormattedRows]],
+    fields: Mapping[str, object] | None = None,
+) -> None:
     """Print a JSON object whose fields are lists of rows, writing to stdout as the rows arrive.
 
-    `lists` holds each field's name and its rows. Each row is printed on its own line.
+    `lists` holds each field's name and its rows. Each row is printed on its own line. `fields` are
+    further fields, which are small.
     """
     write = sys.stdout.write
     write("{")
+    for name, value in (fields or {}).items():
+        write(f"\n  {_quoted(name)}: {json.dumps(exact(value))},")
     separator = ""
     for name, rows in lists:
         write(f"{separator}\n  {_quoted(name)}: [")

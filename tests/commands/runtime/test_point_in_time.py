@@ -1,24 +1,33 @@
-"""Every command that reads rows from a log says once that it assumes a complete log."""
+"""Every command that reads rows from a log says once how far it was checked, without a warning."""
+
+import json
+import re
 
 import pytest
 
-from tests.pitr.replay.test_gaps import END_TS, FULL, Scene
+from tests.pitr.replay.test_gaps import BASE_TS, END_TS, FULL, Scene
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 
 
-@pytest.mark.parametrize("command", ["get", "scan", "export", "restore", "changes"])
-def test_a_read_states_that_the_log_is_assumed_complete(tmp_path, command):
-    scene = Scene(tmp_path)
-    log = scene.log.finish(END_TS)
-    words = {
-        "get": [row_key(FULL, 1).hex()],
-        "scan": [],
-        "export": ["--to", tmp_path / "out", "--filter", "shop.bare", "--format", "sql"],
-        "restore": ["--to", tmp_path / "out"],
-        "changes": ["--start-ts", 50],
-    }[command]
-    done = bkctl(command, *words, "--storage", tmp_path / "repo", "--log", log)
-    assert (done.code, done.stderr.count("the log is assumed to have all writes")) == (0, 1), (
-        done.stderr
-    )
+@pytest.mark.parametrize("command", ["get", "scan", "export", "restore", "changes", "undo"])
+def test_a_read_states_after_which_time_nothing_checked_the_log(tmp_path, command):
+    source = "--storage", tmp_path / "repo", "--log", Scene(tmp_path).log.finish(END_TS)
+
+    def run(out, *more):
+        words = {
+            "get": [row_key(FULL, 1).hex()],
+            "scan": [],
+            "export": ["--to", tmp_path / out, "--filter", "shop.bare", "--format", "sql"],
+            "restore": ["--to", tmp_path / out],
+            "changes": ["--start-ts", 50],
+            "undo": ["--start-ts", 50, "--end-ts", 60, "--filter", "shop.bare"],
+        }[command]
+        done = bkctl(command, *words, *source, *more)
+        assert (done.code, re.findall("warning.*log", done.stderr)) == (0, []), done.stderr
+        return done
+
+    done = run("first")
+    assert (done.stdout + done.stderr).count("not checked against a backup after 1970-") == 1
+    check = json.loads(run("second", "--json").stdout)["log_check"]
+    assert (check["backup"], int(check["unchecked_after_ts"])) == (None, BASE_TS)

@@ -98,7 +98,7 @@ def test_a_row_of_a_busy_table_states_the_assumption(tmp_path, monkeypatch):
     monkeypatch.setattr("bkctl.history.sources.log._MOST_AUDITED_PARTS", 1)
     write_log(tmp_path, row_key(FULL, 1), b"v")
     (note,) = read_row(tmp_path, row_key(FULL, 2))[2]
-    assert "key ranges in the log's metadata are assumed to be correct" in note
+    assert "key ranges in the log's metadata were not checked" in note
 
 
 def test_another_region_still_shows_that_a_new_row_may_be_ingested(tmp_path):
@@ -107,7 +107,7 @@ def test_another_region_still_shows_that_a_new_row_may_be_ingested(tmp_path):
     scene.write(FULL, 7, 20)
     scene.insert(FULL, 8, 60)
     scene.log.finish(END_TS)
-    assert "the table has ingested rows" in read_row(tmp_path, row_key(FULL, 8))[1]
+    assert "the table has rows that the log lacks" in read_row(tmp_path, row_key(FULL, 8))[1]
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ import pytest
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.replay import cut_tables
 from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
+from bkctl.process.events import Routine
 from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec, open_storage
@@ -54,7 +55,8 @@ def test_only_a_part_of_a_busy_table_needs_the_assumption(tmp_path, monkeypatch)
     write_log(tmp_path)
     rows, (warning,) = replay(tmp_path, SOME_ROWS)
     assert rows == [7]
-    assert "assumed to be correct" in warning
+    assert isinstance(warning, Routine)
+    assert "metadata were not checked" in warning
     assert replay(tmp_path, (table_prefix(PLAIN), table_prefix(PLAIN + 1)))[1] == ()
 
 
@@ -65,4 +67,4 @@ def test_damage_beside_the_keys_does_not_stop_the_replay(tmp_path):
     path.write_bytes(bytes(path.stat().st_size))
     rows, (warning,) = replay(tmp_path, SOME_ROWS)
     assert rows == [7]
-    assert "assumed to be correct" in warning
+    assert "the rest of the table cannot be read" in warning

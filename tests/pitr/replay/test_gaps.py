@@ -218,9 +218,10 @@ def test_the_cluster_has_rows_that_the_log_lacks(scene):
 def test_a_filter_shows_in_an_insert_without_index_entries(tmp_path):
     scene = Scene(tmp_path, is_filtered=True)
     scene.write(FULL, 1, 18)
-    assert scene.gaps() == ""
+    assert "task has a --filter" not in scene.gaps()
     scene.write(FULL, 3, 20)
     gaps = scene.gaps()
+    assert "task has a --filter" in gaps
     assert "may lack writes to table `shop`.`plain`" in gaps
     assert "writes to table `shop`.`full`" not in gaps
     assert "index `k` of table `shop`.`full` is not observed" in gaps
@@ -245,7 +246,7 @@ def test_a_filter_shows_in_ddl_without_its_job_table(tmp_path, has_job_table):
     scene.create(seq_num=1)
     if has_job_table:
         scene.write(MAX_TABLE_ID - 2, 1, 13)
-    assert ("writes to table `shop`.`new`" in scene.gaps()) != has_job_table
+    assert ("`new`, because the log backup task has a --filter" in scene.gaps()) != has_job_table
 
 
 def test_the_ranges_of_the_task_decide(tmp_path):
@@ -304,15 +305,14 @@ def test_a_corrupt_file_does_not_hide_what_a_later_backup_has_of_other_tables(sc
     assert ["cannot check the log against" in each for each in scene.warnings] == [True]
 
 
-def test_a_corrupt_base_that_may_hide_a_filter_makes_all_tables_uncertain(tmp_path):
+def test_a_corrupt_base_that_hides_a_filter_proves_no_table(tmp_path):
     scene, salvage = Scene(tmp_path, is_filtered=True), LogSalvage()
     scene.write(FULL, 3, 20)
     scene.corrupt_base(FULL)
     with pytest.raises(DamagedBackupError):
         scene.gaps()
-    everything = keys_of_ids([FULL, PLAIN, EMPTY, BARE])
-    assert (scene.gaps(END_TS, salvage), scene.uncertain) == ("", everything)
-    assert ["signs of a log task's filter" in each for each in salvage.warnings] == [True]
+    assert "may lack writes to table `shop`.`plain`" in scene.gaps(END_TS, salvage)
+    assert row_key(FULL, 3) in scene.uncertain
 
 
 def test_recorded_gaps_need_no_temporary_directory(scene, monkeypatch):

@@ -65,9 +65,18 @@ def test_the_base_backup_must_be_from_after_the_restore(scene, end_ts, is_during
     point_restore(scene.log.folder, 6, end_ts, [PLAIN])
     scene.write(PLAIN, 1, 60)
     assert bool(scene.gaps()) == is_during
-    assert any("during the base backup" in each for each in scene.warnings) == is_during
+    assert not scene.warnings
     # br may have replaced the row that the base backup has.
     assert scene.doubted(PLAIN, 55) == [1] * is_during
+
+
+@pytest.mark.parametrize(("tables", "code"), [("shop.*", 8), ("shop.bare", 0)])
+def test_a_table_that_the_base_backup_missed_concerns_only_its_readers(scene, tables, code):
+    scene.log.meta(b"DB:2", b"Table:%d" % NEW, definition(NEW), 8)
+    point_restore(scene.log.folder, 6, 11, [NEW])
+    source = "--storage", scene.folder / "repo", "--log", scene.log.finish(100)
+    done = bkctl("restore", *source, "--filter", tables, "--to", scene.folder / "out")
+    assert (done.code, "during the base backup" in done.stderr) == (code, bool(code)), done.stderr
 
 
 def test_only_rows_that_were_written_after_the_restore_have_known_old_values(scene):
