@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import NO_KEYS, KeySet
-from bkctl.pitr.log.backup import find_log, read_log_meta
+from bkctl.pitr.log.backup import LogBackup, find_log, read_log_meta
+from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.process.events import Listener, Routine
+from bkctl.process.events import Doubt, Listener, Routine
 from bkctl.remote.topology.backup_hosts import sample_objects
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.backup_dir.encryption import check_key
@@ -96,7 +97,7 @@ class Verifier:
         self._spec = storage
         self._level = level
         self._storage = open_storage(storage)
-        self.workers = VerifyWorkers(jobs)
+        self.workers, self._records = VerifyWorkers(jobs), CheckRecords(self._storage)
 
     def __enter__(self) -> Self:
         return self
@@ -152,7 +153,7 @@ class Verifier:
 
     def record(self, found: Verification, log: StorageSpec | None = None) -> None:
         """Record the verification of a backup, or of the log backup at `log`, in the repository."""
-        records, before = CheckRecords(self._storage), tuple[OpenFinding, ...]()
+        records, before = self._records, tuple[OpenFinding, ...]()
         try:
             if log is not None and found.log_range is not None:
                 with open_storage(log) as storage:
@@ -244,7 +245,7 @@ class Verifier:
                         "store without a base backup. Specify it with --log, and the backups with "
                         "--storage"
                     )
-                return self.verify_log(name)
+                return self.verify_log(name, self)
         results: list[JobResult] = []
         differences: Differences | None = None
         replicas: ReplicaCheck | None = None
@@ -305,8 +306,12 @@ class Verifier:
             uncertain=() if description.report is None else description.report.uncertain,
         )
 
-    def verify_log(self, name: str | None = None) -> Verification:
+    def verify_log(
+        self, name: str | None = None, repository: Verifier | None = None
+    ) -> Verification:
         """Verify the br log backup `name`, or by default the one at the storage URL itself.
+
+        `repository` remembers the log's files, and has the backups that it is compared with.
 
         Raise UsageError if it is not a log backup, or if its key is needed and missing or wrong.
         """
@@ -320,7 +325,16 @@ class Verifier:
             deep=level is Level.DEEP,
             joins=level is Level.DEEP and subset is None,
             work_dir=self._work_dir,
+            records=None if repository is None else repository._records,
+            unchecked_after=partial(_last_base_end, repository),
+            allows_gaps=self._allow_gaps,
         ).run()
+        if checked.overruled is not None:
+            self._notify(Doubt(f"{backup_dir.name}: {checked.overruled}"))
+        if checked.unrecorded:
+            what = "the names of its files cannot be recorded, so a later loss can go unnoticed"
+            self._notify(Routine(f"{backup_dir.name}: {what}: {checked.unrecorded}"))
+        corrupt = _to_record(checked.findings, level) | _to_record(checked.vanished, Level.SIZE)
         for warning in unknown_entry_warnings(self._storage, backup_dir):
             self._notify(warning)
         return Verification(
@@ -334,7 +348,7 @@ class Verifier:
             part_read=None if subset is None else PartRead(subset.text, checked.files_read),
             notices=tuple(checked.notices),
             log_range=checked.range,
-            corrupt=tuple(_to_record(checked.findings, level).values()),
+            corrupt=tuple(corrupt.values()),
         )
 
     def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
@@ -423,6 +437,13 @@ class Verifier:
             return read_chain(self._storage, summaries, self._cipher), ""
         except (CorruptionError, UsageError) as e:
             return None, str(e) if meta.start_version else ""
+
+
+def _last_base_end(repository: Verifier | None, log: LogBackup) -> int:
+    """Return the time after which no backup of all data can be compared with `log`."""
+    bases = [] if repository is None else usable_bases(repository.catalog, log)
+    ends = (each.facts.end_ts or 0 for each in bases if each.facts.scope.is_unlimited)
+    return max((ts for ts in ends if ts <= log.range.end_ts), default=log.range.start_ts)
 
 
 def _to_record(findings: Sequence[Finding], level: Level) -> dict[str, OpenFinding]:

@@ -32,12 +32,13 @@ class DataFileGroup(_message.Message):
     def __init__(self, path: _Optional[str] = ..., parts: _Optional[_Iterable[_Union[DataFileInfo, _Mapping]]] = ..., length: _Optional[int] = ...) -> None: ...
 
 class DataFileInfo(_message.Message):
-    __slots__ = ("sha256", "path", "number_of_entries", "min_ts", "max_ts", "start_key", "end_key", "cf", "type", "is_meta", "table_id", "length", "min_start_ts", "range_offset", "range_length", "compression_type", "encryption")
+    __slots__ = ("sha256", "path", "number_of_entries", "min_ts", "max_ts", "resolved_ts", "start_key", "end_key", "cf", "type", "is_meta", "table_id", "length", "min_start_ts", "range_offset", "range_length", "compression_type", "encryption")
     SHA256_FIELD_NUMBER: _ClassVar[int]
     PATH_FIELD_NUMBER: _ClassVar[int]
     NUMBER_OF_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     MIN_TS_FIELD_NUMBER: _ClassVar[int]
     MAX_TS_FIELD_NUMBER: _ClassVar[int]
+    RESOLVED_TS_FIELD_NUMBER: _ClassVar[int]
     START_KEY_FIELD_NUMBER: _ClassVar[int]
     END_KEY_FIELD_NUMBER: _ClassVar[int]
     CF_FIELD_NUMBER: _ClassVar[int]
@@ -55,6 +56,7 @@ class DataFileInfo(_message.Message):
     number_of_entries: int
     min_ts: int
     max_ts: int
+    resolved_ts: int
     start_key: bytes
     end_key: bytes
     cf: str
@@ -67,7 +69,7 @@ class DataFileInfo(_message.Message):
     range_length: int
     compression_type: int
     encryption: FileEncryptionInfo
-    def __init__(self, sha256: _Optional[bytes] = ..., path: _Optional[str] = ..., number_of_entries: _Optional[int] = ..., min_ts: _Optional[int] = ..., max_ts: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., cf: _Optional[str] = ..., type: _Optional[int] = ..., is_meta: bool = ..., table_id: _Optional[int] = ..., length: _Optional[int] = ..., min_start_ts: _Optional[int] = ..., range_offset: _Optional[int] = ..., range_length: _Optional[int] = ..., compression_type: _Optional[int] = ..., encryption: _Optional[_Union[FileEncryptionInfo, _Mapping]] = ...) -> None: ...
+    def __init__(self, sha256: _Optional[bytes] = ..., path: _Optional[str] = ..., number_of_entries: _Optional[int] = ..., min_ts: _Optional[int] = ..., max_ts: _Optional[int] = ..., resolved_ts: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., cf: _Optional[str] = ..., type: _Optional[int] = ..., is_meta: bool = ..., table_id: _Optional[int] = ..., length: _Optional[int] = ..., min_start_ts: _Optional[int] = ..., range_offset: _Optional[int] = ..., range_length: _Optional[int] = ..., compression_type: _Optional[int] = ..., encryption: _Optional[_Union[FileEncryptionInfo, _Mapping]] = ...) -> None: ...
 
 class FileEncryptionInfo(_message.Message):
     __slots__ = ("plain_text_data_key", "master_key_based", "method", "iv", "checksum")

@@ -21,8 +21,10 @@ from bkctl.commands.repo.verify_options import VerifyOptions
 from bkctl.commands.repo.verify_stores import ComparedStores, compared_stores
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.errors import BkctlError, CancelledError, UsageError
+from bkctl.process.events import Doubt
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.ui.terminal import log
@@ -145,16 +147,16 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
         subset=part,
         log_keys=log_backup.keys(),
         work_dir=options.access.work_dir,
-        notify=notify,
+        notify=_notify,
     )
     is_asked = bool(names or every or is_against)
     has_backups, has_log = _targets(ctx, backups, log_backup, asks_for_backups=is_asked)
     run = _Run(options, stores, cipher)
     ctx.with_resource(sqlite_files_in(options.access.work_dir))
 
-    def verify_log() -> Verification:
+    def verify_log(repository: Verifier | None = None) -> Verification:
         with open_verifier(log_backup.spec()) as verifier:
-            found = verifier.verify_log()
+            found = verifier.verify_log(repository=repository)
         if warning := found.log_range and found.log_range.stall_warning(time.time()):
             log.warning("log_stalled", warning)
         return found
@@ -176,11 +178,18 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
                 compare = run.comparer(verifier, spec, later, reached)
             run.verify_logs(verifier, spec, logs, compare, is_alone=len(chosen) == 1)
             if log_spec is not None:
-                found = verify_log()
+                found = verify_log(verifier)
                 found = found if compare is None else compare(found, log_spec)
                 verifier.record(found, log_spec)
                 run.add(_with_place(found, readers))
     run.finish(is_list=every or len(names or ()) > 1 or (has_backups and has_log))
+
+
+def _notify(message: str) -> None:
+    if isinstance(message, Doubt):
+        current_gate().doubt("incomplete", message)
+    else:
+        notify(message)
 
 
 class _Run:

@@ -41,6 +41,7 @@ from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
+from bkctl.pitr.replay.loss_signs import OVERRULING, SignFinder, settings_ids
 from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.versions import LogWindow
@@ -51,7 +52,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
-from bkctl.tidb.tablecodec import META, SCHEMA_KEYS, TablePart, row_of, table_of
+from bkctl.tidb.tablecodec import META, META_KEYS, SCHEMA_KEYS, TablePart, row_of, table_of
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
 _MARK_SUFFIX = encode(UNDO_MARK.encode())
 # For a listing, the older commits of a table are all read only if they are in fewer parts.
 _MOST_AUDITED_PARTS = 100
+_SYSTEM = Needed(database=lambda each: each.is_system)
 _UNPROVEN = (
     "nothing in the log proves that the row is new: its table was empty, so an import may have "
     "added it. A log backup does not record imported rows"
@@ -86,7 +88,7 @@ def log_history(
     """
     end_ts = log.range.end_ts if end_ts is None else end_ts
     log.check_covers(start_ts, end_ts)
-    log = log.needed_through(end_ts)
+    log = log.checked_by(storage).needed_through(end_ts)
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
     with contextlib.closing(ChainValues(storage, chain)) as values, log.spooling(work_dir) as view:
         history = _LogHistory(storage, chain, values, view, start_ts, end_ts, work_dir, cluster)
@@ -120,7 +122,9 @@ class _LogHistory:
         self.start_ts, self.end_ts = start_ts, end_ts
         self._replay_start = replay_start(chain, log)
         base = LogBaseChain(storage, chain, values, lambda needed: self.schemas(needed)[1])
-        self._gaps = GapFinder(LogWindow(log, self._replay_start, end_ts, work_dir), base, cluster)
+        window = LogWindow(log, self._replay_start, end_ts, work_dir)
+        self._gaps = GapFinder(window, base, cluster)
+        self._signs = SignFinder(window, lambda: settings_ids(self.schemas(_SYSTEM)[1]))
         self._verdicts: dict[int, AuditResult] = {}
         self._overwritten: dict[int, bool] = {}
         self._ingested: dict[int, str] = {}
@@ -252,6 +256,7 @@ class _LogHistory:
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         start_ts = self.start_ts
+        self._check_signs(KeySet.of([KeyRange(start, end)]))
         if not (keys := self._check_bounds(KeySet.of([KeyRange(start, end)]))):
             return
         uncovered = keys - self._chain.coverage.complete_keys
@@ -282,6 +287,12 @@ class _LogHistory:
                 before = before if known_at else base_value(key)
                 doubt = self._doubt(key, known_at if before is not None else None, versions)
                 yield KeyHistory(key, before, rest or versions, doubt)
+
+    def _check_signs(self, keys: KeySet) -> None:
+        """Raise UsageError if files seem to be lost, and no backup has checked `keys`."""
+        unchecked = keys - META_KEYS - self._gaps.passed(keys)
+        if unchecked and (sign := self._signs.first(unchecked if self._audits_all else NO_KEYS)):
+            raise UsageError(f"{self._log.where}: {sign}. {OVERRULING}")
 
     def _doubt(self, key: bytes, known_at: int | None, versions: Sequence[Version]) -> str:
         """Return why a key's value at `start_ts` may be wrong because of ingested rows, or "".

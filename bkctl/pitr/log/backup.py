@@ -26,6 +26,7 @@ from bkctl.pitr.log.migrations import read_migrations
 from bkctl.pitr.log.part_index import PartIndex
 from bkctl.pitr.log.part_reader import DamagedLogError, PartReader, Records
 from bkctl.pitr.log.restores import Restore, read_restores
+from bkctl.pitr.log.seen_flushes import SeenFlushes, losses
 from bkctl.pitr.log.sorting import sort_batches
 from bkctl.pitr.log.spool import Progress, Spool
 from bkctl.pitr.log.unlisted import UnlistedFiles
@@ -35,6 +36,7 @@ from bkctl.process.sqlite_files import sqlite_files_in
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.checks import CheckRecords, log_subject
 from bkctl.repository.catalog.listing import RootBackupDir, root_name
 from bkctl.repository.catalog.log_backup import read_log_range, read_truncation
 from bkctl.repository.catalog.log_entries import unknown_entry_warnings
@@ -63,6 +65,7 @@ class LogBackup:
         )
         self.salvage: LogSalvage | None = None
         self.spool: Spool | None = None
+        self._seen: SeenFlushes | None = None
         self._needed_ts, self._changed_after = MAX_TS, 0
 
     @cached_property
@@ -104,6 +107,13 @@ class LogBackup:
     def warnings(self) -> list[str]:
         """Return the warnings that concern every use of the log."""
         return unknown_entry_warnings(self._storage, self._backup_dir)
+
+    def checked_by(self, repository: Storage) -> LogBackup:
+        """Return a view for which a flush is damage if `repository` has seen it, and it is gone."""
+        view = self._view(self.salvage, self._needed_ts)
+        subject = log_subject(self.cluster_id, self.task_start_ts)
+        view._seen = SeenFlushes(CheckRecords(repository), subject)
+        return view
 
     def salvaging(self, salvage: LogSalvage) -> LogBackup:
         """Return a view of the log whose reads skip damaged files, and record them in `salvage`."""
@@ -364,10 +374,33 @@ class LogBackup:
         times = TimestampRange(bounds.min_ts, bounds.max_ts)
         unknown = (each for each in self.restores if each.problem and each.times.overlaps(times))
         holes = [LostLogRecords(each.name, each.problem, each.times) for each in unknown]
+        holes += self._vanished(times)
         check.check_holes(self.index.holes(times.first, times.last) + holes, bounds, self.range)
         unlisted = self.unlisted.between(bounds.min_ts, bounds.max_ts)
         recovered = list(check.recovered(unlisted, bounds))
         return chain(recovered, self._parts(check, bounds, is_write=True))
+
+    def _vanished(self, times: TimestampRange) -> list[LostLogRecords]:
+        if self._seen is None:
+            return []
+        lost = losses(self._seen.absent(times, self.index.names), self.range, self._migrations)
+        if lost:
+            self.index.check_not_merged()
+        return lost
+
+    def records(self, bounds: Bounds, *, is_write: bool) -> Iterator[tuple[LogPart, Records]]:
+        """Yield the parts of one CF with their records within `bounds`, in the log's own form."""
+        reader, check = PartReader(self._backup_dir, self.keys, self.spool), self.damage_check()
+        newest, oldest = encode_ts(bounds.max_ts), encode_ts(bounds.min_ts)
+        with self._reporting_corruption():
+            parts = (
+                self._writes(check, bounds)
+                if is_write
+                else self._parts(check, bounds, is_write=False)
+            )
+            for part, records in reader.read(parts):
+                timely = (e for e in records if e[1] and newest <= e[0][-TS_SIZE:] <= oldest)
+                yield part, [each for each in timely if bounds.start <= each[0] < bounds.end]
 
     def _entries(self, check: DamageCheck, bounds: Bounds) -> Iterator[list[bytes]]:
         for part, records, own in self._records(check, bounds):

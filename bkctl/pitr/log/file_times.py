@@ -29,6 +29,7 @@ _BOUNDED = (
 )
 _DATA = re.compile(rf"/(\d{{8}}/\d\d)/\d+/(?:schema-meta/)?(\d{{1,20}})-{_UUID}\.log$")
 _RESOLVED = re.compile(rf"/([1-9]\d{{0,19}})-{_UUID}\.meta$")
+_FLUSHED = re.compile(rf"/({_HEX})(?:{_HEX})?-d?{_HEX}[-l][^/]*\.meta$")
 _HOUR_MS = 3_600_000
 _USUAL_LAG = compose(24 * _HOUR_MS)
 
@@ -81,6 +82,11 @@ def likely_times_of(name: str) -> TimestampRange | None:
     if not (resolved := resolved_ts_of(name)):
         return None
     return TimestampRange(resolved - _USUAL_LAG, resolved + _USUAL_LAG)
+
+
+def flush_ts_of(name: str) -> int:
+    """Return when TiKV 8.5.3 or later began to write a `.meta` file, or else 0."""
+    return int(match[1], 16) if (match := _FLUSHED.search(name)) else 0
 
 
 def resolved_ts_of(name: str) -> int:

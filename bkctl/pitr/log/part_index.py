@@ -12,7 +12,7 @@ import hashlib
 import sqlite3
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo
 from bkctl.codec.tso import compose
@@ -22,6 +22,7 @@ from bkctl.pitr.log.compactions import Compactions, LostLogRecords
 from bkctl.pitr.log.file_times import (
     ALL_TIMES,
     TimestampRange,
+    flush_ts_of,
     likely_times_of,
     resolved_ts_of,
     times_of,
@@ -51,7 +52,7 @@ _SCHEMA = f"""
     CREATE TABLE chosen (id INTEGER PRIMARY KEY, is_whole);
     CREATE TABLE changed (key PRIMARY KEY) WITHOUT ROWID;
     CREATE INDEX by_table ON parts (prefix, is_write, latest);
-    CREATE TABLE files (path PRIMARY KEY, size, is_encrypted) WITHOUT ROWID;
+    CREATE TABLE files (path PRIMARY KEY, size, is_encrypted, flushed) WITHOUT ROWID;
 """
 _INSERT = f"INSERT INTO parts VALUES ({', '.join('?' * 14)})"
 _MATCHING = """
@@ -86,6 +87,8 @@ class PartIndex:
         self._unread: dict[str, TimestampRange] = {}
         self._compacted_times: TimestampRange | None = None
         self.has_guesses = False
+        self.only_tables: Container[int] | None = None
+        """If set before the first use, only these table IDs are indexed; 0 is TiDB's meta keys."""
         self.records = Counter[int]()
         """The number of indexed records by the rounded time at which their parts end."""
         self._read_names: dict[str, TimestampRange] = {}
@@ -111,6 +114,15 @@ class PartIndex:
         if self.has_guesses:
             self._unread = {name: times_of(name) for name in self._unread}
             self._read_times, self.has_guesses = (MAX_TS, 0), False
+
+    @property
+    def names(self) -> Collection[str]:
+        """The names of all `.meta` files."""
+        return self._sizes.keys()
+
+    def check_not_merged(self) -> None:
+        """Raise StorageError if br has merged migrations since the log was opened."""
+        self._compactions.check_not_merged()
 
     def digest(self, min_ts: int, max_ts: int) -> str:
         """Hash the names and sizes of the `.meta` files that can have records in a time range."""
@@ -148,10 +160,16 @@ class PartIndex:
         with index_errors():
             return bool(self._db.execute("SELECT 1 FROM files WHERE path = ?", (path,)).fetchall())
 
+    def flushed_at(self, path: str) -> int:
+        """Return the earliest time at which TiKV can have written a data file, or else MAX_TS."""
+        with index_errors():
+            found = self._db.execute("SELECT flushed FROM files WHERE path = ?", (path,)).fetchone()
+        return MAX_TS if found is None else int.from_bytes(found[0], "big")
+
     def files_named(self, stem: str) -> list[tuple[str, int, bool]]:
         """Return (path, size, is encrypted) for each indexed data file with the prefix `stem`."""
         with index_errors():
-            query = "SELECT * FROM files WHERE path BETWEEN ? AND ?"
+            query = "SELECT path, size, is_encrypted FROM files WHERE path BETWEEN ? AND ?"
             found = self._db.execute(query, (stem, stem + "~"))
             return [(path, int(size), bool(is_encrypted)) for path, size, is_encrypted in found]
 
@@ -289,19 +307,24 @@ class PartIndex:
         names = [name for name, times in self._unread.items() if times.overlaps(wanted)]
         left = sum(self._sizes[name] for name in names)
         for first in range(0, len(names), _FILES_AT_A_TIME):
-            self._require_space(left)
+            self._require_space(left if self.only_tables is None else 0)
             batch = names[first : first + _FILES_AT_A_TIME]
             listed = map_concurrently(self._parts_in, batch)
-            rows = (self._row(part) for parts in listed for part in parts if part.adds_versions)
-            one_each = {part.path: part for parts in listed for part in parts}.values()
-            files = [(e.path, str(e.file_size), bool(e.info.encryption.iv)) for e in one_each]
+            rows = (self._row(part) for parts in listed for part in parts if self._is_wanted(part))
+            spans = list(map(times_of_parts, listed))
+            flushed = (max(flush_ts_of(n), e.last) for n, e in zip(batch, spans, strict=True))
+            files = [
+                (each.path, str(each.file_size), bool(each.info.encryption.iv), _sortable(ts))
+                for parts, ts in zip(listed, flushed, strict=True)
+                for each in {part.path: part for part in parts}.values()
+            ]
             with index_errors(), self._db:
                 self._db.executemany(_INSERT, rows)
-                self._db.executemany("INSERT OR IGNORE INTO files VALUES (?, ?, ?)", files)
+                self._db.executemany("INSERT OR IGNORE INTO files VALUES (?, ?, ?, ?)", files)
             for name in batch:
                 del self._unread[name]
                 left -= self._sizes[name]
-            self._read_names.update(zip(batch, map(times_of_parts, listed), strict=True))
+            self._read_names.update(zip(batch, spans, strict=True))
             with phases.phase(f"reading the log's metadata ({first:,} of {len(names):,} files)"):
                 phases.waiting()
         if names or not self._read_names:
@@ -310,6 +333,10 @@ class PartIndex:
         if min_ts <= high and low <= max_ts:
             min_ts, max_ts = min(min_ts, low), max(max_ts, high)
         self._read_times = (min_ts, max_ts)
+
+    def _is_wanted(self, part: LogPart) -> bool:
+        tables = self.only_tables
+        return part.adds_versions and (tables is None or part.info.table_id in tables)
 
     def _require_space(self, metadata_size: int) -> None:
         """Raise TempSpaceError if the index of further `.meta` files of this size cannot fit."""

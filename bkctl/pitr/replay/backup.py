@@ -26,6 +26,7 @@ from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
+from bkctl.pitr.replay.loss_signs import OVERRULING, SignFinder, settings_ids
 from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
@@ -175,7 +176,8 @@ def _open_replayer(
             store_id=choice.store_id,
             cipher=choice.cipher,
         )
-        window = LogWindow(log.needed_through(at), check_base(base, log, at), at, request.work_dir)
+        view = log.checked_by(storage).needed_through(at)
+        window = LogWindow(view, check_base(base, log, at), at, request.work_dir)
         if f"{NAME_PREFIX}{at}" in storage.list_folders():
             raise UsageError(
                 f"{storage.url}: cannot apply the log, because the repository has a directory "
@@ -233,6 +235,7 @@ class _Replayer:
         log.log.prefetch(log.start_ts, log.end_ts, SCHEMA_KEYS)
         self._schemas = schemas_after(base, br_tables, log)
         tables = list(self._schemas.all_tables(keep_unreadable=not self._is_of_br))
+        self._settings = settings_ids(tables)
         self._finder = GapFinder(
             log, LogBaseChain(storage, base, values, lambda _: tables, br_tables), cluster
         )
@@ -298,7 +301,17 @@ class _Replayer:
         # After damage in the later log, the finder no longer has the evidence from there.
         found = _keys_of(gaps)
         gaps += (gap for gap in certain if gap.keys - found)
+        self._check_signs((selected & keys) - _keys_of(gaps))
         return self._finish(parent / name, replayed, keys, selected, needed, gaps)
+
+    def _check_signs(self, keys: KeySet) -> None:
+        """Refuse, or else doubt, the `keys` that no backup has checked if files seem to be lost."""
+        if not (unchecked := keys - META_KEYS - self._finder.passed(keys)):
+            return
+        signs = SignFinder(self._log, lambda: self._settings)
+        if sign := signs.first(unchecked):
+            self._request.refuse([LogGap(unchecked, f"{sign}. {OVERRULING}")])
+            self._warnings.append(Doubt(sign))
 
     def _doubts(self, selected: KeySet) -> Iterator[Doubt]:
         """Yield a warning for selected tables whose definitions are unreadable or missing."""

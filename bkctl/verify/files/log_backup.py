@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from itertools import groupby, pairwise
 from pathlib import Path
@@ -10,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import parse_write
 from bkctl.pitr.log.backup import AFTER_ALL_KEYS, LogBackup, read_log_meta
@@ -22,12 +23,25 @@ from bkctl.pitr.log.metadata import LogPart, list_metadata, read_parts
 from bkctl.pitr.log.migrations import Migrations, read_migrations
 from bkctl.pitr.log.part_reader import DamagedLogError, PartReader, Records
 from bkctl.pitr.log.restores import read_restores
+from bkctl.pitr.log.seen_flushes import Flush, SeenFlushes, losses
 from bkctl.pitr.log.unlisted import DataFile, data_file
+from bkctl.pitr.replay.loss_signs import (
+    DDL_JOB_TABLE,
+    FIRST_TABLES,
+    MOST_RECORDS,
+    LossSign,
+    SignFinder,
+    no_flush,
+)
+from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.checks import CheckRecords, log_subject
 from bkctl.repository.catalog.log_backup import (
     BASE,
+    METADATA_FOLDER,
     LogRange,
     list_log_files,
     read_log_range,
@@ -41,7 +55,9 @@ from bkctl.verify.files.file import Finding
 class LogCheck(Struct):
     """The result of checking a br log backup; `range` is None if it cannot be determined.
 
-    The range ends before the first damage.
+    The range ends before the first damage. `vanished` are the `findings` about files that an
+    earlier check saw. `unrecorded` is the error that kept the files' names from being remembered.
+    `overruled` is a sign of lost files that does not count as damage.
     """
 
     range: LogRange | None = None
@@ -50,6 +66,9 @@ class LogCheck(Struct):
     checked_bytes: int = 0
     findings: list[Finding] = []
     notices: list[str] = []
+    vanished: list[Finding] = []
+    unrecorded: str = ""
+    overruled: LossSign | None = None
 
 
 class _FileTimes(Struct, frozen=True):
@@ -63,6 +82,8 @@ class LogChecker:
 
     The sizes of all data files are checked, and the SHA-256 of those that `reads` accepts. With
     `deep`, their records are also checked, and with `joins`, that every Put has its value.
+    The names of the `.meta` files are compared with those in `records`, and added to them.
+    Signs of lost files count from the time that `unchecked_after` returns, unless it `allows_gaps`.
     """
 
     def __init__(
@@ -75,14 +96,19 @@ class LogChecker:
         deep: bool,
         joins: bool,
         work_dir: Path | None = None,
+        records: CheckRecords | None = None,
+        unchecked_after: Callable[[LogBackup], int] = lambda log: log.range.start_ts,
+        allows_gaps: bool = False,
     ) -> None:
+        self._unchecked_after, self._allows_gaps = unchecked_after, allows_gaps
+        self._records, self._flushes = records, list[Flush]()
         self._storage, self._backup_dir, self._keys = storage, backup_dir, keys
         self._reads, self._deep, self._joins, self._work_dir = reads, deep, joins, work_dir
         self._reader = PartReader(backup_dir, keys)
         self._found = LogCheck()
-        self._table_ids: set[int] = set()
+        self._table_ids = Counter[int]()  # with their numbers of records
         self._damaged_from = MAX_TS
-        self._has_restores = False
+        self._has_restores = self._lacks_key = False
         self._first_needed = 0  # The oldest start timestamp of a commit in the range.
         # The parts of each missing file, reduced to their times.
         self._absent: dict[str, list[_FileTimes]] = {}
@@ -96,21 +122,30 @@ class LogChecker:
         storage, backup_dir, found = self._storage, self._backup_dir, self._found
         try:
             migrations = read_migrations(storage, backup_dir)
-            task_start_ts = read_log_meta(backup_dir).start_version
+            meta = read_log_meta(backup_dir)
+            task_start_ts = meta.start_version
             times = read_log_range(storage, backup_dir, task_start_ts, migrations.truncated_to)
             self._first_needed = times.start_ts
-            unlisted = self._check_files(times, migrations)
-            if read_truncation(backup_dir) > times.start_ts:
-                times = read_log_range(storage, backup_dir, task_start_ts, migrations.truncated_to)
+            # TiKV writes a data file before its metadata, so this order is safe while it runs.
+            names, listed_to = list_metadata(storage, backup_dir), times.end_ts
+            unlisted = self._check_files(names, times, migrations)
+            latest = read_migrations(storage, backup_dir)
+            if max(read_truncation(backup_dir), latest.truncated_to) > times.start_ts:
+                times = read_log_range(storage, backup_dir, task_start_ts, latest.truncated_to)
         except CorruptionError as e:
             self._report(META_NAME, e)
             return found
+        if self._records is not None:
+            seen = SeenFlushes(self._records, log_subject(meta.cluster_id, task_start_ts))
+            self._check_seen(seen, names, replace(times, end_ts=listed_to), latest)
         self._check_restores(times, migrations)
         self._report_absent(times)
         if unlisted:
             self._check_unlisted(unlisted, times)
         if self._joins and not found.findings:
             self._check_values(times)
+        if not found.findings:
+            self._check_signs()
         found.range = replace(
             times, end_ts=max(times.start_ts, min(times.end_ts, self._damaged_from - 1))
         )
@@ -134,10 +169,22 @@ class LogChecker:
             "and rows that were ingested after that backup"
         )
 
-    def _check_files(self, times: LogRange, migrations: Migrations) -> list[DataFile]:
+    def _check_seen(
+        self, seen: SeenFlushes, names: dict[str, int], log: LogRange, migrations: Migrations
+    ) -> None:
+        """Report the `.meta` files that an earlier check saw, and remember the present ones."""
+        for each in losses(seen.absent(_commit_times(log), names), log, migrations):
+            self._add(each.name, each.describe(log), each.times.first)
+            self._found.vanished.append(self._found.findings[-1])
+        try:
+            seen.update(self._flushes, log, migrations)
+        except StorageError as e:
+            self._found.unrecorded = str(e)
+
+    def _check_files(
+        self, names: dict[str, int], times: LogRange, migrations: Migrations
+    ) -> list[DataFile]:
         """Check the log data files that `.meta` files list, and return the unlisted data files."""
-        # TiKV writes a data file before its metadata, so this order is safe while the task runs.
-        names = list_metadata(self._storage, self._backup_dir)
         sizes = list_log_files(self._storage, self._backup_dir, LOG_DATA_FOLDER)
         seen: set[str] = set()
         for name in names:
@@ -148,8 +195,10 @@ class LogChecker:
             except CorruptionError as e:
                 self._report(name, e, times_of(name).first)
                 continue
+            if listed:
+                self._flushes.append(Flush.of(name, listed))
             for part in listed:
-                self._table_ids.add(part.info.table_id)
+                self._table_ids[part.info.table_id] += part.info.number_of_entries
                 if part.is_write and part.info.max_ts > times.start_ts:
                     self._first_needed = min(self._first_needed, part.info.min_start_ts)
             for path, of_file in groupby(listed, lambda part: part.path):
@@ -172,7 +221,7 @@ class LogChecker:
         compactions = Compactions(storage, backup_dir, migrations, names, log.start_ts)
         first = self._first_needed if log.is_truncated else 0
         for part in compactions.new_parts(TimestampRange(first, MAX_TS)):
-            self._table_ids.add(part.info.table_id)
+            self._table_ids[part.info.table_id] += MOST_RECORDS + 1
             if (size := sizes.get(part.path)) is None:
                 self._note_absent([part])
             else:
@@ -284,6 +333,7 @@ class LogChecker:
         has_no_key = self._keys == NO_LOG_KEYS and not self._deep
         try:
             if has_no_key and all(part.info.encryption.checksum for part in parts):
+                self._lacks_key = True
                 for part in parts:
                     self._reader.check_stored(part)
                 return
@@ -300,6 +350,22 @@ class LogChecker:
             self._add(path, e.FINDING, min_ts)
         except CorruptionError as e:
             self._report(path, e, min_ts)
+
+    def _check_signs(self) -> None:
+        """Report a sign of lost flushes. All but one need the records of TiDB's small tables."""
+        log, found = LogBackup(self._storage, self._backup_dir, self._keys), self._found
+        small = [id for id, count in self._table_ids.items() if id > 0 and count <= MOST_RECORDS]
+        sign = None if found.files else no_flush(log)
+        if found.files and found.files_read == found.files and not self._lacks_key:
+            log.index.only_tables = {0, DDL_JOB_TABLE, *FIRST_TABLES, *small}
+            window = LogWindow(log, self._unchecked_after(log), log.range.end_ts, self._work_dir)
+            settings = [id for id in FIRST_TABLES if id in self._table_ids]
+            sign = SignFinder(window, lambda: settings).first(keys_of_ids(small))
+        if sign is not None and self._allows_gaps:
+            found.overruled = sign
+        elif sign is not None:
+            advice = "Put them back, or take a new backup; --allow-gaps overrules this"
+            self._add(METADATA_FOLDER, f"{sign}. {advice}", sign.after_ts + 1)
 
     def _check_values(self, times: LogRange) -> None:
         """Report Put records in the log backup whose default CF value is missing.
