@@ -22,10 +22,12 @@ from tests.support.real_stores import sql_moments
 def test_the_demo_and_its_suggested_commands_work(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    warnings: list[str] = []
 
     def run(*command: str) -> str:
         done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
+        warnings.extend(re.findall("warning: .*", done.stderr))
         return done.stdout
 
     (tmp_path / "demo" / "real").mkdir(parents=True)  # as an earlier run leaves it
@@ -52,6 +54,9 @@ def test_the_demo_and_its_suggested_commands_work(tmp_path: Path) -> None:
     assert len(commands) == 4
     for command in commands:
         run(*shlex.split(command))
+    # Only the backup of the damaged stores warns.
+    staged = r"warning: (store 5 was not read|(store )?demo/real/stores/tikv[12]\b)"
+    assert [bool(re.match(staged, each)) for each in warnings] == [True] * 3, warnings
     (exported,) = (tmp_path / "demo" / "export").glob("shop.orders.*.csv")
     rows = list(csv.DictReader(exported.read_text().splitlines()))
     assert [int(row["id"]) for row in rows] == list(range(6, 1001))

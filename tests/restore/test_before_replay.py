@@ -45,7 +45,7 @@ def refused(monkeypatch):
 def logged(site, made, tmp_path):
     """The options that restore `shop.orders` with a log that changes one row."""
     end_ts = site.restore(*ORDERS, "--dry-run").document["end_ts"]
-    writer = LogWriter(tmp_path / "log", end_ts)
+    writer = LogWriter(tmp_path / "log", end_ts).without_filter()
     writer.put(row_key(made.models[0]["id"], number(1)), row_v2({2: b"x"}), end_ts + 1, end_ts + 2)
     return *ORDERS, "--log", writer.finish(end_ts + 9), "--at", end_ts + 5
 

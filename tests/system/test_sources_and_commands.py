@@ -91,7 +91,7 @@ def history(tmp_path_factory) -> History:
             to = "--storage", folder / repository, "--end-ts", ts, "--jobs", 1
             done = bkctl("backup", "--db", folder / "store", *to, "--incremental")
             assert done.code == 0, done.stderr
-    key, log = row_key(table_id, number(1)), LogWriter(folder / "log", START_TS)
+    key, log = row_key(table_id, number(1)), LogWriter(folder / "log", START_TS).without_filter()
     log.put(key, AFTER, txn, txn + 1)
     log.finish(end_ts)
     return History(folder, key, before, start_ts, txn, end_ts)

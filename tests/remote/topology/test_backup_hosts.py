@@ -54,7 +54,7 @@ def made(tmp_path_factory):
         for table_id in ids:
             for handle in range(ROWS):
                 tidb.insert(table_id, handle, chance.randbytes(3000).hex().encode())
-        times, log = [tidb.mark()], LogWriter(folder / "log", START_TS)
+        times, log = [tidb.mark()], LogWriter(folder / "log", START_TS).without_filter()
         for table_id in (ids[0], indexed):
             tidb.insert(table_id, 1, b"changed")
             log.put(row_key(table_id, number(1)), row_v2({2: b"changed"}), tidb.ts, tidb.ts + 1)

@@ -166,7 +166,7 @@ def test_steps_before_tidb_starts_are_safe_from_the_ingest_race(tmp_path: Path) 
 
 def test_an_upgrade_in_the_log_counts_from_its_time(tmp_path: Path) -> None:
     archive, end = make_backup(tmp_path, b"220")
-    log = LogWriter(tmp_path / "log", end - 1)
+    log = LogWriter(tmp_path / "log", end - 1).without_filter()
     log.put(BOOTSTRAP_KEY, b"230", end + 10, end + 11)
     log.put(ID_KEY, row_v2({2: b"7", 3: None}), end + 10, end + 11)
     options = "--log", log.finish(end + 30), "--dry-run", "--json"

@@ -23,7 +23,7 @@ from bkctl.codec.proto import backup_pb2
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo, Metadata
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.mvcc.format.keys import decode_ts, encode_ts
-from bkctl.tidb.tablecodec import hash_range, table_of
+from bkctl.tidb.tablecodec import TablePart, hash_range, table_of
 
 
 class LogWriter:
@@ -41,7 +41,7 @@ class LogWriter:
     ) -> None:
         self.folder, self._version, self._key, self._master_key = folder, version, key, master_key
         self._parts: dict[tuple, list[tuple[bytes, bytes]]] = defaultdict(list)
-        self._flushes = 0
+        self._flushes, self._start_ts = 0, start_ts
         self.region_of = lambda raw_key: 0
         meta = backup_pb2.BackupMeta(cluster_id=cluster_id, start_version=start_ts)
         self._write("backupmeta", meta.SerializeToString())
@@ -83,6 +83,11 @@ class LogWriter:
     def job(self, job_id: int, document: dict, commit_ts: int) -> None:
         """Add a finished DDL job to the history."""
         self.meta(b"DDLJobHistory", job_id.to_bytes(8, "big"), document, commit_ts)
+
+    def without_filter(self) -> LogWriter:
+        """Add an index entry of a system table, which TiDB soon writes under any such task."""
+        self.put(TablePart(3, 1).prefix + b"\1", b"0", self._start_ts - 1, self._start_ts)
+        return self
 
     def flush(self) -> None:
         """Write the records that were added since the last flush."""

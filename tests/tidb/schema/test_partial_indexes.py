@@ -118,7 +118,7 @@ def test_indexes_are_checked_singly_if_tidb_cannot_check_the_table(made, tmp_pat
 @pytest.mark.parametrize("name", ["plain", "later"])
 def test_a_logged_insert_without_an_entry_is_no_sign_of_an_ingested_row(made, tmp_path, name):
     saved, end_ts = made
-    log = LogWriter(tmp_path / "log", end_ts - 1)
+    log = LogWriter(tmp_path / "log", end_ts - 1).without_filter()
     log.put(row_key(saved.models[name]["id"], number(2)), row_v2({2: b"x"}), end_ts + 1, end_ts + 2)
     source = "--storage", saved.repository, "--log", log.finish(end_ts + 10)
     done = bkctl("restore", *source, "--filter", f"shop.{name}", "--to", tmp_path / "restored")

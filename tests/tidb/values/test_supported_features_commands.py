@@ -205,9 +205,12 @@ def test_a_table_with_an_unreadable_table_info_is_not_taken_for_absent(tmp_path:
     done = bkctl("scan", *repository, "--start-key", "74", "--end-key", "75")
     assert (done.code, "does not exist" in done.stderr) == (0, False)
     assert "not a valid TableInfo" in done.stderr
-    log = LogWriter(tmp_path / "log", end_ts - 1).finish(end_ts + 10)
+    log = LogWriter(tmp_path / "log", end_ts - 1).without_filter().finish(end_ts + 10)
     done = bkctl("restore", *repository, "--log", log, "--to", tmp_path / "restored")
     assert "table test.odd was not checked for rows that the log lacks" in done.stderr
+    assert done.code == 8
+    done = bkctl("scan", *repository, "--log", log, "--start-key", "6D", "--end-key", "6E")
+    assert (done.code, "was not checked" in done.stderr) == (0, False), done.stderr
 
 
 def test_restore_names_each_table_that_it_leaves_out(made: Backup, tmp_path: Path) -> None:
