@@ -19,6 +19,7 @@ from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
 from bkctl.pitr.log.schemas import has_meta_keys
+from bkctl.pitr.replay.comparison_record import ComparisonRecord, Parts, differences_in, is_trusted
 from bkctl.pitr.replay.differences import Certainty, ReplayCounts
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import chain_samples
@@ -177,6 +178,7 @@ class LogComparer:
                 forgets=end_ts < later.end_ts,
             )
             spec = self._spec(replayed, later.backups)
+            digest = self._log.metadata_digest(spec.start_ts, end_ts)
             hosts = self._hosts_reaching(replayed.base, later)
             count = self._workers.jobs if hosts is None else hosts.jobs_in(0)
             pieces = split_keys(keys, later.files, count)
@@ -185,6 +187,25 @@ class LogComparer:
             results = self._workers.run(jobs, later.newest[1], listener, hosts=hosts)
             judge.note_omitted(expected | (ALL_KEYS - coverage.complete_keys))
             self.found = self._with_results(replayed, backup.name, judge, results, counts)
+            is_intact = all(e.replayed is not None and not e.log_damage for e in results)
+            is_conclusive = not certainty.forgets and is_trusted(self._catalog, backup)
+            if is_intact and is_conclusive and not self._salvage.losses:
+                ids = _ids_of(tables)
+                absent = _ids_of([*replayed.base_tables, *replayed.tables]) - ids
+                record = ComparisonRecord(
+                    replayed.base.sha256,
+                    later.sha256,
+                    digest,
+                    spec.start_ts,
+                    end_ts,
+                    min(end_ts, certainty.through),
+                    Parts.within(sure, ids),
+                    tuple(sorted(absent | (set() if keys & META_KEYS else {0}))),
+                    tuple(differences_in(counts.groups, tables)),
+                )
+                *others, last = self.found.log_comparisons
+                compared = *others, replace(last, record=record)
+                self.found = replace(self.found, log_comparisons=compared)
 
     def _hosts_reaching(self, *readers: ChainReader) -> Workers | None:
         backups = chain_samples(backup for each in readers for backup in each.chain.backups)
@@ -374,7 +395,12 @@ class LogComparer:
 
 def _certainty(replayed: Replayed, through: int) -> Certainty:
     meta_since = 0 if replayed.has_meta_keys else replayed.log.start_ts
-    return Certainty(replayed.log.end_ts, through, meta_since=meta_since)
+    log = replayed.log
+    return Certainty(log.end_ts, through, meta_since=meta_since, start_ts=log.start_ts)
+
+
+def _ids_of(tables: Sequence[TableInfo]) -> set[int]:
+    return {each for table in tables for each in table.physical_ids}
 
 
 def _starting_in(part: ComparedRange) -> tuple[BackupFile, ...]:

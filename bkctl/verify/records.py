@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from bkctl.keys import ALL_KEYS, KeyRange
+from bkctl.pitr.replay.comparison_record import write_record
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.summary import BackupSummary
@@ -60,6 +61,8 @@ def record_comparisons(records: CheckRecords, catalog: Catalog, found: Verificat
                 message,
                 is_undecided=each.is_undecided,
             )
+            if each.record is not None:
+                write_record(records, later, each.record)
 
 
 def record_files(

@@ -113,7 +113,12 @@ def test_a_comparison_with_a_log_is_recorded_under_the_later_backup(
     records.update("backup-old-00", [LOG])
     known = replace(FULL, findings=(LOG,), former_subjects=("backup-old-00",))
     compared = SimpleNamespace(
-        later=later, base="base", findings=findings, is_complete=is_complete, is_undecided=False
+        later=later,
+        base="base",
+        findings=findings,
+        is_complete=is_complete,
+        is_undecided=False,
+        record=None,
     )
     record_comparisons(records, Catalog.of("", [known]), result(log_comparisons=(compared,)))
     left = [each for own in records.all_findings().values() for each in own]

@@ -396,6 +396,7 @@ def _log_history(
             work_dir=sources.access.work_dir,
             cluster=stack.enter_context(running_cluster(sources.pd, tls, log)),
             admit=partial(_admit, sources, rules),
+            repository=sources.backups.spec(cipher),
         )
         earlier = stack.enter_context(opened)
         keep_cross_check(lambda: earlier.cross_check)

@@ -43,11 +43,14 @@ from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
 from bkctl.pitr.replay.loss_signs import OVERRULING, SignFinder, settings_ids
 from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
+from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.pitr.replay.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
+from bkctl.process.capacity import cores
 from bkctl.process.events import Doubt, Routine
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
@@ -56,6 +59,7 @@ from bkctl.tidb.tablecodec import META, META_KEYS, SCHEMA_KEYS, TablePart, row_o
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.storage.url import StorageSpec
 
 _MARK_SUFFIX = encode(UNDO_MARK.encode())
 # For a listing, the older commits of a table are all read only if they are in fewer parts.
@@ -79,12 +83,14 @@ def log_history(
     work_dir: Path | None = None,
     cluster: Witness | None = None,
     admit: Callable[[History, ChainReader], None] = lambda history, chain: None,
+    repository: StorageSpec | None = None,
 ) -> Iterator[_LogHistory]:
     """Yield the history of (`start_ts`, `end_ts`] from a log and the repository `storage`.
 
     An `end_ts` of None means the log's checkpoint. `cluster` is the log's running cluster, and
     `admit` may refuse the base backup. Raise UsageError if the log does not cover the time range,
-    or does not reach back to a backup.
+    or does not reach back to a backup. With `repository`, the location of `storage`, workers
+    compare the log with later backups.
     """
     end_ts = log.range.end_ts if end_ts is None else end_ts
     log.check_covers(start_ts, end_ts)
@@ -92,6 +98,8 @@ def log_history(
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
     with contextlib.closing(ChainValues(storage, chain)) as values, log.spooling(work_dir) as view:
         history = _LogHistory(storage, chain, values, view, start_ts, end_ts, work_dir, cluster)
+        if repository is not None:
+            history.use_workers(repository)
         admit(history, chain)
         yield history
 
@@ -133,7 +141,30 @@ class _LogHistory:
         # The keys whose parts' bounds need no further check: after `start_ts`, and up to it.
         self._checked_newer = self._checked_older = NO_KEYS
         self._assumes_bounds = False
+        self._passes: RangePasses | None = None
+        self._announced: set[int] = set()
+        self._has_announced_all = False
         log.prefetch(self._replay_start, end_ts, SCHEMA_KEYS)
+
+    def use_workers(self, repository: StorageSpec) -> None:
+        """Compare large tables with later backups in workers, which open `repository`."""
+        base, counts = Excerpts(self._chain.chain, self._chain.cipher), self._gaps.counts
+        self._passes = RangePasses(repository, base, counts, cores(), lambda: None, lambda *_: None)
+
+    def _announce(self, ranges: Sequence[KeyRange]) -> None:
+        """Have the rows in `ranges` compared with later backups, as far as the base has them."""
+        ids = set(filter(None, (table_of(each.start_key) for each in ranges)))
+        self._announced |= ids
+        if self._gaps.has_later_backups:
+            keys = KeySet.of(ranges)
+            if keys - self._chain.coverage.complete_keys:
+                keys &= self._known_keys
+            self._gaps.expect(keys, ids, self._passes)
+
+    def _announce_table(self, physical_id: int) -> None:
+        if physical_id not in self._announced:
+            rows = TablePart(physical_id)
+            self._announce([KeyRange(rows.prefix, rows.end)])
 
     def limit_audits(self) -> None:
         self._audits_all = False
@@ -147,6 +178,7 @@ class _LogHistory:
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:
         keys = self._expected = KeySet.of(ranges)
+        self._announce(ranges)
         # The parts of indexes lie between those of the rows, and the audit of an insert needs them.
         self._log.prefetch(self.start_ts, self.end_ts, _whole_tables(keys) if ranges[1:] else keys)
         # A damaged table is reported when it is read, after the changes of the tables before it.
@@ -245,6 +277,16 @@ class _LogHistory:
         return self._gaps.cross_check
 
     def unobserved(self, physical_id: int) -> str:
+        is_further = self._audits_all and physical_id not in self._announced
+        if is_further and self._gaps.has_later_backups and not self._has_announced_all:
+            # An undo of one transaction asks about each table, which may have lost a part of it.
+            self._has_announced_all = True
+            tables = (each for each in self._schemas.all_tables() if not each.database.is_system)
+            parts = (TablePart(id) for each in tables for id in each.physical_ids)
+            self._announce([KeyRange(each.prefix, each.end) for each in parts])
+        self._announce_table(physical_id)
+        if difference := self._gaps.difference(physical_id):
+            return difference
         return self._gaps.unobserved(physical_id)
 
     def ingested(self, physical_id: int) -> str:
@@ -328,6 +370,7 @@ class _LogHistory:
         ingestion can have overwritten it.
         """
         if physical_id not in self._verdicts:
+            self._announce_table(physical_id)
             if known_at is not None and not self._is_overwritten(physical_id):
                 return None
             verdict = self._gaps.verdict(

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.pitr.log.backup import LogBackup
+from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import Catalog, read_catalog, read_catalog_for
 from bkctl.repository.catalog.loaded_chain import load_chain
@@ -45,12 +46,10 @@ def open_base(
                 "repository with such a backup, or a later time"
             )
         # The log makes up for an older base, so one with known damage is the last resort.
-        intact = [
-            e for e in usable if not (catalog.chains.problem(e) or catalog.chains.difference(e))
-        ]
+        intact = [each for each in usable if not _is_flawed(catalog, each)]
         chains = Catalog.of(catalog.url, usable).chains
         chosen = chains.select(ts, store_id=store_id)
-        if catalog.chains.problem(chosen) or catalog.chains.difference(chosen):
+        if _is_flawed(catalog, chosen):
             key = series_key(chosen)
             chosen = chains.latest_of(e for e in intact if series_key(e) == key) or chosen
         return catalog.chains.chain_of(chosen)
@@ -62,6 +61,14 @@ def open_base(
         return ChainReader(load_chain(storage, chain), cipher, passed_over, warnings, catalog)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
+
+
+def _is_flawed(catalog: Catalog, backup: BackupSummary) -> bool:
+    """Return whether a chain is damaged or wrong. If it differs from the log, so do older ones."""
+    return bool(catalog.chains.problem(backup)) or any(
+        each.facts.difference or FindingKind.STORE in (e.kind for e in each.findings)
+        for each in catalog.chains.ancestry(backup)
+    )
 
 
 def earliest_base_end(storage: Storage, log: LogBackup, store_id: int | None = None) -> int:

@@ -14,6 +14,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from enum import Enum
+from functools import cached_property
 from pathlib import Path
 
 from msgspec import Struct
@@ -272,7 +273,8 @@ class _Replayer:
     def write(self, parent: Path) -> ReplayedBackup:
         """Create the backup in a new directory below `parent`."""
         request, name, scope = self._request, f"{NAME_PREFIX}{self._log.end_ts}", self._scope()
-        selected = request.select(self._tables) & scope
+        wanted = request.select(self._tables)
+        selected = wanted & scope
         choice, base = request.backup, self._base
         read = (
             selected - _index_keys(self._tables) if request.indexes is Indexes.IGNORE else selected
@@ -285,6 +287,13 @@ class _Replayer:
         # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
         settings = keys_of_ids(each.id for each in self._tables if each.full_name == "mysql.tidb")
         schemas = (META_KEYS | settings) & scope
+        compared, tables = selected, self._tables
+        if request.indexes is Indexes.IGNORE:
+            # An export takes only schemas from the meta keys, and system tables only by name.
+            compared -= META_KEYS
+            tables = [e for e in tables if not (e.database.is_system and wanted == ALL_KEYS)]
+        ids = (each for table in tables for each in table.physical_ids)
+        self._finder.expect(compared & (self._in_base | self._new), ids, self._passes)
         needed, certain = selected | schemas, self._certain_gaps(selected)
         logged = LOGGED_KEYS - self._finder.unallocated_keys()
         keys = needed & (self._in_base | self._new) & logged
@@ -301,6 +310,11 @@ class _Replayer:
         # After damage in the later log, the finder no longer has the evidence from there.
         found = _keys_of(gaps)
         gaps += (gap for gap in certain if gap.keys - found)
+        found = _keys_of(gaps)
+        for gap in self._finder.differing_metadata(request.select):
+            # A table that only a later backup has is outside of the scope.
+            if gap.keys - found and (gap.keys & compared or gap.keys - scope):
+                gaps.append(gap)
         self._check_signs((selected & keys) - _keys_of(gaps))
         return self._finish(parent / name, replayed, keys, selected, needed, gaps)
 
@@ -399,12 +413,15 @@ class _Replayer:
 
     def _replay(self, folder: Path, keys: KeySet) -> Replayed:
         """Replay `keys` in workers, as if the audits of the same pass will find no gap."""
-        request, finder = self._request, self._finder
         with temp_file_errors(folder.parent):
             folder.mkdir()
+        return self._finder.count_ahead(self._passes, keys, self._created, folder)
+
+    @cached_property
+    def _passes(self) -> RangePasses:
+        request, counts = self._request, self._finder.counts
         base = request.backup.storage, Excerpts(self._base.chain, self._base.cipher)
-        passes = RangePasses(*base, finder.counts, request.jobs, request.check, request.show)
-        return finder.count_ahead(passes, keys, self._created, folder)
+        return RangePasses(*base, counts, request.jobs, request.check, request.show)
 
     def _complete(self, folder: Path, replayed: Replayed, keys: KeySet) -> list[BackupFile]:
         """Return the files of exactly `keys`; write those of ranges with a gap or damage now."""

@@ -67,13 +67,21 @@ class GroupDifferences(Struct):
     """Counts and examples of the keys of one table or index that a replayed log gets wrong.
 
     `first_ts` and `last_ts` bound the commits that are in the later backup or store but not in the
-    log backup. They are 0 if there are no such commits.
+    log backup. They are 0 if there are no such commits. The other fields say from when the replay
+    is wrong. None is set for a key of which the reference lacks a logged commit.
+
+    - `lost_ts`: the first of those commits that the log should have, or 0.
+    - `extra_ts`: the first time at which a key that only the replay has can be deleted, or 0.
+    - `is_undated`: whether a difference has no time within the log, like a back-dated import.
     """
 
     counts: dict[ReplayFault, int] = {}
     examples: list[DifferingKeyExample] = []
     first_ts: int = 0
     last_ts: int = 0
+    lost_ts: int = 0
+    extra_ts: int = 0
+    is_undated: bool = False
 
     @property
     def total(self) -> int:
@@ -86,6 +94,9 @@ class GroupDifferences(Struct):
         self.examples += other.examples[: MAX_EXAMPLES - len(self.examples)]
         self.first_ts = min(filter(None, (self.first_ts, other.first_ts)), default=0)
         self.last_ts = max(self.last_ts, other.last_ts)
+        self.lost_ts = min(filter(None, (self.lost_ts, other.lost_ts)), default=0)
+        self.extra_ts = min(filter(None, (self.extra_ts, other.extra_ts)), default=0)
+        self.is_undated |= other.is_undated
 
 
 class ReplayCounts(Struct):
@@ -119,6 +130,7 @@ class Certainty(Struct, frozen=True):
     - `forgets`: whether it may have lost keys that were deleted or replaced after `end_ts`.
     - `meta_since`: the base backup's end timestamp, if the base has no TiDB meta keys. The replay
       is then not expected to have older meta keys.
+    - `start_ts`: the log's commits after this time are applied.
     """
 
     end_ts: int
@@ -126,6 +138,7 @@ class Certainty(Struct, frozen=True):
     unsure: KeySet = NO_KEYS
     forgets: bool = False
     meta_since: int = 0
+    start_ts: int = 0
 
 
 class _KeyStates(Struct, frozen=True):
@@ -215,8 +228,8 @@ def _count(
         is_older = (ours.commit_ts == 0) & (theirs.commit_ts <= certainty.meta_since)
         counts &= ~(is_older & _within(keys, META_KEYS))
     found.ahead_ts = max(found.ahead_ts, int(ours.commit_ts[is_ahead & counts].max(initial=0)))
-    _tally(found.groups, keys, np.flatnonzero(counts), ours, theirs)
-    _tally(found.undecided, keys, np.flatnonzero(is_undecided), ours, theirs)
+    _tally(found.groups, keys, np.flatnonzero(counts), ours, theirs, certainty.start_ts)
+    _tally(found.undecided, keys, np.flatnonzero(is_undecided), ours, theirs, certainty.start_ts)
 
 
 def _tally(
@@ -225,6 +238,7 @@ def _tally(
     rows: I64,
     ours: _KeyStates,
     theirs: _KeyStates,
+    start_ts: int,
 ) -> None:
     """Count the differing `keys` at the positions `rows` in `tallies`, by table or index.
 
@@ -236,6 +250,8 @@ def _tally(
         ReplayFault.WRONG: ours.exists & theirs.exists,
     }
     unlogged = theirs.commit_ts * (theirs.commit_ts > ours.commit_ts)
+    is_lost = (theirs.commit_ts >= ours.commit_ts) & (theirs.commit_ts > start_ts)
+    is_undated = theirs.exists & (np.maximum(ours.commit_ts, theirs.commit_ts) <= start_ts)
     for group, first, stop in _groups(keys.take(rows)):
         own = rows[first:stop]
         times = unlogged[own][unlogged[own] > 0]
@@ -249,6 +265,11 @@ def _tally(
             ],
             *((int(times.min()), int(times.max())) if len(times) else ()),
         )
+        if len(lost := own[is_lost[own]]):
+            tally.lost_ts = int(theirs.commit_ts[lost].min())
+        if len(extra := own[~theirs.exists[own]]):
+            tally.extra_ts = int(ours.commit_ts[extra].min()) + 1
+        tally.is_undated = bool(is_undated[own].any())
         tallies.setdefault(group, GroupDifferences()).add(tally)
 
 

@@ -8,14 +8,15 @@ was created after the base backup. The evidence for missing rows comes from thes
     point_restores    the definitions that `br restore point` writes
     task_scope        the task's filter
     row_audit         index entries, ID counters, statistics, and deletes of unknown rows
-    witnesses         a later backup, and the running cluster
+    later_backups     a comparison with the backups after the base
+    witnesses         the running cluster
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -29,15 +30,18 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs
 from bkctl.pitr.replay.commit_counts import CommitCounts
+from bkctl.pitr.replay.comparison_record import parts_of
 from bkctl.pitr.replay.cross_check import CrossCheck
+from bkctl.pitr.replay.later_backups import LaterBackups
 from bkctl.pitr.replay.loads import Load, RecordedLoads
+from bkctl.pitr.replay.mismatches import Mismatch
 from bkctl.pitr.replay.point_restores import loader_in
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed
 from bkctl.pitr.replay.row_audit import MOST_INDEXES, AuditedTable, AuditResult, Recent, RowAuditor
 from bkctl.pitr.replay.table_events import TableEvents, Tables, TableShape, decode_json
 from bkctl.pitr.replay.task_scope import TaskScope
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.pitr.replay.witnesses import Witness, later_backup
+from bkctl.pitr.replay.witnesses import Witness
 from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids, scoped_table
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
@@ -48,11 +52,13 @@ from bkctl.tidb.schema.meta_reader import ALL_TABLES, Records, TableInfo
 from bkctl.tidb.schema.table_info_header import PUBLIC, read_head
 from bkctl.tidb.tablecodec import (
     MAX_TABLE_ID,
+    META_KEYS,
     SCHEMAS,
     SCHEMAS_END,
     TablePart,
     split_hash_key,
     string_key,
+    table_of,
     table_prefix,
 )
 
@@ -69,13 +75,15 @@ class LogGap(Struct, frozen=True):
     """Keys that a base backup and a log cannot restore to the selected time, with the reason.
 
     If they are the entries of an index, `index` has the IDs of its table and of the index.
-    `is_inferred` means that a corrupt log file could cause the same signs.
+    `is_inferred` means that a corrupt log file could cause the same signs. `is_difference` means
+    that a later backup has shown the gap.
     """
 
     keys: KeySet
     reason: str
     index: tuple[int, int] | None = None
     is_inferred: bool = False
+    is_difference: bool = False
 
 
 class LogBaseChain(Struct, frozen=True, dict=True):
@@ -111,13 +119,107 @@ class GapFinder:
     def __init__(self, log: LogWindow, base: LogBaseChain, cluster: Witness | None = None) -> None:
         self._log, self._base, self._br_tables = log, base, base.br_tables
         self._cluster, self.unaudited = cluster, NO_KEYS
-        self._passed, self.cross_check = NO_KEYS, CrossCheck(unchecked_after=log.start_ts)
         self.warnings: list[str] = []
+        self._later = LaterBackups(base.storage, base.chain, log, self.warnings.append)
+        self._passes: RangePasses | None = None
+        self._expected = self._pending = self._stated = self._empty = NO_KEYS
+        self._finders: dict[int, GapFinder] = {}
         self._look_until(max(log.end_ts, min(log.log.range.end_ts, log.end_ts + _LOOK_AHEAD)))
+
+    @property
+    def has_later_backups(self) -> bool:
+        return bool(self._later.backups)
+
+    def expect(self, keys: KeySet, tables: Iterable[int], passes: RangePasses | None) -> None:
+        """Announce that `keys` are read, so that they are compared with later backups on demand.
+
+        `tables` has the IDs of the tables and partitions among them. The other keys have no data
+        that is used, so they pass with the rest.
+        """
+        if not self._later.backups or not (keys := keys - self._expected):
+            return
+        own = keys & parts_of((0, *tables))
+        self._passes, self._expected = passes, self._expected | keys
+        self._pending, self._empty = self._pending | own, self._empty | (keys - own)
+        system = (id for e in self._events.system_tables.values() for id in e.physical_ids)
+        self._stated |= own - META_KEYS - keys_of_ids(system)
+
+    @property
+    def _compared(self) -> LaterBackups:
+        if self._pending:
+            self._later.check(self._pending, self._passes)
+            self._pending = NO_KEYS
+        return self._later
+
+    @property
+    def cross_check(self) -> CrossCheck:
+        """How far later backups have checked the keys that were compared so far."""
+        return self._later.cross_check(self._stated)
 
     def passed(self, keys: KeySet) -> KeySet:
         """Return those of `keys` that equal a backup from the selected time or later."""
-        return keys & self._passed
+        passed = self._compared.passed
+        return (keys & passed) | (keys & self._empty) if passed else NO_KEYS
+
+    def difference(self, physical_id: int) -> str:
+        """Return how a later backup shows that the log lacks a table's transactions, or ""."""
+        found = (each for each in self._mismatches(physical_id) if not each.difference.index_id)
+        for each in found:
+            # The rows of a recorded load are not transactions.
+            if not (each.is_of_rows and self.loads(physical_id)) or each.difference.extra_ts:
+                return each.evidence(self._log.end_ts)
+        return ""
+
+    def differing_metadata(
+        self, select: Callable[[Sequence[TableInfo]], KeySet]
+    ) -> Iterator[LogGap]:
+        """Yield the selected tables whose indexes or definitions differ from a later backup.
+
+        `select` returns the selected keys of some tables, which the replay may not have.
+        """
+        later, at = self._compared, self._log.end_ts
+        found = [e for id in list(later.mismatches) for e in self._mismatches(id)]
+        if not (found := [each for each in found if not each.is_of_rows]):
+            return
+        theirs = list(later.tables(each for each in found if each.difference.is_meta))
+        selected = select([*self._tables, *theirs]) if theirs else ALL_KEYS
+        tables = {id: e for e in (*theirs, *self._tables) for id in e.physical_ids}
+        for each in found:
+            own, evidence = each.difference, each.evidence(at)
+            table = tables.get(own.table_id)
+            if not own.table_id:
+                gap = LogGap(each.keys, f"the log lacks changes to TiDB's metadata: {evidence}")
+            elif table is None:
+                continue
+            elif own.is_meta:
+                reason = f"the log lacks changes to {_describe(table)}: {evidence}"
+                gap = LogGap(keys_of_ids(table.physical_ids) & selected, reason)
+            elif name := next((e.name for e in table.indexes if e.id == own.index_id), ""):
+                gap = LogGap(
+                    _keys_of(TablePart(id, own.index_id) for id in table.physical_ids),
+                    f"the log lacks entries of index `{name}` of {_describe(table)}: {evidence}",
+                    (table.id, own.index_id),
+                )
+            else:
+                continue
+            if gap.keys:
+                yield from self._unless_salvaged(replace(gap, is_difference=True))
+
+    def _mismatches(self, physical_id: int) -> list[Mismatch]:
+        """Return the differences from later backups that concern the selected time."""
+        found, at = self._compared.mismatches.get(physical_id, ()), self._log.end_ts
+        return [each for each in found if self._looking_ahead(partial(self._since, each)) <= at]
+
+    def _since(self, mismatch: Mismatch) -> int:
+        finder, end_ts = self, min(mismatch.end_ts, self._log.log.range.end_ts)
+        if self._log.end_ts < self._ahead.end_ts < end_ts:  # The record of a load may be later.
+            if end_ts not in self._finders:
+                self._finders[end_ts] = GapFinder(replace(self._ahead, end_ts=end_ts), self._base)
+            finder = self._finders[end_ts]
+        own, table_id = mismatch.difference, mismatch.difference.table_id
+        since = mismatch.since([] if own.is_meta else finder._loads.by_id.get(table_id, []))
+        # Under a filter, a commit may have replaced others that the log lacks too.
+        return since if since == MAX_TS or self._scope.is_complete else min(since, self._log.end_ts)
 
     @cached_property
     def _tables(self) -> list[TableInfo]:
@@ -460,6 +562,11 @@ class GapFinder:
             elif loads := self.loads(each):
                 yield _ingested(table, table.physical_ids, loads[0].loader, loads[0].evidence)
                 return
+            elif audits and (found := [e for e in self._mismatches(each) if e.is_of_rows]):
+                gap = _ingested(table, [each], "", evidence := found[0].evidence(self._log.end_ts))
+                if found[0].is_of_deletes:
+                    gap = replace(gap, reason=f"{_describe(table)} has outdated rows: {evidence}")
+                yield from self._unless_salvaged(replace(gap, is_difference=True))
             elif audits and each not in audited:
                 audited.update(group := self.audited_with(each))
                 if evidence := self.verdict(each, known, wanted).evidence:
@@ -512,23 +619,20 @@ class GapFinder:
     def _auditor(self) -> RowAuditor:
         return RowAuditor(self._base.chain, self._base.values, self.counts)
 
-    @cached_property
-    def _witnesses(self) -> list[Witness]:
-        later = later_backup(self._base.storage, self._base.chain, self._log, self.warnings.append)
-        return [each for each in (self._cluster, later) if each is not None]
-
     def _witnessed(self, rows: KeySet, wanted: KeySet) -> Iterator[Load]:
         """Yield the commits that a later backup or the cluster has, and the log has not."""
-        for witness in self._witnesses:
-            for keys in (rows & wanted).ranges:
-                times = witness.unlogged(self._ahead, keys, self._base.chain.end_ts)
-                if not times:
-                    continue
-                evidence = f"{witness.name} has rows that were committed at {format_ts(times[0])}"
-                before = [ts for ts in times if ts <= self._log.end_ts]
+        at, cluster = self._log.end_ts, self._cluster
+        for keys in (rows & wanted).ranges:
+            if cluster and (times := cluster.unlogged(self._ahead, keys, self._base.chain.end_ts)):
+                evidence = f"{cluster.name} has rows that were committed at {format_ts(times[0])}"
                 # Under a filter, such a commit may have replaced others that the log lacks too.
-                later = times[0] if self._scope.is_complete else self._log.end_ts
-                yield Load(max(before, default=later), evidence, overwrites=True)
+                later = times[0] if self._scope.is_complete else at
+                before = max((ts for ts in times if ts <= at), default=later)
+                yield Load(before, evidence, overwrites=True)
+            for each in self._compared.mismatches.get(table_of(keys.start_key) or 0, ()):
+                if each.is_of_rows and (since := self._since(each)) < MAX_TS:
+                    ts = max(since, min(each.difference.last_ts or at, at))
+                    yield Load(ts, each.evidence(at), overwrites=True)
 
     def _subject(self, physical_id: int, last_ts: int) -> AuditedTable:
         """Collect the definitions, ID counter changes and statistics of a table up to `last_ts`.

@@ -17,6 +17,7 @@ from contextlib import closing, suppress
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
+from typing import TypeVar
 
 from msgspec import Struct
 
@@ -26,6 +27,7 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.part_index import Outline
 from bkctl.pitr.replay.commit_counts import CommitCounts
 from bkctl.pitr.replay.range_worker import (
+    Job,
     PassSettings,
     RangeJob,
     RangeResult,
@@ -38,6 +40,8 @@ from bkctl.process.pool import started_pool
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.storage.url import StorageSpec
+
+_Job = TypeVar("_Job", bound=Job)
 
 RANGE_BYTES = 24 << 20
 """The memory for a range's records at which it is cut, well below that of a sorted run."""
@@ -93,19 +97,17 @@ class RangePasses(Struct, frozen=True):
         times, source = (log.start_ts, log.end_ts), log.log
         if not keys or log.start_ts >= log.end_ts or source.spool is None:
             return []
-        source.prefetch(*times, keys, partial(self._show, "downloading the log"))
-        keys = KeySet.of(each for each in keys.ranges if source.is_listed_fully(*times, each))
-        settings = PassSettings(
-            source.spool.path, source.keys, self.repository, *times, self.counts.edges, folder
-        )
+        jobs = self.planned(log, keys, counted, folder)
         census, done = self.counts.begin(*times), dict[int, tuple[KeySet, list[BackupFile]]]()
         size, total = 0, source.index.chosen_size()
-        results = self._results(self._jobs(log, settings, keys, counted))
+        results = self.results(jobs)
         with suppress(WrongBoundsError), closing(results):
             for job, result in results:
                 size += job.size
-                self._show("replaying the log" if folder else "checking the log", 0, 0, size, total)
-                if result is not None:
+                self.report(
+                    "replaying the log" if folder else "checking the log", 0, 0, size, total
+                )
+                if isinstance(result, RangeResult):
                     done[job.number] = job.keys, result.files
                     for each in result.counts:
                         self.counts.add(census, each)
@@ -114,7 +116,22 @@ class RangePasses(Struct, frozen=True):
             return [done[number] for number in sorted(done)]
         return []
 
-    def _show(self, step: str, *progress: int) -> None:
+    def planned(
+        self, log: LogWindow, keys: KeySet, counted: KeySet, folder: Path | None = None
+    ) -> Iterator[RangeJob]:
+        """Download the log of `keys`, and return the jobs of the ranges that seem intact."""
+        times, source = (log.start_ts, log.end_ts), log.log
+        if log.start_ts >= log.end_ts or source.spool is None:
+            return iter(())
+        source.prefetch(*times, keys, partial(self.report, "downloading the log"))
+        keys = KeySet.of(each for each in keys.ranges if source.is_listed_fully(*times, each))
+        settings = PassSettings(
+            source.spool.path, source.keys, self.repository, *times, self.counts.edges, folder
+        )
+        return self._jobs(log, settings, keys, counted)
+
+    def report(self, step: str, *progress: int) -> None:
+        """Show the progress of a step, unless the work is to stop."""
         self.check()
         self.show(step, *progress)
 
@@ -130,7 +147,8 @@ class RangePasses(Struct, frozen=True):
                 base = self.base.of(own.span)
                 yield RangeJob(settings, number, own, counted.within(span), base, parts, size)
 
-    def _results(self, jobs: Iterator[RangeJob]) -> Generator[tuple[RangeJob, RangeResult | None]]:
+    def results(self, jobs: Iterator[_Job]) -> Generator[tuple[_Job, object]]:
+        """Run `jobs`, and yield each with its result, in any order."""
         first = list(islice(jobs, max(2, self.jobs)))
         if len(first) < 2:  # Starting a worker would take longer.
             yield from ((each, each.run(self.check)) for each in first)

@@ -7,7 +7,10 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from functools import cache
+from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
+from typing import Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -23,7 +26,7 @@ from bkctl.pitr.log.metadata import LogPart
 from bkctl.pitr.log.part_reader import PartDecoder
 from bkctl.pitr.log.sorting import sort_batches
 from bkctl.pitr.log.spool import Section
-from bkctl.pitr.log.versions import join_values, sortable
+from bkctl.pitr.log.versions import LogVersion, join_values, sortable
 from bkctl.pitr.replay.commit_counts import Counts, Tally
 from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.process import bugs, heartbeat
@@ -64,6 +67,16 @@ class RangeResult(Struct, frozen=True):
     counts: list[Counts]
 
 
+class Job(Protocol):
+    """Work on some `keys` that a worker can do."""
+
+    @property
+    def keys(self) -> KeySet: ...
+
+    def run(self, check: Callable[[], None]) -> object:
+        """Return the result. `check` is called regularly, and raises to stop the work."""
+
+
 class RangeJob(Struct, frozen=True):
     """The `keys` to read from `parts`, the `counted` ones among them, and their `base` files."""
 
@@ -96,14 +109,26 @@ class RangeJob(Struct, frozen=True):
             settings.folder, settings.through_ts, check, f"{self.number}_"
         )
         spool = stack.enter_context(FileReader(settings.spool))
-        for parts in self._parts_by_range():
-            entries = sort_batches(self._entries(spool, parts, check), settings.spool.parent)
-            newest = tally.newest(each for each in join_values(entries) if each.kind != LOCK)
+        for versions in self._versions_by_range(spool, check):
+            newest = tally.newest(versions)
             if files:
                 files.write(newest)
             else:
                 deque(newest, maxlen=0)
         return RangeResult(files.files if files else [], counts)
+
+    def newest(self, spool: FileReader, check: Callable[[], None]) -> Iterator[LogVersion]:
+        """Yield the newest version of each of `keys`, in key order."""
+        for versions in self._versions_by_range(spool, check):
+            for _, own in groupby(versions, attrgetter("key")):
+                yield deque(own, maxlen=1)[0]
+
+    def _versions_by_range(
+        self, spool: FileReader, check: Callable[[], None]
+    ) -> Iterator[Iterator[LogVersion]]:
+        for parts in self._parts_by_range():
+            entries = sort_batches(self._entries(spool, parts, check), self.settings.spool.parent)
+            yield (each for each in join_values(entries) if each.kind != LOCK)
 
     def _parts_by_range(self) -> Iterator[list[tuple[LogPart, int]]]:
         """Yield the parts of each range of `keys`, limited to that range, with their places."""
@@ -139,7 +164,7 @@ class RangeJob(Struct, frozen=True):
                 yield entries
 
 
-def run_job(job: RangeJob, emit: Callable[[object], None], cancelled: Callable[[], bool]) -> None:
+def run_job(job: Job, emit: Callable[[object], None], cancelled: Callable[[], bool]) -> None:
     """Run a job in a worker process, and emit its result or its error."""
     try:
         with bugs.in_range(job.keys.span.start_key, job.keys.span.end_key):

@@ -205,6 +205,8 @@ def _own_flaws(backup: LoadedBackup, catalog: Catalog, *, is_newest: bool) -> It
         if summary.name in catalog.suspects:
             yield _Flaw(ALL_KEYS, f"backup {backup.name} may have findings that cannot be read")
         for each in summary.findings:
+            if each.kind is FindingKind.LOG and summary.facts.br_tables is not None:
+                continue  # TiKV itself has written br's backup, so the log is what lacks data.
             if each.is_difference or (is_newest and each.kind is FindingKind.ROWS):
                 is_certain = each.kind is FindingKind.STORE and not each.is_undecided
                 yield flaw(KeySet((each.keys,)), each.message, is_certain)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from msgspec.structs import replace
-
 from bkctl.keys import KeyRange, KeySet
+from bkctl.pitr.replay.comparison import differing_definitions
 from bkctl.pitr.replay.differences import (
     DifferingKeyExample,
     GroupDifferences,
@@ -15,8 +14,7 @@ from bkctl.pitr.replay.differences import (
     ReplayFault,
 )
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
-from bkctl.tidb.schema.table_info_header import PUBLIC
+from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.table_names import TableNames
 from bkctl.tidb.tablecodec import TablePart, hash_range
 from bkctl.verify.against.replay_plan import Replayed
@@ -24,8 +22,6 @@ from bkctl.verify.against.replay_report import Cause, DifferingKind, Handled, Re
 
 # Finding a cause reads parts of the log again.
 _MOST_EXPLAINED = 200
-_COLUMN_FIELDS = ("id", "name", "default", "origin_default", "generated_expr_string")
-_TYPE_FIELDS = ("Tp", "Flen", "Decimal", "Charset", "Collate", "Elems")
 
 
 class Judge:
@@ -55,30 +51,21 @@ class Judge:
         tables within the keys `expected` are compared. If that backup `has_all_tables`, a table
         that exists only after the replay can also be a difference.
         """
-        ours = {each.id: each for each in self._replayed.tables}
-        found = ReplayCounts()
-
-        def add(table: TableInfo, fault: ReplayFault) -> None:
-            found.groups[KeyGroup(table.id, 0, True)] = _one_key(_definition_key(table), fault)
-
-        for table in self._tables:
-            restored = ours.pop(table.id, None)
-            if table.database.is_system or not expected & keys_of_ids([table.id]):
+        found, replayed = ReplayCounts(), self._replayed
+        in_base = {each.id for each in replayed.base_tables}
+        for table, fault in differing_definitions(replayed.tables, self._tables):
+            if fault is not ReplayFault.EXTRA:
+                if not expected & keys_of_ids([table.id]):
+                    continue
+            elif not has_all_tables:
                 continue
-            if restored is None:
-                add(table, ReplayFault.MISSING)
-            elif _outline(restored) != _outline(table):
-                add(table, ReplayFault.WRONG)
-        in_base = {each.id for each in self._replayed.base_tables}
-        for table in ours.values() if has_all_tables else ():
-            if table.database.is_system or _document(table).get("state") != PUBLIC:
-                continue
-            if table.id in in_base or self._replayed.has_meta_keys:
+            elif table.id in in_base or replayed.has_meta_keys:
                 self.names.add(table)
-                add(table, ReplayFault.EXTRA)
             else:
                 # br does not record its --filter, which may exclude the table from both backups.
                 self._note(Handled.IN_NEITHER, table.full_name)
+                continue
+            found.groups[KeyGroup(table.id, 0, True)] = _one_key(_definition_key(table), fault)
         return found
 
     def undeleted_definitions(self, compared: KeySet) -> ReplayCounts:
@@ -165,23 +152,4 @@ def _definition_key(table: TableInfo) -> bytes:
 
 
 def _one_key(key: bytes, fault: ReplayFault) -> GroupDifferences:
-    return GroupDifferences({fault: 1}, [DifferingKeyExample(key, fault, 0)])
-
-
-def _document(table: TableInfo) -> Document:
-    """Return a table's parsed schema without caching it, as there can be 100,000s of tables."""
-    return replace(table).document
-
-
-def _outline(table: TableInfo) -> object:
-    """Return a table's name, partitions, indexes and columns, for comparing two schemas.
-
-    Only the fields that every version of br copies unchanged are included.
-    """
-    columns = [
-        [column.get(each) for each in _COLUMN_FIELDS]
-        + [kind.get(each) for each in _TYPE_FIELDS if isinstance(kind := column.get("type"), dict)]
-        for column in objects_in(_document(table), "cols")
-        if column.get("state") == PUBLIC
-    ]
-    return table.full_name, table.partitions, table.indexes, columns
+    return GroupDifferences({fault: 1}, [DifferingKeyExample(key, fault, 0)], is_undated=True)

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
-from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.errors import UsageError
-from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.keys import NO_KEYS, KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.schemas import has_meta_keys
 from bkctl.pitr.replay.backup import LOGGED_KEYS, check_base
+from bkctl.pitr.replay.comparison import split_by_files
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
 from bkctl.pitr.replay.schemas import schemas_after
 from bkctl.pitr.replay.versions import LogWindow
@@ -31,10 +31,6 @@ from bkctl.verify.against.segments import ComparedRange
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-
-# Each piece searches the log's index, and reads the parts at its ends again.
-_MOST_PIECES, _PIECES_PER_WORKER = 2048, 4
-_LEAST_BYTES, _USUAL_BYTES = 8 << 20, 256 << 20
 
 
 def later_backups(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:
@@ -181,27 +177,9 @@ def _keys_of(tables: Iterable[TableInfo]) -> KeySet:
 
 
 def split_keys(keys: KeySet, files: Iterable[BackupFile], jobs: int) -> Iterator[ComparedRange]:
-    """Split `keys` into key ranges for `jobs` workers, each with a similar share of `files`.
-
-    The share is measured in bytes. `keys` must have an upper bound.
-    """
-    ordered = sorted(
-        (each for each in files if keys.meets(each.keys)), key=lambda each: each.start_key
-    )
-    total = sum(each.size for each in ordered)
-    share = min(_USUAL_BYTES, total // (jobs * _PIECES_PER_WORKER))
-    wanted = max(_LEAST_BYTES, share, total // _MOST_PIECES)
-    starts, groups, size = [b""], [list[BackupFile]()], 0
-    for file in ordered:
-        if size >= wanted and file.start_key > starts[-1]:
-            starts.append(file.start_key)
-            groups.append([])
-            size = 0
-        groups[-1].append(file)
-        size += file.size
-    for bounds, group in zip(pairwise([*starts, b""]), groups, strict=True):
-        if own := keys.within(KeyRange(*bounds)).ranges:
-            yield ComparedRange(own[0].start_key, own[-1].end_key, tuple(group))
+    """Split `keys` into key ranges for `jobs` workers, each with a similar share of `files`."""
+    for own, group in split_by_files(keys, files, jobs):
+        yield ComparedRange(own.start_key, own.end_key, tuple(group))
 
 
 def require_overlap(keys: KeySet, base: ChainReader, later: str) -> None:

@@ -9,33 +9,32 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack
 from copy import copy
-from itertools import zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.keys import KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
-from bkctl.pitr.replay.differences import Certainty, ReplayCounts, count_differences
+from bkctl.pitr.replay.comparison import Sides, logged_in, sides_of
+from bkctl.pitr.replay.differences import Certainty, ReplayCounts
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.process.sqlite_files import sqlite_files_in
 from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.file_batches import pairs_of_records
-from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.db.database import Database
 from bkctl.verify.files.file import Advance
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.pitr.log.versions import LogVersion
 
 
 class ReplaySpec(Struct, frozen=True):
@@ -89,9 +88,7 @@ class ReplayReader:
         """Replay the log for `keys`, and return the differences from the later backup chain."""
         later = self._later
         assert isinstance(later, ChainReader)
-        if self._has_same_changes(later, keys, advance):
-            return ReplayCounts()
-        return self._compare(keys, _batches(later, keys), certainty, advance)
+        return sides_of(self._base, self._log.newest, later, keys).compare(keys, certainty, advance)
 
     def compare_with_store(
         self, database: Database, keys: KeySet, certainty: Certainty, advance: Advance
@@ -102,56 +99,18 @@ class ReplayReader:
         """
         newest_ts = 0
 
-        def stored() -> Iterator[PairBatch]:
+        def stored(each: KeyRange) -> Iterator[PairBatch]:
             nonlocal newest_ts
-            for each in keys.ranges:
-                bounds = to_data_bounds(each.start_key, each.end_key, False)
-                scanner = EntryScanner(database, *bounds, 0, self.spec.end_ts, self.spec.start_ts)
-                yield from pairs_of_records(scanner.shown(), scanner.long_values.fetch)
-                newest_ts = max(newest_ts, scanner.newest_ts)
+            bounds = to_data_bounds(each.start_key, each.end_key, False)
+            scanner = EntryScanner(database, *bounds, 0, self.spec.end_ts, self.spec.start_ts)
+            yield from pairs_of_records(scanner.shown(), scanner.long_values.fetch)
+            newest_ts = max(newest_ts, scanner.newest_ts)
 
-        found = self._compare(keys, stored(), certainty, advance)
+        sides = Sides(
+            lambda each: self._base.batches(each.start_key, each.end_key),
+            lambda: logged_in(self._log.newest, keys),
+            stored,
+        )
+        found = sides.compare(keys, certainty, advance)
         found.newest_ts = newest_ts
         return found
-
-    def _compare(
-        self, keys: KeySet, later: Iterator[PairBatch], certainty: Certainty, advance: Advance
-    ) -> ReplayCounts:
-        logged = (
-            BackedUpVersion(each.key, each.value, each.commit_ts) for each in self._logged(keys)
-        )
-        base = _batches(self._base, keys)
-        return count_differences(base, in_batches(logged), later, certainty, advance)
-
-    def _logged(self, keys: KeySet) -> Iterator[LogVersion]:
-        ranges = iter(keys.ranges)
-        current = next(ranges)
-        for version in self._log.newest(current.start_key, keys.ranges[-1].end_key):
-            while version.key >= current.end_key:
-                current = next(ranges)
-            if version.key >= current.start_key:
-                yield version
-
-    def _has_same_changes(self, later: ChainReader, keys: KeySet, advance: Advance) -> bool:
-        """Return whether the chain `later` is the base chain plus exactly the logged changes.
-
-        Only `keys` are compared. If True, the base need not be read, so the cost of checking an
-        incremental backup depends only on the size of its changes.
-        """
-        last = len(self._base.backups) - 1
-        if later.backups[: last + 1] != self._base.backups:
-            return False
-        if not all(map(later.coverage.usable[last].has, keys.ranges)):
-            return False
-        changes = (pair for each in keys.ranges for pair in later.versions_after(last, each))
-        logged = ((each.key, each.value) for each in self._logged(keys))
-        for ours, theirs in zip_longest(logged, changes):
-            if ours != theirs:
-                return False
-            advance(0, 0)
-        return True
-
-
-def _batches(chain: ChainReader, keys: KeySet) -> Iterator[PairBatch]:
-    for each in keys.ranges:
-        yield from chain.batches(each.start_key, each.end_key)

@@ -6,6 +6,7 @@ from enum import Enum
 
 from msgspec import Struct
 
+from bkctl.pitr.replay.comparison_record import ComparisonRecord
 from bkctl.pitr.replay.differences import GroupDifferences
 from bkctl.tidb.schema.table_names import TableNames
 
@@ -66,6 +67,7 @@ class LogComparison(Struct, frozen=True):
     - `names`: the table names, for displaying keys.
     - `is_confirmed`: whether TiKV's checksums have confirmed all of the later backup.
     - `is_doubted`: whether they differ from it.
+    - `record`: what reads of the log need to know, if the comparison is conclusive.
     """
 
     base: str
@@ -80,6 +82,7 @@ class LogComparison(Struct, frozen=True):
     names: TableNames
     is_confirmed: bool = False
     is_doubted: bool = False
+    record: ComparisonRecord | None = None
 
     @property
     def is_undecided(self) -> bool:

@@ -59,7 +59,14 @@ class Scene:
             info, part = json.dumps(definition(table_id)).encode(), TablePart(table_id)
             archive.meta.schemas.append(backup_pb2.Schema(db=schema("shop").db, table=info))
             own = rows.get(table_id, {}).items()
-            if records := [put(row_key(table_id, n), ts, b"old", ts - 1) for n, ts in own]:
+            if 50 in rows.get(table_id, ()):
+                index = TablePart(table_id, 1)
+                entries = [put(entry(table_id, 50), 12, b"0", 11)]
+                archive.add("write", entries, (index.prefix, index.end))
+            if records := [
+                put(row_key(table_id, n), ts, b"old" if ts <= BASE_TS else b"new", ts - 1)
+                for n, ts in own
+            ]:
                 archive.add("write", records, (part.prefix, part.end))
         archive.publish()
 

@@ -1,0 +1,288 @@
+"""Check the keys that a command reads from a log against the backups after its base.
+
+    base ------ backup ------ backup ------ backup
+                                     ^ the time that is read
+
+Each key is followed from one backup that has it to the next, until one has all commits up to that
+time. A step is not repeated if `verify` or another read has recorded it for the same log files.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property
+
+from msgspec import Struct
+
+from bkctl.errors import CorruptionError, OutageError, ReadError, StorageError, UsageError
+from bkctl.keys import NO_KEYS, KeySet
+from bkctl.pitr.log.part_reader import DamagedLogError
+from bkctl.pitr.replay.backup_pair import BackupPair
+from bkctl.pitr.replay.comparison_record import (
+    ComparisonRecord,
+    Difference,
+    Parts,
+    chain_hash,
+    ids_in,
+    is_trusted,
+    parts_of,
+    read_record,
+    write_record,
+)
+from bkctl.pitr.replay.cross_check import CrossCheck
+from bkctl.pitr.replay.mismatches import Mismatch
+from bkctl.pitr.replay.range_passes import RangePasses
+from bkctl.pitr.replay.versions import LogWindow
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.catalog.checks import CheckRecords, FindingKind
+from bkctl.repository.catalog.listing import Catalog, read_catalog
+from bkctl.repository.catalog.loaded_chain import load_chain
+from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.storage.base import DeniedError, Storage
+from bkctl.tidb.schema.meta_reader import TableInfo
+
+_MOST_OPEN = 3
+
+
+class _Position(Struct, frozen=True):
+    """The `keys` that are checked up to `through`, by `backup` or, without one, by the base."""
+
+    keys: KeySet
+    through: int
+    backup: BackupSummary | None = None
+
+
+class _Step(Struct, frozen=True):
+    """The keys that a backup has checked up to `through`, and those that it does not have."""
+
+    checked: KeySet = NO_KEYS
+    through: int = 0
+    absent: KeySet = NO_KEYS
+    differences: tuple[Difference, ...] = ()
+
+
+class LaterBackups:
+    """Compares `base` plus `log` with later backups. `warn` gets why one could not be used.
+
+    `mismatches` has the differences by table ID, and `passed` the keys that have none.
+    """
+
+    def __init__(
+        self, storage: Storage, base: ChainReader, log: LogWindow, warn: Callable[[str], None]
+    ) -> None:
+        self._storage, self._base, self._log, self._warn = storage, base, log, warn
+        self.mismatches: dict[int, list[Mismatch]] = defaultdict(list)
+        self.passed = NO_KEYS
+        self._positions: list[_Position] = []
+        self._readers: dict[str, ChainReader] = {}
+        self._pairs: dict[tuple[str, str], BackupPair] = {}
+        self._records: dict[tuple[str, str], ComparisonRecord | None] = {}
+        self._failed: set[str] = set()
+        self._unreadable: set[str] = set()
+
+    @cached_property
+    def _catalog(self) -> Catalog:
+        return self._base.catalog or read_catalog(self._storage, may_be_brief=True)
+
+    @cached_property
+    def backups(self) -> list[BackupSummary]:
+        """The backups of the same cluster after the base, oldest first."""
+        if self._log.end_ts <= self._base.end_ts:
+            return []
+        log, cluster_id = self._log.log, self._base.newest[1].cluster_id
+        of_base = (each for each in self._catalog.backups if each.name == self._base.backups[-1])
+        is_clone = any(each.is_clone for each in of_base)
+        found = (
+            each
+            for each in self._catalog.backups
+            if each.is_complete
+            and each.facts.mode != "raw"
+            and each.is_clone == is_clone
+            and log.is_of_cluster(each.facts.cluster_id or 0)
+            and (not cluster_id or each.facts.cluster_id in (None, 0, cluster_id))
+            and (each.facts.end_ts or 0) > self._base.end_ts
+        )
+        return sorted(found, key=lambda each: (each.facts.end_ts, each.name))
+
+    def cross_check(self, keys: KeySet) -> CrossCheck:
+        """Return how far the checked ones of `keys` have been checked."""
+        own = [each for each in self._positions if each.keys & keys] or self._positions
+        last = min(own, key=lambda each: each.through, default=self._start(NO_KEYS))
+        if last.through < self._log.end_ts:
+            return CrossCheck(unchecked_after=last.through)
+        return CrossCheck(self._name(last))
+
+    def tables(self, mismatches: Iterable[Mismatch]) -> Iterator[TableInfo]:
+        """Yield the later backups' definitions of the tables that `mismatches` concern."""
+        ids: dict[str, set[int]] = defaultdict(set)
+        for each in mismatches:
+            ids[each.later].add(each.difference.table_id)
+        for backup in (each for each in self.backups if each.name in ids):
+            yield from (e for e in self._open(backup).tables() if e.id in ids[backup.name])
+
+    def check(self, keys: KeySet, passes: RangePasses | None) -> None:
+        """Compare `keys`, which are part of `parts_of` some tables, in any workers of `passes`."""
+        at, pending, hinted = self._log.end_ts, [self._start(keys)], NO_KEYS
+        finished = len(self._positions)
+        for backup in self.backups:
+            end_ts, before, pending = backup.facts.end_ts or 0, pending, []
+            is_conclusive = end_ts <= self._log.log.range.end_ts and is_trusted(
+                self._catalog, backup
+            )
+            for position in before:
+                own = position.keys if is_conclusive else position.keys - hinted
+                if backup.facts.br_tables is not None and not backup.facts.scope.is_unlimited:
+                    own &= parts_of(backup.facts.br_tables.physical_ids)
+                step = self._step(position, backup, own, passes) if own else _Step()
+                for each in step.differences:
+                    mismatch = Mismatch(each, self._name(position), backup.name, end_ts)
+                    if mismatch not in self.mismatches[each.table_id]:
+                        self.mismatches[each.table_id].append(mismatch)
+                rest = position.keys
+                if not is_conclusive:
+                    hinted |= step.checked if end_ts >= at else NO_KEYS
+                elif step.checked:
+                    rest -= step.checked
+                    moved = _Position(step.checked, step.through, backup)
+                    (self._positions if step.through >= at else pending).append(moved)
+                if step.absent and end_ts >= at and _has_all_tables(backup):
+                    rest -= step.absent  # They are dropped, so no later backup has them either.
+                    self._positions.append(_Position(step.absent, position.through))
+                if rest:
+                    pending.append(_Position(rest, position.through, position.backup))
+        self._positions += pending
+        reached = (e for e in self._positions[finished:] if e.backup and e.through >= at)
+        passed = KeySet.of(keys for each in reached for keys in each.keys.ranges)
+        # A table has no data between its rows and its indexes.
+        ids = ids_in(passed) - {0}
+        self.passed |= passed | (keys_of_ids(ids) - parts_of(ids))
+        found = (each for own in self.mismatches.values() for each in own)
+        self.passed -= KeySet.of(keys for each in found for keys in each.keys.ranges)
+
+    def _start(self, keys: KeySet) -> _Position:
+        return _Position(keys, self._base.end_ts)
+
+    def _name(self, position: _Position) -> str:
+        return self._base.backups[-1] if position.backup is None else position.backup.name
+
+    def _step(
+        self, position: _Position, later: BackupSummary, keys: KeySet, passes: RangePasses | None
+    ) -> _Step:
+        """Return the recorded result for `keys`, after comparing those that the record lacks."""
+        base = position.backup
+        base_hash = self._base.sha256 if base is None else chain_hash(self._catalog, base)
+        names = base_hash, later.name
+        if names not in self._records:
+            self._records[names] = self._read_record(later, base_hash)
+        earlier = self._records[names]
+        is_current = (
+            earlier is not None
+            and earlier.later == chain_hash(self._catalog, later)
+            and is_trusted(self._catalog, later)
+            and earlier.is_current(self._log.log)
+        )
+        record = earlier if is_current else None
+        known = _Step() if record is None else _recorded(record, keys)
+        if not (rest := keys - known.checked - known.absent):
+            return known
+        try:
+            pair = self._pair(base, later)
+            new, unread = self._compare(pair, later, base_hash, record, rest, passes)
+        except OutageError:
+            raise
+        except (CorruptionError, DeniedError, ReadError, UsageError) as e:
+            self._fail(later, e)
+            new, unread = _Step(through=known.through), rest
+        found = [*known.differences, *new.differences]
+        # A difference stands until a comparison has disproved it.
+        if unread and earlier is not None:
+            found += _recorded(earlier, unread).differences
+            unread -= earlier.compared.keys
+        if later.name in self._unreadable and FindingKind.LOG in (e.kind for e in later.findings):
+            found += (Difference(each, is_undated=True) for each in sorted(ids_in(unread) - {0}))
+        through = min(filter(None, (known.through, new.through)), default=0)
+        return _Step(known.checked | new.checked, through, known.absent | new.absent, tuple(found))
+
+    def _compare(
+        self,
+        pair: BackupPair,
+        later: BackupSummary,
+        base_hash: str,
+        record: ComparisonRecord | None,
+        keys: KeySet,
+        passes: RangePasses | None,
+    ) -> tuple[_Step, KeySet]:
+        """Compare `keys`, and extend `record`. Also return the keys that were unreadable."""
+        log, own, ids = pair.log, keys & pair.comparable, ids_in(keys)
+        digest = log.log.metadata_digest(log.start_ts, log.end_ts)
+        done, found = pair.compare(own, passes)
+        is_complete = pair.is_conclusive
+        try:
+            found += pair.definitions() if record is None else ()
+        except CorruptionError as e:
+            self._fail(later, e)
+            is_complete = False
+        checked = done & pair.sure if pair.is_conclusive else done
+        absent = sorted(ids - ids_in(parts_of(ids) & pair.comparable))
+        compared = Parts.within(checked, ids)
+        if is_complete and (compared != Parts() or absent):
+            hashes = base_hash, self._open(later).sha256, digest
+            times = log.start_ts, log.end_ts, pair.through
+            more = ComparisonRecord(*hashes, *times, compared, tuple(absent), tuple(found))
+            self._records[base_hash, later.name] = more = record.extended(more) if record else more
+            with suppress(StorageError):  # A reader's credentials may be read-only.
+                write_record(CheckRecords(self._storage), later, more)
+        return _Step(checked, pair.through, keys & parts_of(absent), tuple(found)), own - done
+
+    def _read_record(self, later: BackupSummary, base_hash: str) -> ComparisonRecord | None:
+        try:
+            return read_record(CheckRecords(self._storage), later, base_hash)
+        except (DeniedError, ReadError):
+            return None  # The comparison is repeated instead.
+
+    def _pair(self, base: BackupSummary | None, later: BackupSummary) -> BackupPair:
+        if (names := (base.name if base else "", later.name)) not in self._pairs:
+            self._pairs[names] = BackupPair(
+                self._base if base is None else self._open(base),
+                self._log,
+                self._open(later),
+                lambda error: self._fail(later, error),
+                is_trusted=is_trusted(self._catalog, later),
+            )
+        return self._pairs[names]
+
+    def _open(self, backup: BackupSummary) -> ChainReader:
+        if backup.name not in self._readers:
+            if len(self._readers) >= _MOST_OPEN:
+                self._readers.clear()
+                self._pairs.clear()
+            chain = load_chain(self._storage, self._catalog.chains.chain_of(backup))
+            chain.check_key(self._base.cipher)
+            self._readers[backup.name] = ChainReader(chain, self._base.cipher)
+        return self._readers[backup.name]
+
+    def _fail(self, later: BackupSummary, error: Exception) -> None:
+        is_of_log = isinstance(error, DamagedLogError)
+        if not is_of_log:
+            self._unreadable.add(later.name)
+        if later.name in self._failed or (is_of_log and self._log.log.salvage is not None):
+            return
+        self._failed.add(later.name)
+        self._warn(
+            f"cannot check the log against the later backup {later.name}: {error}. Check "
+            f"{'the log' if is_of_log else 'the backups'} with bkctl verify"
+        )
+
+
+def _recorded(record: ComparisonRecord, keys: KeySet) -> _Step:
+    ids = ids_in(keys)
+    own = (each for each in record.differences if each.is_meta or each.table_id in ids)
+    checked, absent = keys & record.compared.keys, keys & parts_of(record.absent)
+    return _Step(checked, record.through, absent, tuple(own))
+
+
+def _has_all_tables(backup: BackupSummary) -> bool:
+    return backup.is_whole and backup.facts.scope.is_unlimited and backup.facts.store_id is None

@@ -1,0 +1,243 @@
+"""A read of a log compares its keys with later backups, and records and honors the result."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from bkctl.codec.proto import backup_pb2
+from bkctl.history.sources.log import log_history
+from bkctl.keys import KeyRange, KeySet
+from bkctl.pitr.log.backup import open_log
+from bkctl.pitr.replay import comparison
+from bkctl.pitr.replay.backup import ReplayedBackup, ReplayRequest, replaying, select_keys
+from bkctl.pitr.replay.cross_check import CrossCheck
+from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
+from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.read.chain_reader import BackupChoice
+from bkctl.storage.base import DeniedError
+from bkctl.storage.local import LocalStorage
+from bkctl.storage.url import StorageSpec
+from bkctl.tidb.schema.ingest_record import IngestRecord
+from bkctl.tidb.tablecodec import TablePart
+from tests.support.br.archives import BrArchive, schema
+from tests.support.br.log_writer import LogWriter
+from tests.support.br.table_backups import row_key, table_info
+from tests.support.console import bkctl
+from tests.support.handmade_backups import put
+
+ONE, TWO, INDEXED = 5, 6, 7
+NAMES = {ONE: "one", TWO: "two", INDEXED: "indexed"}
+OLD = {1: 2, 2: 2}
+ENTRY = TablePart(INDEXED, 1).prefix + b"entry"
+
+
+class Repository:
+    """A backup `base` at 10 and a log until 100. A row's value is its commit time."""
+
+    def __init__(self, folder: Path) -> None:
+        self.path, self.log = folder / "repo", LogWriter(folder / "log", 5)
+        self.backup("base", 10, {ONE: OLD, TWO: OLD})
+        # An index entry shows that the task has no filter.
+        self.log.put(ENTRY, b"0", 11, 12)
+        self.log.delete(ENTRY, 13, 14)
+
+    def backup(self, name, end_ts, rows, names=NAMES, entry_ts=0) -> None:
+        archive = BrArchive(self.path / name, end_version=end_ts)
+        for id, table in names.items():
+            index = {"id": 1, "idx_name": {"O": "k", "L": "k"}, "state": 5}
+            info = table_info(table, id) | {"index_info": [index] if id == INDEXED else None}
+            stored = backup_pb2.Schema(db=schema("shop").db, table=json.dumps(info).encode())
+            archive.meta.schemas.append(stored)
+            own, part = rows.get(id, {}).items(), TablePart(id)
+            if records := [put(row_key(id, n), ts, b"%d" % ts, ts - 1) for n, ts in own]:
+                archive.add("write", records, (part.prefix, part.end))
+        if entry_ts:
+            part = TablePart(INDEXED, 1)
+            archive.add("write", [put(ENTRY, entry_ts, b"0", 1)], (part.prefix, part.end))
+        archive.publish()
+
+    def write(self, table_id: int, handle: int, ts: int) -> None:
+        self.log.put(row_key(table_id, handle), b"%d" % ts, ts - 1, ts)
+
+    def read(self, at: int, base=None, keys: KeySet | None = None, jobs=1) -> ReplayedBackup:
+        choice = BackupChoice(StorageSpec("local", str(self.path)), base, at)
+        select = select_keys(None) if keys is None else lambda tables: keys
+        log = open_log(LocalStorage(self.log.finish(100)))
+        with replaying(ReplayRequest(choice, select, jobs=jobs), log) as replay:
+            return replay
+
+    def gaps(self, at: int, base: str | None = None) -> str:
+        return "\n".join(gap.reason for gap in self.read(at, base).gaps)
+
+    def corrupt(self, name: str) -> None:
+        for path in (self.path / name).rglob("*.sst"):
+            path.write_bytes(bytes(path.stat().st_size))
+
+    def add_finding(self, name: str, kind: FindingKind) -> None:
+        storage = LocalStorage(self.path)
+        subject = read_catalog(storage).chains.look_up(name).subject
+        CheckRecords(storage).update(subject, [OpenFinding(kind, "found")])
+
+    @property
+    def records(self) -> list[Path]:
+        return list(self.path.glob(".bkctl-checks/*.compared_*"))
+
+    @property
+    def source(self) -> tuple[object, ...]:
+        return "--storage", self.path, "--log", self.log.finish(100)
+
+
+@pytest.fixture
+def repo(tmp_path: Path) -> Repository:
+    return Repository(tmp_path)
+
+
+def test_a_lost_commit_refuses_its_table_until_the_later_backup(repo):
+    repo.backup("later", 60, {ONE: {1: 2, 2: 30}, TWO: OLD})
+    assert [repo.gaps(at) for at in (29, 60, 70)] == [""] * 3
+    (gap,) = repo.read(30).gaps
+    assert (row_key(ONE, 1) in gap.keys, row_key(TWO, 1) in gap.keys) == (True, False)
+    assert "use backup base without --log, or backup later for times from" in gap.reason
+    assert "use backup later as the base" in repo.gaps(70, "base")
+
+
+def test_a_lost_delete_is_placed_only_after_the_last_write_of_its_row(repo):
+    repo.write(TWO, 2, 40)
+    repo.backup("later", 60, {ONE: {1: 2}, TWO: {1: 2}})
+    assert ["`two`" in repo.gaps(at) for at in (40, 41)] == [False, True]
+    assert "`one` has outdated rows: the later backup later lacks rows" in repo.gaps(11)
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_back_dated_rows_refuse_all_times_unless_a_later_import_explains_them(repo, is_recorded):
+    if is_recorded:
+        record = IngestRecord(50, (ONE,))
+        repo.log.put(record.key, record.value, 51, 52)
+    repo.backup("later", 60, {ONE: OLD | {3: 4}, TWO: OLD})
+    assert ["`one`" in repo.gaps(at) for at in (20, 55)] == [not is_recorded, True]
+
+
+def test_an_index_that_differs_can_be_rebuilt(repo):
+    repo.backup("later", 60, {ONE: OLD, TWO: OLD}, entry_ts=30)
+    assert [gap.index for gap in repo.read(40).gaps] == [(INDEXED, 1)]
+
+
+def test_lost_ddl_refuses_the_table(repo):
+    repo.backup("later", 60, {ONE: OLD, TWO: OLD}, NAMES | {TWO: "renamed"})
+    (reason,) = repo.gaps(40).splitlines()
+    assert "`two`: the later backup later has another definition" in reason
+
+
+def test_a_table_that_one_backup_lacks_is_checked_by_the_next(repo):
+    repo.backup("filtered", 50, {ONE: OLD}, {ONE: "one"})
+    assert (repo.gaps(40), repo.read(40).cross_check) == ("", CrossCheck(unchecked_after=10))
+    repo.backup("later", 60, {ONE: OLD, TWO: {1: 2}})
+    assert "`two`" in repo.gaps(40)
+
+
+@pytest.mark.parametrize("is_doubted", [False, True])
+def test_a_doubted_backup_or_one_after_the_log_shows_only_its_commits(repo, is_doubted):
+    repo.backup("later", 60 if is_doubted else 200, {ONE: {1: 2}, TWO: {1: 30, 2: 2}})
+    if is_doubted:
+        repo.add_finding("later", FindingKind.STORE)
+    (reason,) = repo.gaps(40).splitlines()
+    assert "`two`" in reason
+    assert (repo.read(20).cross_check, repo.records) == (CrossCheck(unchecked_after=10), [])
+
+
+def test_a_backup_that_lacks_a_logged_commit_refuses_nothing(repo):
+    repo.write(ONE, 1, 30)
+    repo.backup("later", 60, {ONE: OLD, TWO: OLD})
+    assert repo.gaps(40) == ""
+
+
+def test_a_corrupt_backup_refuses_only_with_an_earlier_finding(repo):
+    repo.backup("later", 60, {ONE: OLD, TWO: OLD})
+    repo.corrupt("later")
+    replay = repo.read(40)
+    assert (replay.gaps, replay.cross_check) == ((), CrossCheck(unchecked_after=10))
+    assert ["cannot check the log against" in each for each in replay.warnings] == [True]
+    repo.add_finding("later", FindingKind.LOG)
+    assert "`one`" in repo.gaps(40)
+
+
+@pytest.mark.parametrize("by_verify", [False, True])
+def test_a_recorded_pass_holds_until_the_log_changes(repo, by_verify):
+    repo.log.flush()
+    repo.write(ONE, 1, 30)
+    repo.backup("later", 60, {ONE: {1: 30, 2: 2}, TWO: OLD})
+    if by_verify:
+        assert bkctl("verify", "later", *repo.source, "--jobs", 1).code == 0
+    else:
+        repo.read(40)
+    repo.corrupt("later")
+    replay = repo.read(50)
+    assert (replay.gaps, replay.warnings, replay.cross_check) == ((), (), CrossCheck("later"))
+    repo.write(TWO, 1, 45)
+    assert repo.read(50).cross_check == CrossCheck(unchecked_after=10)
+
+
+def test_a_recorded_difference_is_honored_and_removed_with_its_backup(repo):
+    repo.backup("later", 60, {ONE: {1: 2}, TWO: OLD})
+    assert bkctl("verify", "later", *repo.source, "--jobs", 1).code == 5
+    repo.corrupt("later")
+    (reason,) = repo.gaps(40).splitlines()
+    assert "`one`" in reason
+    (record,) = repo.records
+    assert b"one" not in record.read_bytes()
+    shutil.rmtree(repo.path / "later")
+    CheckRecords(LocalStorage(repo.path)).remove_obsolete({"base"})
+    assert repo.records == []
+
+
+def test_times_from_the_later_backup_on_stay_readable_after_a_finding(repo):
+    repo.log.put(ENTRY, b"0", 64, 65)
+    repo.write(ONE, 1, 70)
+    repo.backup("later", 60, {ONE: {1: 2}, TWO: OLD})
+    assert bkctl("verify", "later", *repo.source, "--jobs", 1).code == 5
+    assert bkctl("get", row_key(ONE, 1).hex(), *repo.source, "--at", 80).code == 0
+    log = open_log(LocalStorage(repo.log.finish(100)))
+    with log_history(LocalStorage(repo.path), log, 60, 80) as history:
+        assert history.unobserved(ONE) == ""
+
+
+def test_a_reader_that_cannot_record_does_not_warn(repo, monkeypatch):
+    def refuse(*arguments):
+        raise DeniedError("read-only")
+
+    monkeypatch.setattr(CheckRecords, "write", refuse)
+    repo.backup("later", 60, {ONE: OLD, TWO: OLD})
+    replay = repo.read(40)
+    assert (replay.warnings, replay.cross_check) == ((), CrossCheck("later"))
+
+
+def test_a_read_of_one_row_compares_only_that_row(repo):
+    repo.backup("later", 60, {ONE: {1: 2}, TWO: OLD})
+    for handle, differs in ((1, False), (2, True)):
+        keys = KeyRange(row_key(ONE, handle), row_key(ONE, handle) + b"\0")
+        assert bool(repo.read(40, keys=KeySet((keys,))).gaps) == differs
+        log = open_log(LocalStorage(repo.log.finish(100)))
+        with log_history(LocalStorage(repo.path), log, 20, 40) as history:
+            history.expect([keys])
+            assert bool(history.unobserved(ONE)) == differs
+    assert repo.records == []
+
+
+def test_workers_compare_a_large_read(repo, monkeypatch):
+    monkeypatch.setattr(comparison, "_LEAST_BYTES", 1)
+    monkeypatch.setattr("bkctl.pitr.replay.backup_pair.sides_of", None)
+    repo.write(ONE, 1, 20)
+    repo.backup("later", 60, {ONE: {1: 20, 2: 2}, TWO: {1: 2, 2: 30}})
+    (gap,) = repo.read(40, jobs=2).gaps
+    assert "`two`" in gap.reason
+
+
+def test_a_restore_that_allows_a_difference_ends_with_8(repo, tmp_path):
+    repo.backup("later", 60, {ONE: {1: 2}, TWO: OLD})
+    command = "restore", *repo.source, "--at", 40, "--to", tmp_path / "out"
+    assert [bkctl(*command, *more).code for more in ((), ("--allow-gaps",))] == [2, 8]
+    assert bkctl("get", row_key(ONE, 2).hex(), *repo.source, "--at", 40).code != 0
