@@ -335,6 +335,7 @@ class Verifier:
             what = "the names of its files cannot be recorded, so a later loss can go unnoticed"
             self._notify(Routine(f"{backup_dir.name}: {what}: {checked.unrecorded}"))
         corrupt = _to_record(checked.findings, level) | _to_record(checked.vanished, Level.SIZE)
+        corrupt |= _to_record(checked.signs, Level.SIZE if level is Level.SIZE else Level.SHA256)
         for warning in unknown_entry_warnings(self._storage, backup_dir):
             self._notify(warning)
         return Verification(

@@ -226,6 +226,8 @@ def no_flush(log: LogBackup) -> LossSign | None:
         return None
     if log.has_parts(times.start_ts, times.end_ts, ALL_KEYS.span, 1):
         return None  # A compaction has replaced them.
+    if log.unlisted.between(times.start_ts, times.end_ts):
+        return None  # That is damage, which a read reports or skips.
     evidence = f"{METADATA_FOLDER} is empty, although a running TiDB writes every minute"
     return LossSign(times.start_ts, evidence)
 

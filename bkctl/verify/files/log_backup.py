@@ -57,7 +57,7 @@ class LogCheck(Struct):
 
     The range ends before the first damage. `vanished` are the `findings` about files that an
     earlier check saw. `unrecorded` is the error that kept the files' names from being remembered.
-    `overruled` is a sign of lost files that does not count as damage.
+    `signs` are the `findings` that only suggest lost files, and `overruled` is a sign that is none.
     """
 
     range: LogRange | None = None
@@ -67,6 +67,7 @@ class LogCheck(Struct):
     findings: list[Finding] = []
     notices: list[str] = []
     vanished: list[Finding] = []
+    signs: list[Finding] = []
     unrecorded: str = ""
     overruled: LossSign | None = None
 
@@ -366,6 +367,7 @@ class LogChecker:
         elif sign is not None:
             advice = "Put them back, or take a new backup; --allow-gaps overrules this"
             self._add(METADATA_FOLDER, f"{sign}. {advice}", sign.after_ts + 1)
+            found.signs = found.findings[-1:]
 
     def _check_values(self, times: LogRange) -> None:
         """Report Put records in the log backup whose default CF value is missing.

@@ -132,4 +132,6 @@ def test_commands_refuse_a_log_with_a_sign(tmp_path):
         assert (outcome.code, "from 7 to 9" in outcome.stderr) == (2, True), outcome.stderr
     assert bkctl(*restore, tmp_path / "b", "--allow-gaps").code == 8
     assert bkctl("get", row_key(PLAIN, 2).hex(), *source).code == 8
-    assert bkctl("verify", *source, "--jobs", 1).code == 5
+    assert bkctl("verify", *source, "--level", "deep", "--jobs", 1).code == 5
+    status = bkctl("status", *source)
+    assert "from 7 to 9" in status.stdout + status.stderr
