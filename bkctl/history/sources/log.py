@@ -52,6 +52,7 @@ from bkctl.process.events import Doubt, Routine
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.gate import minority_regions
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
@@ -141,6 +142,8 @@ class _LogHistory:
         # The keys whose parts' bounds need no further check: after `start_ts`, and up to it.
         self._checked_newer = self._checked_older = NO_KEYS
         self._assumes_bounds = False
+        self._outdated: list[str] = []
+        self._base_lacks_writes = recovery_point(chain) < self._replay_start
         self._passes: RangePasses | None = None
         self._announced: set[int] = set()
         self._has_announced_all = False
@@ -256,13 +259,7 @@ class _LogHistory:
                     "for signs of rows that it lacks. bkctl undo searches that part too"
                 )
             )
-        if recovery_point(self._chain) < self._replay_start:
-            notes.append(
-                Doubt(
-                    f"backup {self._chain.backups[-1]} may lack writes from before the log's start "
-                    f"at {format_ts(self._log.range.start_ts)}, so some old values may be outdated"
-                )
-            )
+        notes += self._outdated
         window = LogWindow(self._log, self._replay_start, self.end_ts, self._work_dir)
         for restore in restores_during_base(window):
             known = {id for each in self._schemas.all_tables() for id in each.physical_ids}
@@ -301,6 +298,7 @@ class _LogHistory:
         self._check_signs(KeySet.of([KeyRange(start, end)]))
         if not (keys := self._check_bounds(KeySet.of([KeyRange(start, end)]))):
             return
+        self._check_base_has_writes(keys)
         uncovered = keys - self._chain.coverage.complete_keys
         cursor = self._values.cursor(end)
 
@@ -335,6 +333,20 @@ class _LogHistory:
         unchecked = keys - META_KEYS - self._gaps.passed(keys)
         if unchecked and (sign := self._signs.first(unchecked if self._audits_all else NO_KEYS)):
             raise UsageError(f"{self._log.where}: {sign}. {OVERRULING}")
+
+    def _check_base_has_writes(self, keys: KeySet) -> None:
+        """Add a note if some writes to `keys` may be in neither the base backup nor the log."""
+        chain = self._chain
+        if not self._base_lacks_writes or not (keys := keys & chain.coverage.complete_keys):
+            return
+        if chain.coverage.through.least(keys) < self._replay_start:
+            note = (
+                f"backup {chain.backups[-1]} may lack writes from before the log's start at "
+                f"{format_ts(self._log.range.start_ts)}, so some old values may be outdated"
+            )
+            has_own_code = any(minority_regions(chain.chain, keys))
+            if not has_own_code or not self._outdated:
+                self._outdated = [note if has_own_code else Doubt(note)]
 
     def _doubt(self, key: bytes, known_at: int | None, versions: Sequence[Version]) -> str:
         """Return why a key's value at `start_ts` may be wrong because of ingested rows, or "".

@@ -329,8 +329,11 @@ class _Replayer:
 
     def _doubts(self, selected: KeySet) -> Iterator[Doubt]:
         """Yield a warning for selected tables whose definitions are unreadable or missing."""
-        for each in self._tables:
-            if each.problem and keys_of_ids(each.physical_ids) & selected:
+        unreadable = [each for each in self._tables if each.problem]
+        # Their IDs are unknown, so they can have any keys that no other table has.
+        others = (id for each in self._tables for id in each.physical_ids)
+        if unreadable and (selected & LOGGED_KEYS) - META_KEYS - keys_of_ids(others):
+            for each in unreadable:
                 yield Doubt(
                     f"table {each.full_name} was not checked for rows that the log lacks: "
                     f"{each.problem}"

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.pitr.replay.test_gaps import BASE_TS, END_TS, FULL, Scene
+from tests.pitr.replay.test_gaps import BASE_TS, END_TS, FULL, PLAIN, Scene
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 
@@ -31,3 +31,12 @@ def test_a_read_states_after_which_time_nothing_checked_the_log(tmp_path, comman
     assert (done.stdout + done.stderr).count("not checked against a backup after 1970-") == 1
     check = json.loads(run("second", "--json").stdout)["log_check"]
     assert (check["backup"], int(check["unchecked_after_ts"])) == (None, BASE_TS)
+
+
+def test_a_read_names_the_backup_that_checked_it(tmp_path):
+    scene, rows = Scene(tmp_path), {1: 2, 2: 2}
+    scene.backup("later", 90, {FULL: rows, PLAIN: rows})
+    source = "--storage", tmp_path / "repo", "--log", scene.log.finish(END_TS), "--at", 50
+    done = bkctl("get", row_key(PLAIN, 1).hex(), *source, "--json")
+    assert (done.code, "checked against backup later" in done.stderr) == (0, True), done.stderr
+    assert done.document["log_check"] == {"backup": "later", "unchecked_after_ts": None}

@@ -49,3 +49,11 @@ def test_an_older_index_entry_does_not_outweigh_a_sign_of_a_filter(scene):
     scene.log.flush()
     scene.write(FULL, 3, 20)
     assert "`plain`, because the log backup task has a --filter" in scene.gaps()
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_a_later_backup_proves_the_tables_that_equal_it(scene, has_changed):
+    rows = {1: 2, 2: 2}
+    scene.backup("later", 90, {FULL: rows, PLAIN: rows | ({3: 40} if has_changed else {})})
+    gaps = scene.gaps(50)
+    assert ("`plain`" in gaps, len(gaps.splitlines())) == (has_changed, has_changed)
