@@ -330,8 +330,12 @@ class _LogHistory:
 
     def _check_signs(self, keys: KeySet) -> None:
         """Raise UsageError if files seem to be lost, and no backup has checked `keys`."""
-        unchecked = keys - META_KEYS - self._gaps.passed(keys)
-        if unchecked and (sign := self._signs.first(unchecked if self._audits_all else NO_KEYS)):
+        if not (keys := keys - META_KEYS - self._gaps.passed(keys)):
+            return
+        if (sign := self._signs.first(keys if self._audits_all else NO_KEYS)) is None:
+            return
+        self._announce(keys.ranges)
+        if keys - self._gaps.passed(keys) and not self._gaps.cross_check.backup:
             raise UsageError(f"{self._log.where}: {sign}. {OVERRULING}")
 
     def _check_base_has_writes(self, keys: KeySet) -> None:

@@ -320,10 +320,12 @@ class _Replayer:
 
     def _check_signs(self, keys: KeySet) -> None:
         """Refuse, or else doubt, the `keys` that no backup has checked if files seem to be lost."""
-        if not (unchecked := keys - META_KEYS - self._finder.passed(keys)):
+        unchecked, checked = keys - META_KEYS - self._finder.passed(keys), self._finder.cross_check
+        # br backs up only some system tables, so the others pass with the user's tables.
+        if not unchecked or checked.backup:
             return
-        signs = SignFinder(self._log, lambda: self._settings)
-        if sign := signs.first(unchecked):
+        window = replace(self._log, start_ts=max(self._log.start_ts, checked.unchecked_after))
+        if sign := SignFinder(window, lambda: self._settings).first(unchecked):
             self._request.refuse([LogGap(unchecked, f"{sign}. {OVERRULING}")])
             self._warnings.append(Doubt(sign))
 

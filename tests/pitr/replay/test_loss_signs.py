@@ -14,7 +14,7 @@ from bkctl.pitr.replay.loss_signs import DDL_JOB_TABLE, MOST_RECORDS, SignFinder
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import string_key
-from tests.pitr.replay.test_gaps import PLAIN, Scene
+from tests.pitr.replay.test_gaps import FULL, PLAIN, Scene
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
@@ -121,7 +121,7 @@ def test_a_log_without_any_flush(log):
     assert (bkctl(*command).code, bkctl(*command, "--allow-gaps").code) == (5, 8)
 
 
-def test_commands_refuse_a_log_with_a_sign(tmp_path):
+def test_commands_refuse_until_a_backup_overrules_the_sign(tmp_path):
     scene = Scene(tmp_path)
     scene.log.put(VERSION, b"7", 19, 20)
     scene.log.put(VERSION, b"9", 29, 30)
@@ -135,3 +135,6 @@ def test_commands_refuse_a_log_with_a_sign(tmp_path):
     assert bkctl("verify", *source, "--level", "deep", "--jobs", 1).code == 5
     status = bkctl("status", *source)
     assert "from 7 to 9" in status.stdout + status.stderr
+    scene.backup("later", 60, {FULL: {1: 2, 2: 2, 50: 12}, PLAIN: {1: 2, 2: 2}})
+    changes = "changes", *source, "--start-ts", 10, "--end-ts", 50, "--filter", "shop.plain"
+    assert [bkctl(*changes).code, bkctl(*restore, tmp_path / "c").code] == [0, 0]
