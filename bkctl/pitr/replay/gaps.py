@@ -595,7 +595,7 @@ class GapFinder:
             if self._ahead == self._log:
                 raise
             self.warnings.append(
-                f"cannot look for signs of ingested rows in the log after the selected time: {e}"
+                f"cannot look for signs of missing rows in the log after the selected time: {e}"
             )
         self._look_until(self._log.end_ts)
         return work()

@@ -287,7 +287,7 @@ def test_later_damage_does_not_hide_a_filter(tmp_path):
     later = f"{1:032X}-d{80:016X}l{80:016X}u{90:016X}.meta"
     (tmp_path / "log/v1/backupmeta" / later).write_bytes(b"")
     assert "may lack writes to table `shop`.`plain`" in scene.gaps(50)
-    assert "cannot look for signs of ingested rows" in scene.warnings[0]
+    assert "cannot look for signs of missing rows" in scene.warnings[0]
 
 
 @pytest.mark.parametrize("at", [50, END_TS])
