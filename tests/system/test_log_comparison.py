@@ -12,8 +12,11 @@ import pytest
 import zstandard
 
 from bkctl.codec.tso import compose
-from bkctl.repository.read.chain_reader import open_chain
+from bkctl.pitr.log.backup import open_log
+from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
+from bkctl.repository.read.chain_reader import BackupChoice, open_chain
 from bkctl.storage.local import LocalStorage
+from bkctl.storage.url import StorageSpec
 from bkctl.tidb.tablecodec import part_of
 from examples.real_cluster import extract
 from tests.support.br import log_faults
@@ -107,6 +110,23 @@ def test_no_false_alarm_at_any_moment(real: Real, tmp_path: Path, options: tuple
         real.back_up(pair, label)
         code, (each,) = compare(pair, real.log)
         assert (code, each["undecided_keys"]) == (0, 0), each
+
+
+@pytest.mark.parametrize("base", ["br", "full"])
+def test_a_read_finds_no_difference_from_an_intact_log(real: Real, tmp_path: Path, base) -> None:
+    repo = take(real.repo if base == "br" else real.own, tmp_path / "repo")
+    shutil.rmtree(repo / ".bkctl-checks", ignore_errors=True)
+    if base == "full":
+        take(repo / "full", tmp_path / "chain/full")
+        real.back_up(tmp_path / "chain", "after_split_and_index", "--incremental")
+        take(tmp_path / "chain/after_split_and_index", repo / "after_split_and_index")
+    at = real.moments["end"] - compose(5000)  # before the recovery point of that backup
+    choice = BackupChoice(StorageSpec("local", str(repo)), base, at)
+    request = ReplayRequest(choice, select_keys(None))
+    for _ in ("compared", "recorded"):
+        with replaying(request, open_log(LocalStorage(real.log))) as replay:
+            assert [gap.reason for gap in replay.gaps if gap.is_difference] == []
+            assert (replay.warnings, replay.cross_check.backup) == ((), "end")
 
 
 def test_a_br_backup_is_checked_with_its_definitions(real: Real, tmp_path: Path) -> None:

@@ -241,3 +241,4 @@ def test_a_restore_that_allows_a_difference_ends_with_8(repo, tmp_path):
     command = "restore", *repo.source, "--at", 40, "--to", tmp_path / "out"
     assert [bkctl(*command, *more).code for more in ((), ("--allow-gaps",))] == [2, 8]
     assert bkctl("get", row_key(ONE, 2).hex(), *repo.source, "--at", 40).code != 0
+    assert bkctl("scan", *repo.source, "--at", 40).code != 0
