@@ -15,6 +15,7 @@ from bkctl.pitr.log import backup as log_backup
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.storage.local import LocalStorage
+from bkctl.tidb.tablecodec import TablePart
 from tests.pitr.log.test_backup import read
 from tests.pitr.log.test_file_times import NAMES, daily_log
 from tests.pitr.log.test_verify import codes
@@ -211,7 +212,9 @@ def test_restores_are_found_also_after_br_has_forgotten_them(tmp_path):
 
 def test_a_restore_concerns_only_its_tables_and_times(tmp_path):
     tables, log = {"shop.loaded": 7, "shop.other": 5}, tmp_path / "log"
-    LogWriter(log, START).finish(END)
+    writer = LogWriter(log, START)
+    writer.delete(TablePart(5, 1).prefix + b"x", 111, 112)  # This proves that there is no filter.
+    writer.finish(END)
     restore(log, 130, 140, [7])
     br_backup(tmp_path / "repo/before", tables, 110)
 
