@@ -147,7 +147,7 @@ def test_an_ingested_index_is_refused_by_name(truth, tmp_path: Path) -> None:
     outcome = bkctl(*restore)
     assert outcome.code == 2
     assert f"index `{index}` of table" in outcome.stderr
-    assert bkctl(*restore, "--allow-gaps").code == 0
+    assert bkctl(*restore, "--allow-gaps").code == 8
     outcome = bkctl("scan", *_real_source(), "--start-key", table, "--limit", 0)
     assert outcome.code == 3
     assert f"index `{index}` of table" in outcome.stderr

@@ -90,6 +90,6 @@ def replayed(
         warn_of_skipped(replay.passed_over, replay.warnings)
         refuse(replay.gaps)
         for gap in replay.gaps:
-            (current_gate().doubt if gap.is_difference else log.warning)("gaps", gap.reason)
+            current_gate().doubt("gaps", gap.reason)
         keep_cross_check(lambda: replay.cross_check)
         yield replace(replay, seconds=time.monotonic() - started_at)

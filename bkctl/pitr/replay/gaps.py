@@ -75,15 +75,13 @@ class LogGap(Struct, frozen=True):
     """Keys that a base backup and a log cannot restore to the selected time, with the reason.
 
     If they are the entries of an index, `index` has the IDs of its table and of the index.
-    `is_inferred` means that a corrupt log file could cause the same signs. `is_difference` means
-    that a later backup has shown the gap.
+    `is_inferred` means that a corrupt log file could cause the same signs.
     """
 
     keys: KeySet
     reason: str
     index: tuple[int, int] | None = None
     is_inferred: bool = False
-    is_difference: bool = False
 
 
 class LogBaseChain(Struct, frozen=True, dict=True):
@@ -203,7 +201,7 @@ class GapFinder:
             else:
                 continue
             if gap.keys:
-                yield from self._unless_salvaged(replace(gap, is_difference=True))
+                yield from self._unless_salvaged(gap)
 
     def _mismatches(self, physical_id: int) -> list[Mismatch]:
         """Return the differences from later backups that concern the selected time."""
@@ -566,7 +564,7 @@ class GapFinder:
                 gap = _ingested(table, [each], "", evidence := found[0].evidence(self._log.end_ts))
                 if found[0].is_of_deletes:
                     gap = replace(gap, reason=f"{_describe(table)} has outdated rows: {evidence}")
-                yield from self._unless_salvaged(replace(gap, is_difference=True))
+                yield from self._unless_salvaged(gap)
             elif audits and each not in audited:
                 audited.update(group := self.audited_with(each))
                 if evidence := self.verdict(each, known, wanted).evidence:
