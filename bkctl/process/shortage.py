@@ -32,7 +32,7 @@ SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 DENIED_ERRNOS = frozenset({errno.EACCES, errno.EPERM})
 """The errno values that indicate a missing permission."""
 
-# How zstd, Python's locks, the dynamic loader and NumPy report that memory ran out.
+# How zstd, Python's locks and imports, the dynamic loader and NumPy report that memory ran out.
 _OUT_OF_MEMORY = (
     "not enough memory",
     "std::bad_alloc",
@@ -40,6 +40,7 @@ _OUT_OF_MEMORY = (
     "failed to map segment from shared object",
     "cannot map zero-fill pages",
     "error return without exception set",
+    "returned NULL without setting an exception",
 )
 
 

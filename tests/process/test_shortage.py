@@ -63,6 +63,7 @@ def test_memory_and_thread_shortages_are_described() -> None:
         (RuntimeError("can't start new thread"), NoThreadError),
         (ValueError("cannot compress: Allocation error : not enough memory"), MemoryError),
         (ImportError("x.so: failed to map segment from shared object"), MemoryError),
+        (SystemError("<function f> returned NULL without setting an exception"), MemoryError),
         (ValueError("odd"), None),
     ],
 )

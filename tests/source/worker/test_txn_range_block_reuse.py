@@ -80,6 +80,12 @@ def by_rocksdb(path: Path, files: list[Path]) -> list[Record]:
     return records
 
 
+@pytest.fixture(autouse=True)
+def _any_mode(monkeypatch):
+    """Let the default CF of these transactional stores serve as RawKV data too."""
+    monkeypatch.setattr("bkctl.backup.pipeline.require_right_mode", lambda *_: None)
+
+
 def compare(store: Path, codec: str, **options: Any) -> Iterator[Path]:
     """Assert that backups with and without block reuse agree; yield the files made with reuse."""
     folder = store.parent / "backups"
