@@ -2,7 +2,8 @@
 
 Counter mode preserves a file's length and allows decryption from any offset: the 16-byte block
 number n is XORed with AES(key, IV + n), where the IV and the sum are 128-bit big-endian integers.
-It does not detect tampering; for a backup, the SHA-256 of the stored bytes does that.
+It does not detect tampering. For a backup, hashes of the stored bytes and their HMAC do that. Small
+objects that br never reads are sealed with AES-GCM instead. Each use has its own derived key.
 
 Backups use only AES, as in br. A store may also use SM4, which has the same block size.
 
@@ -19,9 +20,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.ciphers import Cipher as BlockCipher
 from cryptography.hazmat.primitives.ciphers import CipherContext
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.ciphers.algorithms import AES, SM4
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 
@@ -39,6 +41,10 @@ _BLOCK_SIZE = 16
 _MAX_KEY_FILE = 4096
 _CHECKED = b"bkctl backup key"
 _HASHED = b"bkctl content key"
+_AUTHENTICATED = b"bkctl authentication key"
+_SEALED = b"bkctl sealing key"
+_DIGESTED = b"bkctl digest key"
+_NONCE_SIZE = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +102,7 @@ class Cipher:
     @property
     def check_value(self) -> str:
         """A fingerprint that identifies the key without revealing anything else about it."""
-        return hmac.new(self.key, _CHECKED, hashlib.sha256).hexdigest()[:16]
+        return self._derived(_CHECKED).hex()[:16]
 
     @property
     def content_key(self) -> bytes:
@@ -105,7 +111,32 @@ class Cipher:
         Without the secret, nobody can use such a hash to test guesses about the unencrypted data.
         The secret reveals nothing about the encryption key.
         """
-        return hmac.new(self.key, _HASHED, hashlib.sha256).digest()
+        return self._derived(_HASHED)
+
+    def mac(self) -> hmac.HMAC:
+        """Start the HMAC-SHA256 that authenticates a backup's metadata."""
+        return hmac.new(self._derived(_AUTHENTICATED), digestmod=hashlib.sha256)
+
+    def digest(self, data: bytes) -> bytes:
+        """Return a hash of `data` with which nobody can test a guess without the key."""
+        return hmac.digest(self._derived(_DIGESTED), data, "sha256")
+
+    def seal(self, data: bytes, context: bytes) -> bytes:
+        """Encrypt and authenticate `data`. `context` says what it is, and is not stored."""
+        nonce = os.urandom(_NONCE_SIZE)
+        return nonce + AESGCM(self._derived(_SEALED)).encrypt(nonce, data, context)
+
+    def unseal(self, sealed: bytes, context: bytes) -> bytes | None:
+        """Return the data that this key has sealed for `context`, or None for any other bytes."""
+        if len(nonce := sealed[:_NONCE_SIZE]) < _NONCE_SIZE:
+            return None
+        try:
+            return AESGCM(self._derived(_SEALED)).decrypt(nonce, sealed[_NONCE_SIZE:], context)
+        except InvalidTag:
+            return None
+
+    def _derived(self, label: bytes) -> bytes:
+        return hmac.digest(self.key, label, "sha256")
 
 
 def new_iv() -> bytes:

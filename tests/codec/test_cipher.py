@@ -103,3 +103,19 @@ def test_a_key_file_saved_on_windows_is_accepted(tmp_path: Path, encoding: str) 
 def test_a_missing_key_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot be read"):
         make_cipher("aes128-ctr", None, tmp_path / "none")
+
+
+def test_sealed_data_opens_only_unchanged_with_its_key_and_context():
+    cipher, other = (Cipher("aes128-ctr", bytes([n]) * 16) for n in (1, 2))
+    sealed = cipher.seal(b"secret", b"one")
+    assert b"secret" not in sealed
+    assert cipher.unseal(sealed, b"one") == b"secret"
+    assert (cipher.unseal(sealed, b"two"), other.unseal(sealed, b"one")) == (None, None)
+    for at in range(len(sealed)):
+        flipped = sealed[:at] + bytes([sealed[at] ^ 1]) + sealed[at + 1 :]
+        assert (cipher.unseal(flipped, b"one"), cipher.unseal(sealed[:at], b"one")) == (None, None)
+
+
+def test_each_use_has_its_own_derived_key():
+    cipher = Cipher("aes128-ctr", bytes(16))
+    assert len({cipher.mac().digest(), cipher.digest(b""), cipher.content_key}) == 3
