@@ -16,8 +16,9 @@ from bkctl.codec.json_struct import decode
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreLineage
+from bkctl.repository.backup_dir.sealed_claim import run_id_in, seal_claim
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
+from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, LOCK_NAME
 from bkctl.repository.catalog.summary import parse_claim, settings_in
 from bkctl.source.checkpoints import is_of_any_base
 from bkctl.source.model.scope import Scope
@@ -35,7 +36,7 @@ MERGED_SHA256 = "merged_sha256"
 """The setting that distinguishes a merge's source backups from later backups
 with the same names.
 """
-_BASE = "base"
+_BASE, _METHOD = "base", "crypter.method"
 
 
 class _RecordedSettings(Struct, frozen=True):
@@ -126,7 +127,8 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
             "end_key": parsed.window.end_key.hex().upper(),
         }
     takes_any_base = is_of_any_base(claim)
-    for name in dict.fromkeys([*settings, *recorded]):
+    # The key comes first, because most settings are sealed with it.
+    for name in dict.fromkeys([_METHOD, KEY_CHECK_SETTING, *settings, *recorded]):
         if name == _BASE and takes_any_base:
             continue
         if name == MERGED_SHA256 and name not in recorded:
@@ -143,6 +145,17 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
                 f"has {value!r}; a backup can be continued only with the same settings, so use "
                 "the original setting, or start a new backup with a different --name"
             )
+
+
+def reseal_claim(backup_dir: BackupDir, claim: bytes) -> None:
+    """Replace a resumed encrypted backup's backup.lock with `claim`, unless it is authenticated.
+
+    That is so if an earlier release has started the backup. Its checkpoints are then not used.
+    """
+    storage = backup_dir.storage
+    if storage.meta_cipher is not None and not run_id_in(backup_dir.read_claim()):
+        sealed = seal_claim(claim, backup_dir.name, storage.meta_cipher)
+        storage.write(backup_dir.object_name(LOCK_NAME), sealed)
 
 
 def was_started_by_table(backup_dir: BackupDir, schemas: bool | None) -> bool:
@@ -173,4 +186,4 @@ def cipher_settings(cipher: Cipher | None) -> dict[str, object]:
     """
     if cipher is None:
         return {}
-    return {"crypter.method": cipher.method, KEY_CHECK_SETTING: cipher.check_value}
+    return {_METHOD: cipher.method, KEY_CHECK_SETTING: cipher.check_value}

@@ -5,8 +5,13 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from bkctl.codec.tso import physical_ms, to_datetime
 from bkctl.errors import UsageError
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 META_NAME = "backupmeta"
 LOCK_NAME = "backup.lock"
@@ -38,17 +43,20 @@ def backup_file_name(
     unix_ms: int,
     cf: str,
     writer: int = 0,
+    *,
+    cipher: Cipher | None = None,
 ) -> str:
     """Return an SST file name in TiKV's format.
 
     The hash of the raw start key distinguishes the files of one Region, the time distinguishes
-    retries, and the `writer` number (0 if there is only one) distinguishes machines.
+    retries, and the `writer` number (0 if there is only one) distinguishes machines. In an
+    encrypted backup the hash is keyed, so that it cannot confirm a guess of the start key.
     """
     import hashlib
 
-    digest = hashlib.sha256(raw_start_key).hexdigest()
+    digest = cipher.digest(raw_start_key) if cipher else hashlib.sha256(raw_start_key).digest()
     when = f"{unix_ms}{writer:06d}" if writer else f"{unix_ms}"
-    return f"{store_id}_{region_id}_{epoch_version}_{digest}_{when}_{cf}.sst"
+    return f"{store_id}_{region_id}_{epoch_version}_{digest.hex()}_{when}_{cf}.sst"
 
 
 def default_backup_name(end_ts: int, kind: str) -> str:
