@@ -67,6 +67,8 @@ class BackupFile(Struct, frozen=True):
     - `cipher_iv`: the IV of an encrypted file. TiKV also records unused IVs, which
       `bkctl.repository.backup_dir.encryption` clears.
     - `content`: an optional digest of the file's RawKV data, excluding timestamps.
+    - `chunk_tags`: what authenticates each part of an encrypted file (`bkctl.codec.chunk_tags`).
+      It is empty in the backups of br and of earlier releases.
     """
 
     name: str
@@ -82,6 +84,7 @@ class BackupFile(Struct, frozen=True):
     size: Count
     cipher_iv: Hex = b""
     content: Hex = b""
+    chunk_tags: Hex = b""
 
     @property
     def keys(self) -> KeyRange:
@@ -236,6 +239,7 @@ class _Contents:
                 size=file.size,
                 cipher_iv=file.cipher_iv,
                 content=file.content,
+                chunk_tags=file.chunk_tags,
             )
         )
         if len(self._files) < _MANY:

@@ -8,10 +8,12 @@
       lists/<series>/    the key lists of the newest backup (`bkctl.mvcc.scan.changed_files`)
 
     an entry             | checksum (16) | compressed MessagePack |
+    with a key           the same MessagePack, sealed with the storage's `meta_cipher`
 
 No restore needs the cache. An entry that is missing, unreadable, corrupt or stale is a miss, and a
 failed write only causes a later miss. The checksum is keyed with the fingerprint of the backup's
 metadata, so an entry never describes another backup of the same name, or rewritten metadata.
+A sealed entry is bound in the same way. With a key, an entry that is not sealed is a miss.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import zlib
 from collections.abc import Collection
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -31,6 +33,9 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report_file import FORMAT
 from bkctl.repository.backupmeta.names import CACHE_FOLDER, REPORT_NAME
 from bkctl.storage.base import NotFoundError, ObjectInfo, Storage
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 _T = TypeVar("_T")
 
@@ -72,16 +77,16 @@ def entry_name(backup_name: str, kind: str) -> str:
     return f"{_BACKUPS}/{backup_name}/{kind}"
 
 
-def encode_entry(value: object, key: bytes) -> bytes:
-    """Serialize `value`, so that `decode_entry` accepts it only with the same `key`."""
+def encode_entry(value: object, key: bytes, cipher: Cipher | None) -> bytes:
+    """Serialize `value`, so that `decode_entry` accepts it only with this `key` and `cipher`."""
     data = zlib.compress(msgspec.msgpack.encode(value), 1)
-    return _checksum(data, key) + data
+    return cipher.seal(data, _FORMAT + key) if cipher else _checksum(data, key) + data
 
 
-def decode_entry(entry: bytes, key: bytes, wanted: type[_T]) -> _T | None:
+def decode_entry(entry: bytes, key: bytes, cipher: Cipher | None, wanted: type[_T]) -> _T | None:
     """Parse the result of `encode_entry`; return None if it is corrupt or has another key."""
-    data = entry[_CHECKSUM_SIZE:]
-    if entry[:_CHECKSUM_SIZE] != _checksum(data, key):
+    data = cipher.unseal(entry, _FORMAT + key) if cipher else entry[_CHECKSUM_SIZE:]
+    if data is None or not (cipher or entry[:_CHECKSUM_SIZE] == _checksum(data, key)):
         return None
     try:
         plain = zlib.decompressobj().decompress(data, _MAX_ENTRY_BYTES)
@@ -94,13 +99,16 @@ def read_entry(storage: Storage, name: str, fingerprint: bytes, wanted: type[_T]
     """Return the value of the cache entry `name`, or None on a miss."""
     if fingerprint:
         with suppress(StorageError):
-            return decode_entry(storage.read(name, _MAX_ENTRY_BYTES), fingerprint, wanted)
+            entry = storage.read(name, _MAX_ENTRY_BYTES)
+            return decode_entry(entry, fingerprint, storage.meta_cipher, wanted)
     return None
 
 
 def write_entry(storage: Storage, name: str, fingerprint: bytes, value: object) -> bool:
     """Store `value` as the cache entry `name` if possible, and return whether it was stored."""
-    return bool(fingerprint) and write_object(storage, name, encode_entry(value, fingerprint))
+    if not fingerprint:
+        return False
+    return write_object(storage, name, encode_entry(value, fingerprint, storage.meta_cipher))
 
 
 def write_object(storage: Storage, name: str, data: bytes) -> bool:
@@ -113,10 +121,20 @@ def write_object(storage: Storage, name: str, data: bytes) -> bool:
 
 
 def lists_folder(
-    cluster_id: int, store_id: int, window: KeyRange | None, tables: str, key_check: str
+    cluster_id: int,
+    store_id: int,
+    window: KeyRange | None,
+    tables: str,
+    key_check: str,
+    series_id: str = "",
 ) -> str:
-    """Return the directory for the key lists of a series of backups of the same data."""
-    series = msgspec.msgpack.encode((cluster_id, store_id, window, tables, key_check))
+    """Return the directory for the key lists of a series of backups of the same data.
+
+    For encrypted backups, the opaque `series_id` of their public report replaces `window` and
+    `tables`. The name then reveals neither, and `prune` finds it without the key.
+    """
+    scope = (series_id,) if key_check else (window, tables)
+    series = msgspec.msgpack.encode((cluster_id, store_id, *scope, key_check))
     return f"{_LISTS}/{blake2b(series, digest_size=8).hexdigest()}"
 
 

@@ -57,14 +57,15 @@ def load_base_chain(storage: Storage, backups: Sequence[BackupSummary]) -> BaseC
     for backup in backups:
         references.append(BackupRef(backup.name, backup.facts.sha256, backup.fingerprint))
         name, is_last = cache.entry_name(backup.name, "link"), backup is backups[-1]
-        found = cached = cache.read_entry(storage, name, backup.fingerprint, _Link)
+        key = references[-1].entry_key("link")
+        found = cached = cache.read_entry(storage, name, key, _Link)
         if found is None or is_last:
             loaded = load_chain(storage, [backup], with_contents=is_last)
             found = _Link(loaded.links[0], loaded.keyspaces)
             if cached is None and backup.fingerprint:
                 FileIndex(storage, references[-1]).build(loaded)
                 brief = replace(found.keys, uncovered=(), lineages=(), contents=())
-                cache.write_entry(storage, name, backup.fingerprint, replace(found, keys=brief))
+                cache.write_entry(storage, name, key, replace(found, keys=brief))
         so_far = replace(so_far.with_link(found.keys), all_holes=())
         keyspaces = merge_keyspaces((keyspaces, found.keyspaces))
     assert so_far.last is not None

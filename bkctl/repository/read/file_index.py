@@ -10,6 +10,7 @@ They are rebuilt from the metadata on a miss.
 
 from __future__ import annotations
 
+import hashlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -38,6 +39,12 @@ class BackupRef(Struct, frozen=True, array_like=True):
     name: str
     sha256: bytes
     fingerprint: bytes
+
+    def entry_key(self, kind: str) -> bytes:
+        """Return what binds a cache entry to its `kind` and this backupmeta; b"" for no cache."""
+        if not self.fingerprint:
+            return b""
+        return hashlib.sha256(self.sha256 + self.fingerprint + kind.encode()).digest()
 
 
 class _Blocks(Struct, frozen=True):
@@ -74,7 +81,7 @@ class FileIndex:
     def index(self) -> _Index:
         """The backup's index, which is read or built on first use."""
         if self._index is None:
-            key = self.backup.fingerprint
+            key = self.backup.entry_key("index")
             self._index = cache.read_entry(self._storage, self._index_name, key, _Index)
         return self._index or self._rebuild()
 
@@ -90,7 +97,7 @@ class FileIndex:
 
     def build(self, loaded: LoadedChain) -> _Index:
         """Build the index from a chain of only this backup, and store it in the cache."""
-        (backup,), key = loaded.backups, self.backup.fingerprint
+        (backup,), key = loaded.backups, self.backup.entry_key("index")
         if backup.stored.sha256 != self.backup.sha256:
             raise CorruptionError(f"{backup.backup_dir.where} has changed since it was listed")
         files = (
@@ -102,7 +109,8 @@ class FileIndex:
             own, blocks = list(group), _Blocks([], [len(data)])
             for number, first in enumerate(range(0, len(own), _BLOCK_FILES)):
                 block = own[first : first + _BLOCK_FILES]
-                data += cache.encode_entry(block, self._block_key(family, number))
+                block_key = self._block_key(family, number)
+                data += cache.encode_entry(block, block_key, self._storage.meta_cipher)
                 blocks.first_keys.append(block[0].start_key)
                 blocks.offsets.append(len(data))
             families[family] = blocks
@@ -141,9 +149,8 @@ class FileIndex:
                     )
                 self._held[family] = offset, held
             entry = held[start - offset : end - offset]
-            if files := cache.decode_entry(
-                entry, self._block_key(family, number), list[BackupFile]
-            ):
+            key, cipher = self._block_key(family, number), self._storage.meta_cipher
+            if files := cache.decode_entry(entry, key, cipher, list[BackupFile]):
                 if not kept and len(entry) <= self._room:
                     self._kept[family, number], self._room = entry, self._room - len(entry)
                 return files
@@ -151,7 +158,7 @@ class FileIndex:
         raise CorruptionError(f"backup {self.backup.name} lists files that cannot be indexed")
 
     def _block_key(self, family: str, number: int) -> bytes:
-        return self.backup.fingerprint + f"{number} {family}".encode()[:32]
+        return self.backup.entry_key(f"files {number} {family}")
 
 
 class ChainFiles:
