@@ -85,7 +85,12 @@ class HistoryWriter(AllVersionsConsumer, frozen=True):
             return [], newest_ts
         name, cipher = f"{scan.number}-{task.writer}.sst", task.cipher or task.staging_cipher
         sst = SstWriter(
-            task.staging / name, task.sst.compression, None, cipher, has_free_core=False
+            task.staging / name,
+            task.sst.compression,
+            None,
+            cipher,
+            has_free_core=False,
+            is_tagged=task.cipher is not None,
         )
         try:
             for place, (chunk, is_hot) in enumerate(chain([first], chunks)):
@@ -110,6 +115,7 @@ class HistoryWriter(AllVersionsConsumer, frozen=True):
                 cf="write",
                 size=finished.size,
                 cipher_iv=finished.cipher_iv,
+                chunk_tags=finished.chunk_tags,
             )
 
         return [scan.saver.save(sst, describe)], newest_ts

@@ -17,12 +17,13 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.codec.chunk_tags import CHUNK, TagCheck
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.br_compat import is_own
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.sst.format.footer import is_magic
-from bkctl.storage.base import NotFoundError, RandomReader, UnreadableFileError
+from bkctl.storage.base import NotFoundError, RandomReader, UnreadableFileError, end_to_fetch
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 OpenFile = Callable[[str], RandomReader]
 """Opens a backup's file by its name."""
 
-_TAIL = 8
+_TAIL, _IV_SIZE = 8, 16
 _TRIED_FILES = 3
 
 
@@ -55,6 +56,76 @@ class DecryptingReader(RandomReader):
 
     def close(self) -> None:
         self._stored.close()
+
+
+class AuthenticatingReader(RandomReader):
+    """A reader that decrypts only bytes that pass their tags, and otherwise raises CorruptionError.
+
+    It keeps one chunk, so that adjacent reads do not fetch it again. Closing it also closes the
+    underlying reader.
+    """
+
+    def __init__(self, stored: RandomReader, cipher: Cipher, file: BackupFile) -> None:
+        """Wrap the reader `stored` of `file`. Raises ValueError if the file's IV is invalid."""
+        self._stored, self._cipher, self._file = stored, cipher, file
+        unchecked = DecryptingReader(stored, cipher, file.cipher_iv).read_at
+        self._check = TagCheck(cipher, file.cipher_iv, file.size, file.chunk_tags, unchecked)
+        self._kept = -1, b""
+
+    @property
+    def size(self) -> int:
+        """The length that the file was written with, so that it cannot be given another end."""
+        return self._file.size
+
+    def read_at(self, offset: int, length: int) -> bytes:
+        stop = offset + self._available(offset, length)
+        if stop == offset:
+            return b""
+        start, end = stored_extent(self._file, offset, stop)
+        at, kept = self._kept
+        if start <= at < end:
+            parts = [self._checked(start, at), kept, self._checked(at + len(kept), end)]
+        else:
+            parts = [self._checked(start, end)]
+        parts = [each for each in parts if each]
+        if not kept and end == self.size:  # The first read is followed by the index before it.
+            self._kept = start, parts[0][:CHUNK]
+        else:
+            last = parts[-1][-(end % CHUNK or CHUNK) :]
+            self._kept = end - len(last), last
+        decrypt, plain = self._cipher.at(self._file.cipher_iv, offset).update, []
+        for part in parts:
+            plain.append(decrypt(memoryview(part)[max(0, offset - start) : stop - start]))
+            start += len(part)
+        return b"".join(plain)
+
+    def _checked(self, start: int, stop: int) -> bytes:
+        data = self._stored.read_at(start, stop - start) if start < stop else b""
+        for at in range(start, stop, CHUNK):
+            chunk = memoryview(data)[at - start : at - start + CHUNK]
+            if not self._check.passes(at // CHUNK, chunk):
+                raise CorruptionError(
+                    f"the file is corrupt or was altered: its bytes from {at} to "
+                    f"{min(at + CHUNK, stop)} fail authentication"
+                )
+        return data
+
+    def close(self) -> None:
+        self._stored.close()
+
+
+def stored_extent(file: BackupFile, start: int, stop: int) -> tuple[int, int]:
+    """Return the range of bytes that `plain_reader` fetches for a read of `[start, stop)`."""
+    if not file.chunk_tags or start >= stop:
+        return start, stop
+    return start - start % CHUNK, min(stop + -stop % CHUNK, file.size)
+
+
+def stored_end(file: BackupFile, whole: int) -> int:
+    """Return how many last bytes to fetch when a file is opened, as `end_to_fetch` does."""
+    end = end_to_fetch(file.size, whole)
+    start = max(0, file.size - end)
+    return end + start - stored_extent(file, start, file.size)[0]
 
 
 def without_unused_ivs(open_file: OpenFile, meta: BackupMeta) -> BackupMeta:
@@ -90,7 +161,8 @@ def plain_reader(reader: RandomReader, file: BackupFile, cipher: Cipher | None) 
     """Wrap the reader of a backup's SST file so that it returns plaintext.
 
     `file` is the file's entry in backupmeta, which says whether it is encrypted. Raise UsageError
-    if the file is encrypted and `cipher` is None, and CorruptionError if its IV is invalid.
+    if the file is encrypted and `cipher` is None, and CorruptionError if its IV is invalid. If the
+    entry has chunk tags, a read of any altered byte raises CorruptionError.
     """
     if not file.cipher_iv:
         return reader
@@ -98,11 +170,15 @@ def plain_reader(reader: RandomReader, file: BackupFile, cipher: Cipher | None) 
         raise _no_key(file.name)
 
     try:
+        if file.chunk_tags:
+            return AuthenticatingReader(reader, cipher, file)
         return DecryptingReader(reader, cipher, file.cipher_iv)
     except ValueError:
+        count = len(file.cipher_iv)
+        what = "is reserved for metadata" if count == _IV_SIZE else f"has {count} bytes, not 16"
         raise CorruptionError(
             f"{file.name}: cannot decrypt the file, because the metadata is corrupt: its "
-            f"cipher_iv in backupmeta has {len(file.cipher_iv)} bytes, not 16"
+            f"cipher_iv in backupmeta {what}"
         ) from None
 
 
@@ -123,7 +199,7 @@ def check_key(
     for file in sorted(encrypted, key=lambda file: file.size):
         try:
             with open_file(file.name) as reader:
-                if ends_as_sst(plain_reader(reader, file, cipher)):
+                if ends_as_sst(plain_reader(reader, replace(file, chunk_tags=b""), cipher)):
                     return
                 if HashingReader(reader).digest() == file.sha256:
                     raise UsageError(

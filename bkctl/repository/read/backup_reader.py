@@ -25,14 +25,14 @@ from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE, encode_ts, sp
 from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backup_dir.encryption import plain_reader, stored_end, stored_extent
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.file_batches import Records, decode_pairs
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
-from bkctl.storage.base import NotFoundError, end_to_fetch, read_many
+from bkctl.storage.base import NotFoundError, read_many
 from bkctl.store.datadir.store_ident import expired_by, has_plain_keys
 
 if TYPE_CHECKING:
@@ -137,11 +137,11 @@ class _SortedFiles:
 
         A file of up to `whole` bytes is fetched at once, and the data keys `bounds` ahead.
         """
-        end = end_to_fetch(file.size, whole)
+        end = stored_end(file, whole)
         stored = opened.enter_context(self._backup_dir.open_file(file.name, end, file.size))
         sst = SstReader(plain_reader(stored, file, self._cipher), file.name)
         if bounds is not None and end < stored.size:
-            stored.expect(*sst.extent(*bounds))
+            stored.expect(*stored_extent(file, *sst.extent(*bounds)))
         return sst
 
 

@@ -30,12 +30,12 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_data_key
 from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backup_dir.encryption import plain_reader, stored_end, stored_extent
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer
 from bkctl.sst.format.file_reader import FileReader
-from bkctl.storage.base import REQUEST_BYTES, end_to_fetch, read_many
+from bkctl.storage.base import REQUEST_BYTES, read_many
 from bkctl.store.datadir.snapshot_files import SnapshotFiles
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.scan.merging_scan import SCAN_CHUNK, MergedScan
@@ -275,7 +275,7 @@ class _ChainTables(Tables):
         self._current[file.level] = file.name
         self._connect(file)
         table = super().open(file)
-        self._stored.connect(file.name).expect(*table.extent(*self._bounds))
+        self._stored.expect(file.name, *table.extent(*self._bounds))
         return table
 
     def close(self) -> None:
@@ -320,6 +320,10 @@ class _StoredFiles(SnapshotFiles):
             self._readers[name] = self._open_stored(name, whole)
         return self._readers[name]
 
+    def expect(self, name: str, start: int, stop: int) -> None:
+        """Announce that the bytes `[start, stop)` of a file will be read in order."""
+        self.connect(name).expect(*stored_extent(self._entries[name].file, start, stop))
+
     def release(self, name: str) -> None:
         """Free the downloaded bytes of a file that the scan has left, after hashing them."""
         if name in self._hashing and name in self._entries:
@@ -363,7 +367,7 @@ class _StoredFiles(SnapshotFiles):
 
     def _open_stored(self, name: str, whole: int) -> RandomReader:
         backup_dir, file = self._entries[name].backup_dir, self._entries[name].file
-        stored = backup_dir.open_file(file.name, end_to_fetch(file.size, whole), file.size)
+        stored = backup_dir.open_file(file.name, stored_end(file, whole), file.size)
         if file.size not in (0, stored.size):
             stored.close()
             raise CorruptionError(

@@ -165,6 +165,8 @@ class SurvivingRecords:
                     break
                 count += 1
                 yield record
+        except CorruptionError:
+            pass  # A chunk fails authentication, so the count below falls short.
         except StorageError as e:
             yield str(e)
             return

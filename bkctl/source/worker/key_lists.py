@@ -1,9 +1,7 @@
 """Keep the key lists of `bkctl.mvcc.scan.changed_files` in the repository's cache.
 
 The new lists of one key range share an object. Each is compressed on its own and, for an encrypted
-backup, encrypted:
-
-    | IV (16), if encrypted | zlib stream | IV (16) | zlib stream | ...
+backup, sealed. The base's report has the position and a digest of each list.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ if TYPE_CHECKING:
     from bkctl.source.worker.messages import ScanTask
     from bkctl.source.worker.uploader import PendingFile, Saver
 
-_IV_SIZE = 16
+_SEALED_AS = b"key list "
 _OBJECT_BYTES = 8 << 20
 
 
@@ -37,8 +35,8 @@ class StoredKeyLists:
         try:
             with self._saver.storage.open(self._name(state.list_object)) as reader:
                 data = reader.read_at(state.list_offset, min(state.list_size, 2 * MAX_LIST_BYTES))
-            if (cipher := self._task.cipher) is not None and len(data) > _IV_SIZE:
-                data = cipher.at(data[:_IV_SIZE], 0).update(data[_IV_SIZE:])
+            if (cipher := self._task.cipher) is not None:
+                data = cipher.unseal(data, _SEALED_AS + state.list_object) or b""
             return zlib.decompressobj().decompress(data, MAX_LIST_BYTES)
         except (StorageError, zlib.error):
             return b""
@@ -50,8 +48,7 @@ class StoredKeyLists:
         compressor = zlib.compressobj(1, strategy=zlib.Z_RLE)
         data = compressor.compress(encoded) + compressor.flush()
         if (cipher := self._task.cipher) is not None:
-            iv, context = cipher.begin_file()
-            data = iv + context.update(data)
+            data = cipher.seal(data, _SEALED_AS + self._id)
         self._buffer += data
         return self._id, len(self._buffer) - len(data), len(data)
 

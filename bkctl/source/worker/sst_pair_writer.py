@@ -50,6 +50,7 @@ class FamilyFile:
             unix_ms,
             cf,
             task.writer,
+            cipher=task.cipher,
         )
         self._sst: SstWriter | None = None
         self.accounting = Accounting()
@@ -65,6 +66,7 @@ class FamilyFile:
                 self._saver.grown,
                 task.cipher or task.staging_cipher,
                 has_free_core=task.has_free_core,
+                is_tagged=task.cipher is not None,
             )
         self._sst.write_columns(keys, values)
 
@@ -104,6 +106,7 @@ class FamilyFile:
                 size=finished.size,
                 cipher_iv=finished.cipher_iv,
                 content=self.content.digest() if self.content else b"",
+                chunk_tags=finished.chunk_tags,
             )
 
         return [self._saver.save(sst, describe)]

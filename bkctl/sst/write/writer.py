@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
+from bkctl.codec.chunk_tags import TagWriter
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CorruptionError, StorageError, UsageError
 from bkctl.process import heartbeat
@@ -34,6 +35,7 @@ CODECS = tuple(_ROCKSDB_NAMES)
 _MAX_LEVEL = {"zstd": 22, "lz4": 12}
 # Writing less than this is faster than handing it to the background thread.
 _MIN_BACKGROUND_BYTES = 64 << 10
+_TAGS_PROPERTY = "bkctl.chunk.tags"
 _OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -101,12 +103,14 @@ class FinishedSst(Struct, frozen=True):
     - `path`, `size`: the file and its size in bytes.
     - `sha256`: the hash of the bytes as stored, after any encryption.
     - `cipher_iv`: the initialization vector (IV) if the file is encrypted, otherwise empty.
+    - `chunk_tags`: what authenticates its parts (`bkctl.codec.chunk_tags`), if that was asked for.
     """
 
     path: Path
     size: int
     sha256: bytes
     cipher_iv: bytes = b""
+    chunk_tags: bytes = b""
 
 
 class SstWriter:
@@ -120,6 +124,7 @@ class SstWriter:
         cipher: Cipher | None = None,
         *,
         has_free_core: bool = True,
+        is_tagged: bool = False,
     ) -> None:
         """Create the SST file at `path`; raise StorageError on failure.
 
@@ -127,6 +132,7 @@ class SstWriter:
         - `grown`: called with the size of each write; may block to limit the write rate.
         - `cipher`: if given, encrypts the data before it is written.
         - `has_free_core`: whether to hash and write the data in a background thread.
+        - `is_tagged`: whether to authenticate the encrypted file, as a repository's files must be.
         """
         self.path = path
         self._grown, self._has_free_core = grown, has_free_core
@@ -134,9 +140,12 @@ class SstWriter:
         self._size = 0
         self._pending: Future[None] | None = None
         self._iv, self._encrypt = b"", None
+        self._tags: TagWriter | None = None
         if cipher is not None:
             self._iv, context = cipher.begin_file()
             self._encrypt = context.update
+            if is_tagged:
+                self._tags = TagWriter(cipher, self._iv)
         try:
             self._file = os.fdopen(os.open(path, _OPEN_NEW, FILE_MODE), "wb", buffering=0)
         except OSError as e:
@@ -180,10 +189,13 @@ class SstWriter:
         Without `sync`, the file is not flushed to stable storage. Raise StorageError on I/O errors,
         and CorruptionError if the buffered keys do not ascend.
         """
+        self._wait()
+        tags = self._tags.take_first() if self._tags else b""
         try:
-            pieces = self._table.finish(noted)
+            pieces = self._table.finish({**noted, _TAGS_PROPERTY: tags} if tags else noted)
         except CorruptionError as key_order_error:
             raise CorruptionError(f"{self.path.name}: {key_order_error}") from None
+        tags_at = self._size + b"".join(pieces).rindex(tags) if tags else 0
         self._append(pieces)
         self._wait()
         try:
@@ -193,7 +205,8 @@ class SstWriter:
             self._file.close()
         except OSError as e:
             raise self._error(e) from None
-        return FinishedSst(self.path, self._size, self._hash.digest(), self._iv)
+        chunk_tags = self._tags.finish(tags_at) if self._tags else b""
+        return FinishedSst(self.path, self._size, self._hash.digest(), self._iv, chunk_tags)
 
     def abandon(self) -> None:
         """Stop writing and delete the file."""
@@ -220,7 +233,9 @@ class SstWriter:
 
     def _put(self, pieces: list[Piece]) -> None:
         if self._encrypt is not None:
-            pieces = [self._encrypt(b"".join(pieces))]
+            pieces = [stored := self._encrypt(b"".join(pieces))]
+            if self._tags is not None:
+                self._tags.add(stored)
         for content in pieces:
             rest = memoryview(content)
             try:

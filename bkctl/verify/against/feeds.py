@@ -14,13 +14,13 @@ from bkctl.mvcc.scan.lock_resolution import DecidedLocks
 from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backup_dir.encryption import plain_reader, stored_end, stored_extent
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.check.validated_records import validated_records
 from bkctl.sst.check.validation import BATCH_BYTES
 from bkctl.sst.format.corruption import DamageList
 from bkctl.sst.read.reader import SstReader
-from bkctl.storage.base import NotFoundError, end_to_fetch
+from bkctl.storage.base import NotFoundError
 from bkctl.store.db.database import Database
 from bkctl.verify.against.batches import NO_RECORDS, Batch
 from bkctl.verify.against.segments import SnapshotSpec
@@ -162,10 +162,10 @@ def file_batches(
         raise BackupDamagedError(Finding(file.name, None, what))
     try:
         stored = opened.enter_context(
-            backup_dir.open_file(file.name, end_to_fetch(file.size, 0), file.size)
+            backup_dir.open_file(file.name, stored_end(file, 0), file.size)
         )
         sst = SstReader(plain_reader(stored, file, cipher), file.name)
-        stored.expect(*sst.extent(*bounds, margin=1))
+        stored.expect(*stored_extent(file, *sst.extent(*bounds, margin=1)))
         for records in validated_records(sst, *bounds, batch_bytes):
             keys = records.keys
             if keys.lengths[row := int(keys.lengths.argmin())] < suffix:
