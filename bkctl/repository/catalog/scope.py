@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+import msgspec
 from msgspec import Struct
 
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.table_scope import TableScope
 
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+HIDDEN = "series "
+"""Precedes a `series_id` that stands for an unknown scope. A filter's text starts otherwise."""
 _ALL_KEYS = KeyRange(b"", b"")
+
+
+def series_id(cipher: Cipher | None, window: KeyRange | None, tables: str) -> str:
+    """Return the public ID of an encrypted backup's scope, or "" if it has all keys and tables."""
+    if cipher is None or (window == _ALL_KEYS and not tables):
+        return ""
+    return cipher.digest(msgspec.msgpack.encode(("series", window, tables)))[:8].hex()
 
 
 class BackupScope(Struct, frozen=True):
@@ -46,6 +61,8 @@ class BackupScope(Struct, frozen=True):
         """Describe the backup's keys or tables for a message, as in `all keys`."""
         if self.tables is not None:
             return self.tables.describe()
+        if self.filters.startswith(HIDDEN):
+            return f"some keys or tables (encrypted {self.filters})"
         limits = [f"tables that fit {self.filters}"] if self.filters else []
         if self.key_range is not None and self.has_key_limits:
             limits.insert(0, f"keys {KeySet((self.key_range,))}")
