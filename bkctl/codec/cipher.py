@@ -27,6 +27,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.ciphers.algorithms import AES, SM4
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 
+from bkctl.codec.iv import IV_SIZE as IV_SIZE
+from bkctl.codec.iv import META_MARK
 from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
 from bkctl.process.files.small import UnfitFileError, read_small
@@ -36,7 +38,6 @@ KEY_SIZES = {"aes128-ctr": 16, "aes192-ctr": 24, "aes256-ctr": 32}
 METHODS = (PLAINTEXT, *KEY_SIZES)
 SM4_CTR = "sm4-ctr"
 ALL_KEY_SIZES = {**KEY_SIZES, SM4_CTR: 16}
-IV_SIZE = 16
 _BLOCK_SIZE = 16
 _MAX_KEY_FILE = 4096
 _CHECKED = b"bkctl backup key"
@@ -69,9 +70,16 @@ class Cipher:
     def at(self, iv: bytes, offset: int) -> CipherContext:
         """Return an encryption context that encrypts or decrypts a file starting at byte `offset`.
 
-        `iv` is the file's initialization vector. Raises ValueError if it has the wrong length.
-        Raises UsageError if this machine's OpenSSL does not support the encryption method.
+        `iv` is the file's initialization vector. Raises ValueError if it has the wrong length,
+        or is that of a backupmeta, whose plaintext a planted file could otherwise reveal. Raises
+        UsageError if this machine's OpenSSL does not support the encryption method.
         """
+        if iv.startswith(META_MARK):
+            raise ValueError("the encryption initialization vector (IV) is that of a backupmeta")
+        return self.meta_at(iv, offset)
+
+    def meta_at(self, iv: bytes, offset: int) -> CipherContext:
+        """Return a context as `at` does, but also for an IV with the mark."""
         if len(iv) != IV_SIZE:
             raise ValueError(
                 f"the encryption initialization vector (IV) is invalid: it has {len(iv)} "

@@ -25,7 +25,6 @@ from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, file_messag
 from bkctl.repository.backupmeta.table_meta import (
     FILES,
     MAX_INLINE_BYTES,
-    MAX_SECRET_BYTES,
     SCHEMAS,
     IndexObject,
     MetaWriter,
@@ -56,8 +55,7 @@ def find_schemas(setup: BackupSetup, read: ReadPlan) -> bool:
     but this is not possible.
     """
     request, scope = setup.request, setup.scope
-    # Table names and definitions would be stored in plaintext next to the encrypted data.
-    if request.schemas is False or (request.schemas is None and request.cipher):
+    if request.schemas is False:
         return False
     if request.storage.is_archive:
         if request.schemas:
@@ -181,8 +179,7 @@ def describe_tables(
     SQL statements that the user must run after `br restore`.
 
     A list of schemas or files that exceeds `limit` bytes is written to separate index files next to
-    backupmeta. An encrypted backup uses `MAX_SECRET_BYTES` instead of `limit`. No index files
-    remain after a failure, or if there are no tables.
+    backupmeta. No index files remain after a failure, or if there are no tables.
     """
     snapshot = BackupSnapshot(backup_dir, meta.files, cipher)
 
@@ -198,9 +195,7 @@ def describe_tables(
     schemas = SchemaReader(records)
     if not schemas.databases:
         return meta, []
-    # In an encrypted backup, br would expect the index objects to be encrypted too, each with an
-    # IV.
-    meta_writer = MetaWriter(backup_dir.write_index, limit if cipher is None else MAX_SECRET_BYTES)
+    meta_writer = MetaWriter(backup_dir.write_index, limit)
     try:
         collector = _SchemaCollector(meta_writer, meta, schemas, covered, wanted)
         tables = collector.run()

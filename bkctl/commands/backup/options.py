@@ -300,9 +300,10 @@ class BackupOptions(OptionGroup, frozen=True):
 
         read_window = self.keys.window_reader(is_raw=self.raw.raw)
         source = self._unsettled(dask, jobs, has_table_names=read_window is not None)
+        cipher = self.encryption.cipher()
         return BackupRequest(
             **asdict(self.access.proving(source)),
-            storage=self.repository.spec(),
+            storage=self.repository.spec(cipher),
             start_by_clock=isinstance(self.window.start_ts, FromClock),
             name=self.naming.name,
             sst=self.files.format(),
@@ -312,7 +313,7 @@ class BackupOptions(OptionGroup, frozen=True):
             full_every=_seconds("--full-every", self.following.full_every),
             wait_lock=self.wait_lock or 0,
             confirm_share=self._confirm_share(),
-            cipher=self.encryption.cipher(),
+            cipher=cipher,
             asks_for_plaintext=self.encryption.crypter_method == "plaintext",
             read_all=self.following.read_all,
             schemas=self.schemas,

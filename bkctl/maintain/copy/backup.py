@@ -23,6 +23,7 @@ from bkctl.errors import CancelledError, StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.folders import temp_file_failure
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME
 from bkctl.repository.catalog.summary import Claim, cache_summary, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
@@ -98,12 +99,19 @@ class BackupCopy:
         Raise UsageError if the target directory belongs to a different backup or copy. StorageError
         and CancelledError propagate.
         """
-        description = check_metadata(self._source_dir, schemas=True)
+        try:
+            description = check_metadata(self._source_dir, schemas=True)
+        except EncryptedMetaError:  # A repository can have backups of several keys.
+            self._source_dir = self._source_dir.without_key()
+            self._target_dir = self._target_dir.without_key()
+            if not self._source_dir.is_marked():
+                raise
+            description = check_metadata(self._source_dir, schemas=True)
         stored = description.stored
         findings = tuple(_blocking_findings(description))
         if findings or stored is None:
             return findings
-        claim = self._source_dir.read_claim()
+        claim = self._source_dir.read_stored_claim()
         self._claim_or_resume(claim, stored.sha256)
         self._sizes = {info.name: info.size for info in self._target_dir.list_files()}
         self._staging = self._target.staging_dir(self._target_dir.name) or self._context.folder
@@ -111,7 +119,7 @@ class BackupCopy:
         if self._findings:
             return tuple(self._findings)
         self._copy_report_and_tags()
-        if _identifies_run(claim) and self._target_dir.read_claim() != claim:
+        if _identifies_run(claim) and self._target_dir.read_stored_claim() != claim:
             # An earlier release has started this copy.
             self._target.write(self._target_dir.object_name(LOCK_NAME), claim)
         with self._source_dir.open_file(META_NAME) as reader:
@@ -125,7 +133,7 @@ class BackupCopy:
 
     def _claim_or_resume(self, claim: bytes | None, sha256: bytes) -> None:
         """Reserve the target directory, or resume an earlier copy of the same backup."""
-        found = self._target_dir.read_claim()
+        found = self._target_dir.read_stored_claim()
         if found is not None and (parse_claim(found) or Claim()).is_deleted:
             # The deleting run is no longer alive, because this run holds the repository lock.
             self._target_dir.delete()
@@ -271,6 +279,7 @@ def _files_to_copy(description: CheckedMetadata) -> Iterator[WantedFile]:
         yield WantedFile(each.name, each.size, b"" if each.cipher_iv else each.sha256)
     unopened = () if meta.tables is None else meta.tables.unopened
     hashes = {each.name: each.sha256 for each in unopened if not each.cipher_iv}
+    hashes |= {each.name: each.sha256 for each in description.listed}
     # Indexes are compared with their hashes as they are read, before the copy is published.
     yield from (WantedFile(name, 0, hashes.get(name, b"")) for name in stored.index_names)
 

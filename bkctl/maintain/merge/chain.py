@@ -192,7 +192,7 @@ def read_chain(
         coverage.complete_keys,
         holes,
         coverage.uncovered - coverage.excluded,
-        cipher is None and not family and _has_schemas(links, coverage),
+        not family and _has_schemas(links, coverage),
         family,
         coverage.through,
         loaded.links[-1].lineages,

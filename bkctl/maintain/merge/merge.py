@@ -37,6 +37,7 @@ from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpo
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import RangeCounts, Report
 from bkctl.repository.backup_dir.report_confirmation import Confirmation
+from bkctl.repository.backup_dir.sealed_claim import seal_claim
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
@@ -175,8 +176,9 @@ def merge(
             meta = _meta(chain, result)
             if output.by_table:
                 wanted = TableFilter.of_recorded(report.filter)
+                covered = report.covered or ()
                 meta, notes = with_schemas(
-                    backup_dir, meta, report.covered or (), wanted=wanted, notify=notify
+                    backup_dir, meta, covered, request.cipher, wanted=wanted, notify=notify
                 )
                 report = structs.replace(report, notes=(*report.notes, *notes))
             report = backup_dir.publish(meta, report, lock.check)
@@ -227,7 +229,8 @@ def _claim_or_resume(
     """
     settings = _settings(request, chain)
     if not request.resume and not _is_abandoned(backup_dir, settings):
-        backup_dir.claim(claim_info("merge", settings))
+        info = claim_info("merge", settings)
+        backup_dir.claim(seal_claim(info, backup_dir.name, request.cipher))
         return []
     check_same_settings(backup_dir, settings)
     return keep_finished(storage, backup_dir, chain.ranges, is_raw=chain.has_plain_keys)

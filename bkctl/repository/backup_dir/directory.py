@@ -9,6 +9,9 @@
 A directory with a backupmeta is a complete backup. A directory without one is unfinished and is
 never used, at whatever point the run was interrupted. As with br, backup.lock is kept, so that a
 name is used only once.
+
+With a key (`Storage.meta_cipher`), the metadata and the report are stored encrypted and
+authenticated, and every read checks them first. Without it, reads return their public view.
 """
 
 from __future__ import annotations
@@ -19,34 +22,52 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.codec.iv import IV_SIZE, META_MARK
 from bkctl.codec.json_struct import decode, read_struct
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS
-from bkctl.mvcc.format.lock_summary import without_keys
 from bkctl.process import interrupts
 from bkctl.repository.backup_dir.encryption import ends_as_sst, without_unused_ivs
 from bkctl.repository.backup_dir.own_files import select_own_files
+from bkctl.repository.backup_dir.public_view import (
+    DataFilesOnly,
+    Listing,
+    encode_public_meta,
+    encode_public_report,
+    open_listing,
+    split_public_meta,
+)
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backup_dir.report_file import ReportCheck, Seal, read_head, salvage
+from bkctl.repository.backup_dir.report_file import ReportCheck, Seal, head_of, read_head, salvage
+from bkctl.repository.backup_dir.sealed_claim import DELETED_FIELD, open_claim, run_id_in
+from bkctl.repository.backupmeta.authenticated_meta import (
+    Attachments,
+    ForgedError,
+    Trust,
+    authenticate,
+    encrypt_meta,
+    has_label,
+    has_mark,
+)
 from bkctl.repository.backupmeta.br_compat import is_own
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.backupmeta.encrypted_meta import (
-    IV_SIZE,
+    EncryptedMetaError,
     decrypt_meta,
     decrypt_object,
     key_error,
     starts_as_plaintext,
+    unchanging,
 )
 from bkctl.repository.backupmeta.meta import BackupMeta, encode_meta, read_meta
 from bkctl.repository.backupmeta.names import (
-    KEY_CHECK_SETTING,
     LOCK_NAME,
     META_NAME,
     REPORT_NAME,
@@ -54,6 +75,7 @@ from bkctl.repository.backupmeta.names import (
     check_backup_name,
 )
 from bkctl.repository.backupmeta.stream_parser import MAX_META_BYTES, Sink, walk_meta
+from bkctl.repository.backupmeta.table_meta import IndexObject
 from bkctl.storage.base import (
     AlreadyExistsError,
     DeniedError,
@@ -67,29 +89,34 @@ from bkctl.storage.base import (
 )
 from bkctl.storage.stored import StoredObject, open_stored
 
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
 _MAX_LOCK_BYTES = 1 << 20
 _MAX_REPORT_BYTES = 1 << 30
+_MAX_PUBLIC_REPORT_BYTES = 32 << 20
 # In a very large backup, up to this many missing files are reported individually.
 _MAX_MISSING = 1000
-# Set in backup.lock before deletion starts, so that the remains are not mistaken for a resumable
-# run.
-DELETED_FIELD = "deleted"
+FILES_NAME, FULL_REPORT_NAME = f"{META_NAME}.files", f"{META_NAME}.report"
 _SCHEMA_FILE = re.compile(r"backupmeta\.schema\.\d+")
-_PROTECTED = re.compile(r"(\.sst|/report\.json|/backupmeta\.\w+\.\d+)$")
+_PROTECTED = re.compile(r"(\.sst|/report\.json|/backupmeta\.(\w+\.\d+|files|report))$")
 _SCHEMA_HEAD_BYTES = 256
-_OWN_NAMES = frozenset({META_NAME, LOCK_NAME, REPORT_NAME, TAGS_NAME})
+_OWN_NAMES = frozenset({META_NAME, LOCK_NAME, REPORT_NAME, TAGS_NAME, FILES_NAME, FULL_REPORT_NAME})
 
 
 class StoredMeta(Struct, frozen=True):
     """A backup's parsed metadata, with the SHA-256 of the backupmeta file that it was read from.
 
     `index_names` are the names of the additional files over which a large backupmeta (format
-    version 1) is spread.
+    version 1) or the metadata of an encrypted backup is spread. In a public view, `listed` has the
+    hashes of their stored bytes.
     """
 
     meta: BackupMeta
     sha256: bytes
     index_names: tuple[str, ...] = ()
+    trust: Trust = Trust.UNAUTHENTICATED
+    listed: tuple[IndexObject, ...] = ()
 
     def damage(self, report: Report | None) -> str:
         """Return a message if the backupmeta file is corrupt, or "" if it is intact.
@@ -98,15 +125,27 @@ class StoredMeta(Struct, frozen=True):
         bkctl wrote the backup, the parsed metadata must encode to the same bytes as the file. No
         other check detects a flipped bit in a key range or a version string.
         """
+        if report is not None and report.is_public and self.trust is Trust.UNAUTHENTICATED:
+            return f"the file is not encrypted, but {REPORT_NAME} is that of an encrypted backup"
         if report is not None and report.backupmeta_sha256:
             matches = self.sha256 == report.backupmeta_sha256
             return "" if matches else f"the file's SHA-256 does not match {REPORT_NAME}"
         if (
-            is_own(self.meta.br_version)
+            self.trust is Trust.UNAUTHENTICATED
+            and is_own(self.meta.br_version)
             and hashlib.sha256(encode_meta(self.meta)).digest() != self.sha256
         ):
             return "the file is corrupt: it contains bytes that bkctl would not have written"
         return ""
+
+
+class _OpenMeta(Struct, frozen=True):
+    """An open backupmeta: its message, and a function that returns the hash of the stored file."""
+
+    plaintext: StoredObject
+    sha256: Callable[[], bytes]
+    trust: Trust
+    name: str = META_NAME
 
 
 class BackupDir:
@@ -117,6 +156,18 @@ class BackupDir:
         check_backup_name(name)
         self.name = name
         self._storage = storage
+        self._is_keyless = False
+        self._authenticated: tuple[Attachments, bytes] | None = None
+
+    def without_key(self) -> BackupDir:
+        """Return the directory as a reader without a key sees it."""
+        view = BackupDir(self._storage, self.name)
+        view._is_keyless = True
+        return view
+
+    @property
+    def _cipher(self) -> Cipher | None:
+        return None if self._is_keyless else self._storage.meta_cipher
 
     @property
     def storage(self) -> Storage:
@@ -160,6 +211,19 @@ class BackupDir:
         )
 
     def read_claim(self) -> bytes | None:
+        """Return backup.lock as `read_stored_claim` does, with what the key unseals of it."""
+        stored = self.read_stored_claim()
+        return stored and open_claim(stored, self.name, self._cipher)
+
+    def published_claim(self) -> bytes | None:
+        """Return backup.lock as the backup's HMAC covers it, or else as `read_claim` does.
+
+        Raise ForgedError if the HMAC is wrong.
+        """
+        found = self._attachments()
+        return (found[0].claim or None) if found else self.read_claim()
+
+    def read_stored_claim(self) -> bytes | None:
         """Return the contents of backup.lock, or None if it does not exist.
 
         Raise CorruptionError if the file is implausibly large.
@@ -179,12 +243,17 @@ class BackupDir:
             )
         self._storage.save_file(self.object_name(file_name), path)
 
-    def write_index(self, file_name: str, data: bytes) -> None:
+    def write_index(self, file_name: str, data: bytes) -> bytes:
         """Write one of the additional files that hold metadata too large for backupmeta itself.
 
-        Call this before the backup is published.
+        Call this before the backup is published. Return the file's IV, or b"" without a key.
         """
+        iv = b""
+        if self._cipher is not None:
+            iv, context = self._cipher.begin_file()
+            data = context.update(data)
         self._storage.write(self.object_name(file_name), data)
+        return iv
 
     def remove_index(self, file_names: Iterable[str]) -> None:
         """Delete additional metadata files that the final backupmeta will not refer to."""
@@ -211,7 +280,7 @@ class BackupDir:
     def _may_replace(self) -> bool:
         """Find out whether the credentials may replace files, by writing backup.lock again."""
         try:
-            if not self._storage.url.startswith("local:") and (claim := self.read_claim()):
+            if not self._storage.url.startswith("local:") and (claim := self.read_stored_claim()):
                 self._storage.write(self.object_name(LOCK_NAME), claim)
         except DeniedError:
             return False
@@ -223,12 +292,37 @@ class BackupDir:
             self._store_report(report)
 
     def _store_report(self, report: Report, *, is_final: bool = False) -> None:
-        if report.decided_locks and KEY_CHECK_SETTING.encode() in (self.read_claim() or b""):
-            report = replace(report, decided_locks=without_keys(report.decided_locks))
-        data = report.to_json()
+        if self._cipher is None:
+            data = report.to_json()
+        else:
+            data = encode_public_report(report, self._sealed_claim(), self._cipher)
         if is_final:
-            _parse_report(StoredObject.of_bytes(data), f"{self.where}: {REPORT_NAME} to be written")
+            self._check_readable(data)
         self._storage.write(self.object_name(REPORT_NAME), data)
+
+    def _check_readable(self, report: bytes) -> None:
+        _parse_report(StoredObject.of_bytes(report), f"{self.where}: {REPORT_NAME} to be written")
+
+    def _sealed_claim(self) -> bytes:
+        """Return backup.lock if a holder of the key wrote it, and otherwise b""."""
+        claim = self.read_claim() or b""
+        return claim if run_id_in(claim) else b""
+
+    def _store_encrypted(
+        self, meta: BackupMeta, message: bytes, report: Report, cipher: Cipher
+    ) -> tuple[bytes, bytes]:
+        """Write backupmeta.report and backupmeta.files; return backupmeta and the latter's hash."""
+        self._check_readable(plaintext := report.to_json())
+        iv, context = cipher.begin_file()
+        self._storage.write(self.object_name(FULL_REPORT_NAME), data := context.update(plaintext))
+        listed = [IndexObject(FULL_REPORT_NAME, hashlib.sha256(data).digest(), len(data))]
+        for each in () if meta.tables is None else meta.tables.objects:
+            with self.open_index(each.name) as stored:
+                listed.append(IndexObject(each.name, stored.sha256(), stored.size))
+        self._storage.write(self.object_name(FILES_NAME), files := encode_public_meta(meta, listed))
+        hashes = hashlib.sha256(plaintext).digest(), hashlib.sha256(head_of(plaintext)).digest()
+        attached = Attachments(iv, *hashes, self._sealed_claim())
+        return encrypt_meta(message, attached, cipher), hashlib.sha256(files).digest()
 
     def publish(
         self, meta: BackupMeta, report: Report, check: Callable[[], None] = lambda: None
@@ -248,8 +342,13 @@ class BackupDir:
         self._storage.discard_staging(self.name)
         if not self._storage.discards:
             self._check_files(meta)
+        writer, files_sha256 = self, b""
+        if self._cipher is not None and all(file.cipher_iv for file in meta.files):
+            data, files_sha256 = self._store_encrypted(meta, data, report, self._cipher)
+        else:
+            writer = self.without_key()
         report = replace(report, backupmeta_sha256=hashlib.sha256(data).digest())
-        self._store_report(report, is_final=True)
+        writer._store_report(replace(report, files_sha256=files_sha256), is_final=True)
         check()
         self._retain_files(meta, check)
         # This must be the last step: a later failure would report a valid backup as failed.
@@ -264,8 +363,9 @@ class BackupDir:
         the run may no longer publish. Raise StorageError or CorruptionError if a file is missing
         or the metadata is invalid.
         """
-        written = decrypt_meta(StoredObject.of_bytes(data), self._storage.meta_cipher)
-        meta = read_meta(written, f"{self.where}: {META_NAME} to be written", self.open_index)
+        with self._view(StoredObject.of_bytes(data)) as opened:
+            source = f"{self.where}: {opened.name} to be written"
+            meta = read_meta(opened.plaintext, source, self.open_index)
         self._storage.discard_staging(self.name)
         self._check_files(meta)
         check()
@@ -348,11 +448,17 @@ class BackupDir:
         def most() -> int:
             return len(self.list_files()) + _MAX_MISSING
 
-        with self._open_meta() as (stored, plaintext):
-            meta = read_meta(plaintext, f"{self.where}: {META_NAME}", open_named, most)
+        with self._open_meta() as opened:
+            meta = read_meta(opened.plaintext, f"{self.where}: {opened.name}", open_named, most)
             unopened = () if meta.tables is None else meta.tables.unopened
             names = (*index_names, *(each.name for each in unopened))
-            sha256 = stored.sha256()
+            sha256 = opened.sha256()
+        if opened.trust is Trust.PUBLIC:
+            meta, listed = split_public_meta(meta)
+            names = (*(each.name for each in listed), FILES_NAME)
+            return StoredMeta(meta, sha256, names, opened.trust, listed)
+        if opened.trust is Trust.AUTHENTICATED:
+            return StoredMeta(meta, sha256, (*names, FULL_REPORT_NAME, FILES_NAME), opened.trust)
         return StoredMeta(without_unused_ivs(self.open_file, meta), sha256, names)
 
     def walk_meta(self, sink: Sink) -> tuple[backup_pb2.BackupMeta, bytes]:
@@ -362,9 +468,10 @@ class BackupDir:
         Raise UsageError if the backup is missing or unfinished, and CorruptionError if its metadata
         is corrupt.
         """
-        with self._open_meta() as (stored, plaintext):
-            head = walk_meta(plaintext, f"{self.where}: {META_NAME}", sink, self.open_index)
-            return head, stored.sha256()
+        with self._open_meta() as opened:
+            sink = DataFilesOnly(sink) if opened.trust is Trust.PUBLIC else sink
+            source = f"{self.where}: {opened.name}"
+            return walk_meta(opened.plaintext, source, sink, self.open_index), opened.sha256()
 
     @contextmanager
     def open_meta(self) -> Iterator[StoredObject]:
@@ -373,22 +480,95 @@ class BackupDir:
         Raise UsageError if the file is missing, or if it is encrypted and the key is missing or
         wrong.
         """
-        with self._open_meta() as (_, plaintext):
-            yield plaintext
+        with self._open_meta() as opened:
+            if opened.trust is Trust.PUBLIC:
+                raise EncryptedMetaError(
+                    f"{self.where} is encrypted; specify its key with --crypter.method and "
+                    "--crypter.key or --crypter.key-file"
+                )
+            yield opened.plaintext
+
+    def is_marked(self) -> bool:
+        """Return whether the backup is published, and must have a valid HMAC."""
+        with suppress(NotFoundError), self.open_file(META_NAME) as reader:
+            return reader.read_at(0, len(META_MARK)) == META_MARK
+        return False
+
+    def trust(self) -> Trust:
+        """Check the backup's HMAC, if it has one and there is a key, and return the result.
+
+        Raise ForgedError if it is wrong, and EncryptedMetaError if the backup has another key.
+        """
+        if self._authenticated is not None:
+            return Trust.AUTHENTICATED
+        if not self.is_marked():
+            return Trust.UNAUTHENTICATED
+        if self._cipher is None:
+            return Trust.PUBLIC
+        with self._open_meta() as opened:
+            return opened.trust
+
+    def _attachments(self) -> tuple[Attachments, bytes] | None:
+        """Return the attachments and the hash of backupmeta, if this key authenticates it."""
+        if self._cipher is not None:
+            with suppress(EncryptedMetaError):
+                self.trust()
+        return self._authenticated
 
     @contextmanager
-    def _open_meta(self) -> Iterator[tuple[StoredObject, StoredObject]]:
-        """Open backupmeta and yield two readers: of the stored bytes, and of the plaintext."""
-        cipher = self._storage.meta_cipher
+    def _view(self, stored: StoredObject) -> Iterator[_OpenMeta]:
+        """Yield what the key, or the lack of one, shows of the backupmeta `stored`."""
+        cipher = self._cipher
+        if not has_mark(stored):
+            if self._authenticated is not None:
+                raise self._forged()
+            plaintext = decrypt_meta(stored, cipher)
+            try:
+                yield _OpenMeta(plaintext, stored.sha256, Trust.UNAUTHENTICATED)
+            except CorruptionError:
+                if not starts_as_plaintext(plaintext) and self._is_encrypted_by_br():
+                    raise key_error(self.where, has_key=cipher is not None) from None
+                raise
+        elif cipher is None:
+            with self.open_index(FILES_NAME) as files:
+                yield _OpenMeta(files, stored.sha256, Trust.PUBLIC, FILES_NAME)
+                self._check_public_meta(files.sha256())
+        elif found := authenticate(stored, cipher, f"{self.where}: {META_NAME}"):
+            plaintext, attached, sha256 = found
+            self._authenticated = attached, sha256
+            yield _OpenMeta(plaintext, lambda: sha256, Trust.AUTHENTICATED)
+        elif has_label(stored, cipher) or cipher.check_value in str(self._read_claim_fields()):
+            raise self._forged()
+        else:
+            raise EncryptedMetaError(
+                f"{self.where}: cannot decrypt {META_NAME}: the key or the method is wrong, or the "
+                "file was altered; check --crypter.method and --crypter.key"
+            )
+
+    def _forged(self) -> ForgedError:
+        return ForgedError(
+            f"{self.where}: {META_NAME}: the file does not match its HMAC, so it is corrupt or was "
+            "altered; use another copy of the backup"
+        )
+
+    def _check_public_meta(self, sha256: bytes) -> None:
+        report = None
+        with suppress(CorruptionError):  # Whoever reads the report finds that out.
+            report = self._read_plain_report(figures_only=True)
+        if report is not None and report.files_sha256 != sha256:
+            raise CorruptionError(
+                f"{self.where}: {FILES_NAME}: the file's SHA-256 does not match {REPORT_NAME}"
+            )
+
+    @contextmanager
+    def _open_meta(self) -> Iterator[_OpenMeta]:
+        name = self.object_name(META_NAME)
         try:
-            with open_stored(self._storage, self.object_name(META_NAME), MAX_META_BYTES) as stored:
-                plaintext = decrypt_meta(stored, cipher)
-                try:
-                    yield stored, plaintext
-                except CorruptionError:
-                    if not starts_as_plaintext(plaintext) and self._is_encrypted_by_br():
-                        raise key_error(self.where, has_key=cipher is not None) from None
-                    raise
+            with (
+                open_stored(self._storage, name, MAX_META_BYTES) as stored,
+                self._view(stored) as opened,
+            ):
+                yield opened
         except NotFoundError:
             if self.list_files():
                 missing_or_unfinished = f"is unfinished (it has no {META_NAME}) and cannot be used"
@@ -422,7 +602,11 @@ class BackupDir:
         Raise CorruptionError if the file is missing. Raise UsageError if the file is encrypted and
         no encryption key was specified.
         """
-        cipher = self._storage.meta_cipher
+        cipher = self._cipher
+        if iv.startswith(META_MARK):
+            raise ForgedError(
+                f"{self.where}: the metadata is corrupt: {file_name} has the IV of a {META_NAME}"
+            )
         if len(iv) not in (0, IV_SIZE):
             raise CorruptionError(
                 f"{self.where}: the metadata is corrupt: the encryption IV of {file_name} has "
@@ -432,7 +616,11 @@ class BackupDir:
             raise key_error(self.where, has_key=False)
         try:
             with open_stored(self._storage, self.object_name(file_name), MAX_META_BYTES) as stored:
-                yield decrypt_object(stored, cipher, iv) if iv and cipher else stored
+                if not (iv and cipher):
+                    yield stored
+                    return
+                read_at = unchanging(stored.read_at, stored.size, f"{self.where}: {file_name}")
+                yield decrypt_object(StoredObject(read_at, stored.size), cipher, iv)
         except NotFoundError:
             raise CorruptionError(
                 f"{self.where}: the backup is corrupt: the metadata file {file_name}, which "
@@ -442,8 +630,44 @@ class BackupDir:
     def read_report(self, *, figures_only: bool = False) -> Report | None:
         """Read the backup's report.json, or return None if it has none (br writes no report).
 
-        With `figures_only`, the report's long lists are left empty to save memory.
+        With `figures_only`, the report's long lists are left empty to save memory. Of an encrypted
+        backup, this is the authenticated report with its key, and otherwise the public one.
         """
+        if found := self._attachments():
+            report = self._read_full_report(found[0], figures_only=figures_only)
+            return replace(report, backupmeta_sha256=found[1])
+        public = self._read_plain_report(figures_only=figures_only)
+        if public and public.is_public and self._cipher and not self.is_complete():
+            return listing.report if (listing := self.read_listing()) else public
+        return public
+
+    def _read_full_report(self, attached: Attachments, *, figures_only: bool) -> Report:
+        where = f"{self.where}: {FULL_REPORT_NAME}"
+        with self.open_index(FULL_REPORT_NAME, attached.report_iv) as stored:
+            if stored.sha256() == attached.report_sha256:
+                return Report.read(stored.part(0, stored.size), where, figures_only=figures_only)
+            if self._storage.salvages_reports and (
+                found := _salvage_report(stored, where, attached.head_sha256)
+            ):
+                return found
+            raise ForgedError(
+                f"{where}: the file's SHA-256 does not match {META_NAME}, so it is corrupt or was "
+                "altered"
+            )
+
+    def read_listing(self) -> Listing | None:
+        """Return the sealed field of report.json, or None unless the key authenticates the file.
+
+        backupmeta is not read, and may have another hash than the listing says.
+        """
+        if self._cipher is None:
+            return None
+        with suppress(CorruptionError), self.open_index(REPORT_NAME) as stored:
+            if stored.size <= _MAX_PUBLIC_REPORT_BYTES:
+                return open_listing(stored.stream().take(stored.size), self._cipher, self.where)
+        return None
+
+    def _read_plain_report(self, *, figures_only: bool) -> Report | None:
         name, where = self.object_name(REPORT_NAME), f"{self.where}: {REPORT_NAME}"
         try:
             with open_stored(self._storage, name, _MAX_REPORT_BYTES) as stored:
@@ -458,6 +682,8 @@ class BackupDir:
 
     def read_report_head(self, size: int) -> Report | None:
         """Read only the short fields of a report of `size` bytes; return None if that fails."""
+        if self._cipher is not None and self.is_marked():
+            return listing.report if (listing := self.read_listing()) else None
         with (
             suppress(NotFoundError, CorruptionError),
             self.open_file(REPORT_NAME, 1, size) as reader,
@@ -513,7 +739,7 @@ class BackupDir:
         Return an empty dict if the file is missing or is not JSON. br writes plain text there.
         """
         with suppress(ValueError, CorruptionError):
-            return decode(self.read_claim() or b"{}", dict[str, Any])
+            return decode(self.read_stored_claim() or b"{}", dict[str, Any])
         return {}
 
     def open_file(self, file_name: str, end: int = 0, size: int = 0) -> RandomReader:
@@ -573,8 +799,8 @@ def _is_only_reformatted(stored: StoredObject, where: str) -> bool:
     return seal.matches(data) and Report.read(StoredObject.of_bytes(data).stream(), where) == report
 
 
-def _salvage_report(stored: StoredObject, where: str) -> Report | None:
-    if (found := salvage(stored.part(0, stored.size).take(stored.size))) is None:
+def _salvage_report(stored: StoredObject, where: str, head_sha256: bytes = b"") -> Report | None:
+    if (found := salvage(stored.part(0, stored.size).take(stored.size), head_sha256)) is None:
         return None
     fields, is_checked = found
     report = replace(Report.read(StoredObject.of_bytes(fields).stream(), where), is_salvaged=True)

@@ -31,7 +31,7 @@ LOG_LOCK = r"(APPEND_)?LOCK(\.[^/]+)?"
 _PATTERNS = (
     # SST files: br 6.1 and later have a directory per store.
     r"(\d+/)?\d+_\d+_\w+\.sst",
-    r"backupmeta(\.json|\.(datafile|schema|schema\.stats|ddl)\.\d+)?|backup\.lock",
+    r"backupmeta(\.(json|files|report)|\.(datafile|schema|schema\.stats|ddl)\.\d+)?|backup\.lock",
     # br's checkpoints (those of 6.5 are at the top), and the output of `br debug decode`.
     r"checkpoint\.(meta|lock)|checkpoints/.+|jsons/backupmeta.*\.json",
     rf"tags\.json|({CHECKPOINT_FOLDER}|{PARTS_FOLDER}|{PARTS_DONE_FOLDER})/.+",

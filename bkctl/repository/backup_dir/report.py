@@ -23,6 +23,8 @@
      "unknown": {"release", "tables"},
      "held_back_bytes",
      "keyspaces": [{"id", "name", "state"}...],
+     "series", "series_peers": [hashes...], "has_holes": true, "has_unauthenticated_source": true,
+     "adopted": [hashes...], "is_public": true, "files_sha256",
      "backupmeta_sha256"}
 
 Keys are raw user keys in upper-case hexadecimal, timestamps are TSOs, sizes are bytes, and
@@ -48,8 +50,7 @@ optional:
     notes              human-readable remarks
     decided_locks      resolved transaction locks; `commit_ts` is null for a rollback, and
                        `presumed` means that the outcome was inferred as the cluster is offline.
-                       An entry with `count` stands for that many locks, up to `last_key`.
-                       The keys are empty in the stored report of an encrypted backup
+                       An entry with `count` stands for that many locks, up to `last_key`
     merged_from        the source backups of a merge, oldest first
     merged_sha256      the hash of the last source backup's backupmeta
     lineages, contents the state from which the next backup detects changes in the stores
@@ -60,6 +61,10 @@ optional:
     held_back_bytes    the peak size of the files that TiKV had deleted, but that the
                        store snapshots kept open; the total of all stores, omitted if 0
     keyspaces          all keyspaces of an API V2 cluster; omitted if they are unknown
+    series, adopted    of an encrypted backup: an opaque ID of its scope, and the unauthenticated
+                       backups that it vouches for
+    is_public          this is the public report of an encrypted backup (see `public_view`), and
+                       `files_sha256` is the hash of its backupmeta.files
     backupmeta_sha256  64 hex digits, set on publishing; the only checksum of backupmeta
 
 `--json` and the hooks also get `repository_bytes_read` and `cost_notes`, which are known only after
@@ -254,6 +259,13 @@ class Report(Struct, frozen=True):
     cost_notes: tuple[str, ...] = ()
     confirmation: Confirmation | None = None
     unknown: Unknown | None = None
+    series: str = ""
+    series_peers: tuple[str, ...] = ()
+    has_holes: bool = False
+    has_unauthenticated_source: bool = False
+    adopted: tuple[str, ...] = ()
+    is_public: bool = False
+    files_sha256: Sha256 = b""
     is_salvaged: bool = False
     """Whether the file is corrupt, and only what decides about data was read. It is not stored."""
 
@@ -348,6 +360,13 @@ class Report(Struct, frozen=True):
             unknown=self.unknown and structs.asdict(self.unknown),
             held_back_bytes=self.held_back_bytes,
             keyspaces=list(map(structs.asdict, self.keyspaces)),
+            series=self.series,
+            series_peers=list(self.series_peers),
+            has_holes=self.has_holes,
+            has_unauthenticated_source=self.has_unauthenticated_source,
+            adopted=list(self.adopted),
+            is_public=self.is_public,
+            files_sha256=self.files_sha256.hex(),
             backupmeta_sha256=self.backupmeta_sha256.hex(),
         )
 

@@ -28,15 +28,22 @@ from bkctl.codec.stream import ReadAt
 from bkctl.errors import CorruptionError, ReadError
 
 FORMAT, _MIN_FORMAT = 10, 10
+"""The format of a plaintext backup."""
+_NEWEST_FORMAT = 11
+SEALED_FIELD = "sealed"
 _START = b'{\n  "format": '
 _MIN_FORMAT_FIELD = re.compile(rb'"min_format"\s*:\s*(\d{1,9})\s*[,}]')
 _HEAD_MARK = b'"head_sha256"'
 _HEAD_END = re.compile(rb'  "head_sha256":"([0-9a-f]{64})",\n')
 _END = re.compile(rb'  "sha256":"([0-9a-f]{64})"\n}\n')
 _END_BYTES = 80
-_NEVER_IN_HEAD = ("replicas", "contents", "lineages", "skipped", "decided_locks", "pace", "notes")
+_NEVER_IN_HEAD = (
+    *("replicas", "contents", "lineages", "skipped", "decided_locks", "pace", "notes"),
+    SEALED_FIELD,
+)
+_ALWAYS_IN_HEAD = "adopted"
 # Longer lists follow the head, so that the head stays cheap to read.
-_MOST_HEAD_ENTRIES = 1000
+MOST_HEAD_ENTRIES = 1000
 _HEAD_STEP, _MAX_HEAD = 4 << 10, 1 << 20
 # The time to find a flipped bit grows with the square of the size, and is seconds at this one.
 _MAX_REPAIRED = 32 << 10
@@ -64,14 +71,18 @@ class Seal(msgspec.Struct, frozen=True):
         return self.sha256.encode() == _hex_digest(data[:-_END_BYTES])
 
 
+ENCRYPTED_SEAL = Seal(_NEWEST_FORMAT, _NEWEST_FORMAT, "")
+
+
 def encode_report(document: Mapping[str, object], seal: Seal | None = None) -> bytes:
     """Return the file for a report's fields. A long list may be an iterator."""
     seal = seal or Seal(FORMAT, _MIN_FORMAT, "")
     head: dict[str, object] = {"format": seal.format, "min_format": seal.min_format}
     rest: dict[str, object] = {}
     for name, value in document.items():
-        is_long = isinstance(value, list) and len(value) > _MOST_HEAD_ENTRIES
-        (rest if is_long or name in _NEVER_IN_HEAD else head)[name] = value
+        is_long = isinstance(value, list) and len(value) > MOST_HEAD_ENTRIES
+        is_in_head = name == _ALWAYS_IN_HEAD or not (is_long or name in _NEVER_IN_HEAD)
+        (head if is_in_head else rest)[name] = value
     data = bytearray(json.dumps(head, indent=2, ensure_ascii=False).encode()[:-2] + b",\n")
     data += b'  "head_sha256":"%b",\n' % _hex_digest(data)
     for name, value in rest.items():
@@ -87,10 +98,16 @@ def encode_report(document: Mapping[str, object], seal: Seal | None = None) -> b
     return bytes(data)
 
 
+def head_of(data: bytes) -> bytes:
+    """Return the bytes of a report before the hash of its head, or b"" if it has none."""
+    end = _HEAD_END.search(data)
+    return data[: end.start()] if end else b""
+
+
 def read_head(read_at: ReadAt) -> bytes | None:
     """Return the head as a JSON object, or None unless the report has an intact, known one."""
     data = read_at(0, _HEAD_STEP)
-    if _min_format(data) > FORMAT:
+    if _min_format(data) > _known_format():
         return None
     while data.startswith(_START) and len(data) <= _MAX_HEAD:
         if end := _HEAD_END.search(data):
@@ -102,23 +119,29 @@ def read_head(read_at: ReadAt) -> bytes | None:
     return None
 
 
-def salvage(data: bytes) -> tuple[bytes, bool] | None:
+def salvage(data: bytes, head_sha256: bytes = b"") -> tuple[bytes, bool] | None:
     """Return the fields of a corrupt report that decide about data, as a JSON object.
 
     The second result says whether a hash covers all of them, which it does not for long lists.
-    Return None if the head has more damage than one flipped bit.
+    Return None if the head has more damage than one flipped bit. With the authenticated
+    `head_sha256`, only a head with that hash is used, and nothing after it.
     """
     end = _HEAD_END.search(data, 0, _MAX_HEAD)
     if end is None or _hex_digest(data[: end.start()]) != end[1]:
         if (repaired := _with_repaired_head(data)) is None:
             return None
         data, end = repaired, _HEAD_END.search(repaired)
-    if end is None or _min_format(head := data[: end.start()]) > FORMAT:
+    if end is None or _min_format(head := data[: end.start()]) > _known_format():
         return None
     needed = b"".join(_LONG_LIST.findall(data, end.end()))
+    if head_sha256 and hashlib.sha256(head).digest() != head_sha256:
+        return None
     (check := ReportCheck()).update(data)
     fields = json.loads(head[:-2] + b"}")
     is_in_head = fields["status"] == "ok" and fields.keys() >= {"covered", "uncovered", "gaps"}
+    if head_sha256:
+        has_lists = fields.keys() >= {"covered", "uncovered", "gaps"}
+        return (head[:-2] + b"}", is_in_head) if has_lists else None
     return (head + needed)[:-2] + b"}", is_in_head or check.is_unchanged
 
 
@@ -163,7 +186,7 @@ class ReportCheck:
     @property
     def is_too_new(self) -> bool:
         """Whether the bytes so far say that this release cannot read the backup."""
-        return self._min_format > FORMAT
+        return self._min_format > _known_format()
 
     @property
     def is_unchanged(self) -> bool:
@@ -177,9 +200,13 @@ class ReportCheck:
         if self.is_too_new and (self.is_unchanged or not _END.fullmatch(self._end)):
             return TooNewError(
                 f"{where}: the backup needs format {self._min_format}, but this bkctl "
-                f"knows only the formats up to {FORMAT}; use a newer bkctl"
+                f"knows only the formats up to {_known_format()}; use a newer bkctl"
             )
         return CorruptionError(f"{where}: the file does not match its SHA-256, so it is corrupt")
+
+
+def _known_format() -> int:
+    return max(FORMAT, _NEWEST_FORMAT)
 
 
 def _min_format(data: bytes) -> int:

@@ -95,9 +95,10 @@ class _EntryReader(Generic[_T]):
             )
         self._seen.add(entry.name)
         with self._backup_dir.open_index(entry.name, entry.cipher_iv) as stored:
-            yield from self._read_node(stored.stream(), stored.size, metadata_file, depth + 1)
             if entry.sha256 and stored.sha256() != entry.sha256:
                 raise CorruptionError(
                     f"{metadata_file} does not have the SHA-256 that was recorded for it; the "
                     "backup metadata is corrupt"
                 )
+            stream = stored.part(0, stored.size)
+            yield from self._read_node(stream, stored.size, metadata_file, depth + 1)

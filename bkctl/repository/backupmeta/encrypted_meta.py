@@ -5,28 +5,31 @@
                           of the plaintext
 
 Nothing marks backupmeta as encrypted. br always starts the message with the cluster ID and the
-cluster version, which identifies the right key. bkctl's own backupmeta is never encrypted.
+cluster version, which identifies the right key. For bkctl's own, see `authenticated_meta`.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from bkctl.errors import UsageError
+from bkctl.codec.iv import IV_SIZE
+from bkctl.codec.stream import CHUNK, ReadAt
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.storage.stored import StoredObject
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-IV_SIZE = 16
 _HEAD_SIZE = 32
 # Field 1 with a varint, then field 2 with the start of a short text.
 _BR_HEAD = re.compile(rb"\x08[\x80-\xff]{0,9}[\x00-\x7f]\x12[\x04-\x7f][ -~]{4}")
 
 
 class EncryptedMetaError(UsageError):
-    """br encrypted the backup's metadata, and the key is missing or wrong."""
+    """The backup's metadata is encrypted, and the key is missing or wrong."""
 
 
 def key_error(backup_location: str, *, has_key: bool) -> EncryptedMetaError:
@@ -69,10 +72,35 @@ def decrypt_meta(stored: StoredObject, cipher: Cipher | None) -> StoredObject:
 def decrypt_object(stored: StoredObject, cipher: Cipher, iv: bytes, start: int = 0) -> StoredObject:
     """Decrypt a metadata file that br encrypted, skipping its first `start` bytes.
 
-    `iv` must have 16 bytes.
+    `iv` must have 16 bytes, and no mark.
     """
 
     def read_at(offset: int, length: int) -> bytes:
         return cipher.at(iv, offset).update(stored.read_at(start + offset, length))
 
     return StoredObject(read_at, stored.size - start)
+
+
+def unchanging(read_at: ReadAt, size: int, where: str) -> ReadAt:
+    """Return a reader that raises CorruptionError if a second read of any byte differs.
+
+    A large file can thus be checked first and parsed afterwards, without being kept in memory.
+    """
+    digests: dict[int, bytes] = {}
+
+    @lru_cache(maxsize=2)
+    def chunk(number: int) -> bytes:
+        data = read_at(number * CHUNK, min(CHUNK, size - number * CHUNK))
+        digest = hashlib.sha256(data).digest()
+        if digests.setdefault(number, digest) != digest:
+            raise CorruptionError(f"{where}: the file changed while it was being read")
+        return data
+
+    def read(offset: int, length: int) -> bytes:
+        end = min(size, offset + length)
+        return b"".join(
+            chunk(number)[max(0, offset - number * CHUNK) : end - number * CHUNK]
+            for number in range(offset // CHUNK, -(-end // CHUNK))
+        )
+
+    return read

@@ -23,16 +23,13 @@ from bkctl.codec.proto import backup_pb2
 MAX_INLINE_BYTES = 8 << 20
 """The inline limit per kind of entry; above it, all go into index files of about this size."""
 
-MAX_SECRET_BYTES = 256 << 20
-"""The inline limit per kind of entry in an encrypted backup."""
-
 FILES, SCHEMAS = "datafile", "schema"
 
 
 class IndexObject(Struct, frozen=True):
     """A separate file that holds part of the backup metadata; `size` is in bytes.
 
-    If br encrypted it, it has a `cipher_iv`, and `sha256` is that of its plaintext.
+    If it is encrypted, it has a `cipher_iv`, and `sha256` is that of its plaintext.
     """
 
     name: str
@@ -68,6 +65,11 @@ class TableNotes(Struct, frozen=True):
     new_collations: str = ""
 
     @property
+    def objects(self) -> tuple[IndexObject, ...]:
+        """All additional metadata files that backupmeta itself lists."""
+        return (*self.file_objects, *self.beside_objects, *self.unopened)
+
+    @property
     def unopened(self) -> tuple[IndexObject, ...]:
         """The additional metadata files that hold table schemas or DDL jobs.
 
@@ -76,8 +78,8 @@ class TableNotes(Struct, frozen=True):
         return (*self.schema_objects, *self.ddl_objects)
 
 
-Write = Callable[[str, bytes], None]
-"""Writes a metadata index file, given its name and contents."""
+Write = Callable[[str, bytes], bytes | None]
+"""Writes a metadata index file, given its name and contents, and returns its IV if it has one."""
 
 
 class MetaWriter:
@@ -104,8 +106,8 @@ class MetaWriter:
         data = node.SerializeToString(deterministic=True)
         name = f"backupmeta.{kind}.{len(self.names) + 1:09d}"
         self.names.append(name)
-        self._write(name, data)
-        return IndexObject(name, hashlib.sha256(data).digest(), len(data))
+        iv = self._write(name, data) or b""
+        return IndexObject(name, hashlib.sha256(data).digest(), len(data), iv)
 
 
 class MetaEntries:
@@ -165,4 +167,6 @@ def fill_notes(message: backup_pb2.BackupMeta, notes: TableNotes) -> None:
         (message.ddl_indexes, notes.ddl_objects),
     ):
         for each in objects:
-            index.meta_files.add(name=each.name, sha256=each.sha256, size=each.size)
+            index.meta_files.add(
+                name=each.name, sha256=each.sha256, size=each.size, cipher_iv=each.cipher_iv
+            )

@@ -10,6 +10,7 @@ in chunks, with bounded memory.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -68,12 +69,12 @@ def group_files_by_range(files: Sequence[BackupFile], is_raw: bool) -> list[tupl
     if is_raw:
         return [(file,) for file in ordered]
     pairs: dict[tuple[bytes, bytes, str], list[BackupFile]] = {}
+    seen: Counter[tuple[bytes, bytes, str]] = Counter()
     for file in ordered:
         # A second file with the same column family and range is itself an error, and gets no
         # partner.
-        number = 0
-        while any(other.cf == file.cf for other in pairs.get(_pair_key(file, number), [])):
-            number += 1
+        number = seen[place := (file.start_key, file.end_key, file.cf)]
+        seen[place] += 1
         pairs.setdefault(_pair_key(file, number), []).append(file)
     return [tuple(pair) for pair in pairs.values()]
 

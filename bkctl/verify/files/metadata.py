@@ -12,10 +12,16 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
+from bkctl.repository.backup_dir.directory import (
+    FILES_NAME,
+    FULL_REPORT_NAME,
+    BackupDir,
+    StoredMeta,
+)
 from bkctl.repository.backup_dir.misplaced_files import describe_misplaced, find_misplaced_files
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.schema_entries import schema_entries
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupFile, BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import (
     CHECKPOINT_FOLDER,
@@ -43,6 +49,7 @@ class CheckedMetadata(Struct, frozen=True):
     - `statistics`: the table statistics files that br writes.
     - `extra_files`: files in the directory that do not belong to the backup, which is not an
       error either.
+    - `listed`: the metadata files of an encrypted backup, with the hashes of their stored bytes.
     """
 
     meta: BackupMeta | None
@@ -51,6 +58,7 @@ class CheckedMetadata(Struct, frozen=True):
     stored: StoredMeta | None = None
     statistics: tuple[StatsObject, ...] = ()
     extra_files: tuple[str, ...] = ()
+    listed: tuple[IndexObject, ...] = ()
 
 
 def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> CheckedMetadata:
@@ -62,22 +70,31 @@ def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> CheckedMe
     try:
         stored = backup_dir.load_meta()
     except CorruptionError as e:
-        finding = Finding(META_NAME, None, _without_location(e, backup_dir, META_NAME))
-        return CheckedMetadata(None, None, (finding,))
+        return CheckedMetadata(None, None, (_finding(e, backup_dir, META_NAME),))
     findings: list[Finding] = []
     report: Report | None = None
     try:
         report = backup_dir.read_report()
     except CorruptionError as e:
-        findings.append(Finding(REPORT_NAME, None, _without_location(e, backup_dir, REPORT_NAME)))
+        is_full = stored.trust is Trust.AUTHENTICATED
+        findings.append(_finding(e, backup_dir, FULL_REPORT_NAME if is_full else REPORT_NAME))
     meta = stored.meta
     if what := stored.damage(report):
         findings.append(Finding(META_NAME, None, what))
     if report is not None:
         findings += _check_report(meta, report)
-    findings += _check_ranges(meta)
+    listed = stored.listed
+    if stored.trust is Trust.PUBLIC:
+        if report is None and not findings:
+            findings.append(Finding(REPORT_NAME, None, "is missing"))
+        findings += _check_objects(backup_dir, listed)
+    else:
+        findings += _check_ranges(meta)
+    if stored.trust is Trust.AUTHENTICATED:
+        listed, problems = _check_public_files(backup_dir, stored)
+        findings += problems
     statistics: tuple[StatsObject, ...] = ()
-    if meta.tables is not None:
+    if meta.tables is not None and stored.trust is not Trust.PUBLIC:
         objects = meta.tables.unopened if schemas else ()
         damages = list(_check_objects(backup_dir, objects))
         try:
@@ -101,7 +118,31 @@ def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> CheckedMe
             sizes.pop(each.found.removeprefix(prefix), None)
     findings += wrong_sizes
     extra_files = _find_extra_files(stored, statistics, sizes)
-    return CheckedMetadata(meta, report, tuple(findings), stored, statistics, extra_files)
+    return CheckedMetadata(meta, report, tuple(findings), stored, statistics, extra_files, listed)
+
+
+def _check_public_files(
+    backup_dir: BackupDir, stored: StoredMeta
+) -> tuple[tuple[IndexObject, ...], list[Finding]]:
+    """Check that a reader without the key sees what was published.
+
+    Return the metadata files that backupmeta.files lists, and the problems.
+    """
+    listing = backup_dir.read_listing()
+    if listing is None or listing.report.backupmeta_sha256 != stored.sha256:
+        what = "the file is missing, corrupt or altered; only commands without the key need it"
+        return (), [Finding(REPORT_NAME, None, what)]
+    try:
+        with backup_dir.open_index(FILES_NAME) as files:
+            if files.sha256() != listing.report.files_sha256:
+                raise CorruptionError(f"the file's SHA-256 does not match {REPORT_NAME}")
+        return backup_dir.without_key().load_meta().listed, []
+    except CorruptionError as e:
+        return (), [_finding(e, backup_dir, FILES_NAME)]
+
+
+def _finding(error: CorruptionError, backup_dir: BackupDir, name: str) -> Finding:
+    return Finding(name, None, _without_location(error, backup_dir, name))
 
 
 def _without_location(error: CorruptionError, backup_dir: BackupDir, name: str) -> str:

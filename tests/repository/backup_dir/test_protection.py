@@ -91,7 +91,7 @@ def test_a_rewritten_report_is_valid_only_with_the_same_values(tmp_path, chain, 
     for removed in ("", "sha256", "min_format"):
         path.write_text(json.dumps({k: v for k, v in changed.items() if k != removed}, **style))
         assert [bkctl(each, "first", *storage).code for each in ("scan", "verify")] == [5, 5]
-    path.write_text(json.dumps(document | {"min_format": 11}, **style))
+    path.write_text(json.dumps(document | {"min_format": 12}, **style))
     done = bkctl("scan", "first", *storage)
     assert (done.code, "use a newer bkctl" in done.stderr) == (1, True)
 
@@ -139,7 +139,7 @@ def test_skip_damaged_gets_past_any_flipped_bit_of_a_report(tmp_path, chain):
 
 
 def test_salvaged_key_ranges_without_a_hash_are_uncertain(tmp_path, monkeypatch):
-    monkeypatch.setattr(report_file, "_MOST_HEAD_ENTRIES", 0)
+    monkeypatch.setattr(report_file, "MOST_HEAD_ENTRIES", 0)
     stored, repository = Stored(RELEASES[0], tmp_path), tmp_path / "repo"
     for name in ("first", "second"):
         assert stored.backup(repository, name, name, "--incremental").code == 0
