@@ -5,6 +5,7 @@ Usage: python examples/read_backup.py REPOSITORY NAME [KEY_FILE]
 
 import hashlib
 import heapq
+import hmac
 import json
 import sys
 from collections import defaultdict
@@ -21,7 +22,8 @@ from rocksdict import Options, Rdict
 
 Message = defaultdict[int, list[Any]]
 Ranges = list[tuple[str, str]]  # Keys in lower-case hexadecimal sort as their bytes do.
-FORMAT = 10
+FORMAT = 11
+MARK = b"\0bkctl"
 UNBOUNDED = "g"  # Sorts after every such key.
 
 
@@ -50,14 +52,37 @@ def read_checked(path: Path, sha256: str) -> bytes:
     return data
 
 
-def read_file(backup: Path, file: Message, secret: bytes) -> bytes:
-    """Read, check and decrypt the file that a File message names."""
-    data = read_checked(backup / file[1][0].decode(), file[2][0].hex())
-    if not any(file[12]):
-        return data
+def decrypt(data: bytes, iv: bytes, secret: bytes) -> bytes:
+    """Decrypt a file."""
     if not secret:
-        raise ValueError(f"{backup} is encrypted, and the key is missing")
-    return Cipher(algorithms.AES(secret), modes.CTR(file[12][0])).decryptor().update(data)
+        raise ValueError("the backup is encrypted, and the key is missing")
+    return Cipher(algorithms.AES(secret), modes.CTR(iv)).decryptor().update(data)
+
+
+def read_file(backup: Path, file: Message, secret: bytes) -> bytes:
+    """Read, check and decrypt the data file that a File message names."""
+    data = read_checked(backup / file[1][0].decode(), file[2][0].hex())
+    return decrypt(data, file[12][0], secret) if any(file[12]) else data
+
+
+def read_metadata(path: Path, iv: bytes, sha256: bytes, secret: bytes) -> bytes:
+    """Read a metadata file, and check the hash of its plaintext."""
+    data = decrypt(path.read_bytes(), iv, secret) if iv else path.read_bytes()
+    if hashlib.sha256(data).digest() != sha256:
+        raise ValueError(f"{path} has a wrong SHA-256 hash")
+    return data
+
+
+def parse_meta(stored: bytes, secret: bytes) -> Message:
+    """Parse a backupmeta, after checking its HMAC if it has the mark."""
+    if not stored.startswith(MARK):
+        return parse(stored)
+    iv, data = stored[:16], decrypt(stored[16:], stored[:16], secret)
+    mac_key = hmac.digest(secret, b"bkctl authentication key", "sha256")
+    expected = b"\x52\x2fbkctl format 11" + hmac.digest(mac_key, iv + data[49:], "sha256")
+    if not hmac.compare_digest(data[:49], expected):
+        raise ValueError("a backupmeta has a wrong HMAC: it was altered, or has another key")
+    return parse(data)
 
 
 def indexed_files(backup: Path, index: bytes, secret: bytes) -> Iterator[Message]:
@@ -65,15 +90,20 @@ def indexed_files(backup: Path, index: bytes, secret: bytes) -> Iterator[Message
     fields = parse(index)
     yield from map(parse, fields[2])
     for file in map(parse, fields[1]):
-        yield from indexed_files(backup, read_file(backup, file, secret), secret)
+        data = read_metadata(backup / file[1][0].decode(), b"".join(file[12]), file[2][0], secret)
+        yield from indexed_files(backup, data, secret)
 
 
-def read_report(backup: Path) -> dict[str, Any]:
+def read_report(backup: Path, secret: bytes) -> dict[str, Any]:
     """Read the report of a finished backup that is not partial."""
     if not (backup / "backupmeta").is_file():
         raise ValueError(f"{backup} is unfinished or does not exist")
-    data = (backup / "report.json").read_bytes()
-    report = dict(json.loads(data))
+    if (stored := (backup / "backupmeta").read_bytes()).startswith(MARK):
+        attached = parse_meta(stored, secret)[10][1]
+        data = read_metadata(backup / "backupmeta.report", attached[:16], attached[16:48], secret)
+        report = dict(json.loads(data), backupmeta_sha256=hashlib.sha256(stored).hexdigest())
+    else:
+        report = dict(json.loads(data := (backup / "report.json").read_bytes()))
     if report.keys() & {"min_format", "head_sha256", "sha256"}:
         lines = b"".join(data.splitlines(keepends=True)[:-2])
         if hashlib.sha256(lines).hexdigest() != report.get("sha256"):
@@ -86,11 +116,11 @@ def read_report(backup: Path) -> dict[str, Any]:
     return report
 
 
-def check_chain(newest_first: list[Path]) -> None:
+def check_chain(newest_first: list[Path], secret: bytes) -> None:
     """Raise ValueError if a chain is incomplete or inconsistent, and warn if that is unknown."""
-    report = read_report(newest := newest_first[0])
+    report = read_report(newest := newest_first[0], secret)
     for backup in newest_first:
-        if read_report(backup).get("confirmation", {}).get("difference"):
+        if read_report(backup, secret).get("confirmation", {}).get("difference"):
             raise ValueError(f"{backup} differed from TiKV")
     if report.get("uncovered"):
         raise ValueError(f"{newest} lacks some of the requested keys")
@@ -122,12 +152,12 @@ def is_base(base: dict[str, Any], report: dict[str, Any]) -> bool:
     return same_store and bool(base["end_ts"] == report["start_ts"])
 
 
-def find_chain(backup: Path) -> dict[Path, Ranges]:
+def find_chain(backup: Path, secret: bytes) -> dict[Path, Ranges]:
     """Map the backups of a chain, newest first, to the keys wanted from each."""
-    reports = {backup: read_report(backup)}
+    reports = {backup: read_report(backup, secret)}
     for path in sorted(backup.parent.glob("[!.]*")):
         with suppress(OSError, ValueError, KeyError, TypeError):  # It cannot be a base.
-            reports[path] = read_report(path)
+            reports[path] = read_report(path, secret)
     chain = {backup: covered(reports[backup])}
     while wanted := subtract(chain[backup], covered(reports[backup], full_only=True)):
         bases = [p for p in reports if p not in chain and is_base(reports[p], reports[backup])]
@@ -145,7 +175,8 @@ def records(
     backup: Path, wanted: Ranges, secret: bytes, stack: ExitStack
 ) -> Iterator[tuple[str, bytes | None]]:
     """Yield a backup's wanted keys in order, each with its value or None for a delete."""
-    meta = parse(read_checked(backup / "backupmeta", read_report(backup)["backupmeta_sha256"]))
+    sha256 = read_report(backup, secret)["backupmeta_sha256"]
+    meta = parse_meta(read_checked(backup / "backupmeta", sha256), secret)
     if any(meta[8]):
         raise ValueError(f"{backup} is a RawKV backup")
     work = Path(stack.enter_context(TemporaryDirectory()))
@@ -179,7 +210,7 @@ def records(
 def main(repository: str, name: str, key_file: str = "") -> None:
     """Print the visible pairs in key order, and then fail if they may be incomplete or wrong."""
     secret = bytes.fromhex(Path(key_file).read_text(encoding="ascii")) if key_file else b""
-    chain = find_chain(Path(repository, name))
+    chain = find_chain(Path(repository, name), secret)
     with ExitStack() as stack:
         streams = [records(backup, wanted, secret, stack) for backup, wanted in chain.items()]
         merged = heapq.merge(*streams, key=lambda pair: pair[0])
@@ -187,7 +218,7 @@ def main(repository: str, name: str, key_file: str = "") -> None:
             _, value = next(pairs)  # The merge is stable, so the newest backup comes first.
             if value is not None:
                 print(key, value.hex())
-    check_chain(list(chain))
+    check_chain(list(chain), secret)
 
 
 if __name__ == "__main__":

@@ -59,13 +59,16 @@ def test_full_incremental_and_merged_backups(tmp_path, is_encrypted):
         assert read(site.repository, name, key) == store_shows(tmp_path / name) == pairs
 
 
-def test_tables_with_index_files(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_tables_with_index_files(tmp_path, monkeypatch, is_encrypted):
     monkeypatch.setattr(br_schemas, "MetaWriter", lambda write, _: MetaWriter(write, 1))
-    repository = tmp_path / "repo"
-    assert Stored(RELEASES[0], tmp_path).backup(repository, "b", "third").code == 0
+    repository, key = tmp_path / "repo", tmp_path / "key"
+    key.write_text("ab" * 32)
+    crypter = ["--crypter.method", "aes256-ctr", "--crypter.key-file", key] * is_encrypted
+    assert Stored(RELEASES[0], tmp_path).backup(repository, "b", "third", *crypter).code == 0
     assert list(repository.glob("b/backupmeta.datafile.*"))
-    succeed("restore", "b", "--storage", repository, "--to", tmp_path / "b")
-    assert read(repository, "b") == store_shows(tmp_path / "b")
+    succeed("restore", "b", "--storage", repository, "--to", tmp_path / "b", *crypter)
+    assert read(repository, "b", key) == store_shows(tmp_path / "b")
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -80,7 +83,7 @@ def test_chain_of_an_earlier_release(tmp_path, release):
         ({"uncovered": [{"start_key": "00", "end_key": "01"}]}, "lacks some of the requested keys"),
         ({"minority": [2]}, "may lack writes"),
         ({"confirmation": {"difference": "it differs"}}, "differed from TiKV"),
-        ({"min_format": 11}, "newer format"),
+        ({"min_format": 12}, "newer format"),
         (None, "wrong SHA-256"),
     ],
 )

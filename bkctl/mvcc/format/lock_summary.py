@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -38,20 +38,6 @@ def summarize_locks(
     for outcome, own in listed.items():
         found += [_merged(own)] if counts[outcome] > MOST_LISTED and len(own) > 1 else own
     return sorted(found, key=_key)
-
-
-def without_keys(locks: Sequence[DecidedLock]) -> tuple[DecidedLock, ...]:
-    """Return one entry for each transaction, with empty keys, for an encrypted backup's report.
-
-    The start timestamp identifies the transaction. The primary key stays only if it is needed to
-    tell apart two outcomes with one start timestamp.
-    """
-    outcomes = Counter(ts for ts, _ in {(each.start_ts, each.commit_ts) for each in locks})
-    counts = LockCounts()
-    for each in locks:
-        primary = each.primary if outcomes[each.start_ts] > 1 else b""
-        counts[_outcome(replace(each, primary=primary))] += each.count
-    return tuple(DecidedLock(b"", *outcome, count) for outcome, count in counts.items())
 
 
 class LocksByKey:

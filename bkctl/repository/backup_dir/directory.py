@@ -46,7 +46,8 @@ from bkctl.repository.backup_dir.public_view import (
 )
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.report_file import ReportCheck, Seal, head_of, read_head, salvage
-from bkctl.repository.backup_dir.sealed_claim import DELETED_FIELD, open_claim, run_id_in
+from bkctl.repository.backup_dir.sealed_claim import DELETED_FIELD as DELETED_FIELD
+from bkctl.repository.backup_dir.sealed_claim import open_claim, run_id_in
 from bkctl.repository.backupmeta.authenticated_meta import (
     Attachments,
     ForgedError,

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
+from bkctl.codec.cipher import random_cipher
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.repository.backup_dir import directory
@@ -422,7 +423,7 @@ def test_a_deletion_removes_the_claim_last(
 def test_metadata_is_decoded_with_its_indexes_before_it_is_published(
     storage: LocalStorage, monkeypatch: pytest.MonkeyPatch, is_copy: bool
 ) -> None:
-    backup_dir, cipher = BackupDir(storage, "full"), object()
+    backup_dir, cipher = BackupDir(storage, "full"), random_cipher()
     backup_dir.claim(b"{}")
     read_meta = mock.Mock(return_value=meta_of())
     monkeypatch.setattr(directory, "read_meta", read_meta)

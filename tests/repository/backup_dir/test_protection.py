@@ -164,7 +164,7 @@ def test_a_backup_that_is_too_new_is_left_alone(tmp_path, monkeypatch, is_cached
             (report_file, "_MIN_FORMAT"),
             (cache, "FORMAT"),
         ):
-            later.setattr(module, name, 11)
+            later.setattr(module, name, 12)
         assert stored.backup(repository, "new", "second", "--incremental").code == 0
     to = "--to", tmp_path / "restored"
     for words in (
