@@ -24,6 +24,7 @@ from bkctl.backup.incremental.admission import admit
 from bkctl.backup.incremental.base_selection import find_unfinished, with_reached
 from bkctl.backup.incremental.recent_base import waited_for_base
 from bkctl.backup.incremental.start import build_backup_identity, find_start
+from bkctl.backup.plaintext import check_encrypted_store
 from bkctl.backup.publish.br_schemas import find_schemas, with_schemas
 from bkctl.backup.publish.cache_update import update_cache
 from bkctl.backup.publish.claim import claim_directory
@@ -180,7 +181,13 @@ def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> 
 
 @contextlib.contextmanager
 def lock_repository(request: BackupRequest, source: StoreSource) -> Iterator[LockedRepository]:
-    """Open the repository, and hold the lock for backups of these stores during the block."""
+    """Open the repository, and hold the lock for backups of these stores during the block.
+
+    Before that creates the repository, raise UsageError if an encrypted store needs a backup key.
+    """
+    for each in source.stores.sources:
+        if each.is_encrypted:
+            check_encrypted_store(request, each.path)
     context, store = source.context, (source.stores.ident.cluster_id, source.store_id)
     with contextlib.ExitStack() as stack:
         storage = stack.enter_context(

@@ -96,6 +96,11 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
         return self.cluster is not None and not self.scope.is_raw and self.confirm_share != 0
 
     @property
+    def is_plaintext_by_default(self) -> bool:
+        """Whether the backup stores plaintext only because the user has not chosen a method."""
+        return not (self.cipher or self.asks_for_plaintext or self.storage.scheme == "noop")
+
+    @property
     def filter_rules(self) -> tuple[str, ...]:
         """The `--filter` rules as the backup records them; empty without a filter."""
         return () if self.tables is None else self.tables.recorded

@@ -305,8 +305,3 @@ def _notes(checked: Sequence[StoreCheck], rescue: Rescue, plain_error: str) -> I
         yield "the store has no Region metadata, so all of its keys are read"
     if not rescue.is_raw and any(store.has_raw_pairs for store in rescue.stores):
         yield "the stores may also have RawKV data; to save it, run the command again with --raw"
-    if any(store.is_encrypted for store in rescue.stores):
-        yield (
-            "the stores are encrypted at rest, but the backup is plaintext unless you add "
-            "--crypter.method and --crypter.key-file"
-        )

@@ -63,7 +63,7 @@ def take(
     work_dir: Path | None = None,
     **options: Any,
 ) -> Report:
-    asked = request(store.path, Path(), **options)
+    asked = request(store.path, Path(), asks_for_plaintext="cipher" not in options, **options)
     asked = structs.replace(
         asked, source=source_of(store, work_dir), storage=parse_storage(str(repository))
     )

@@ -26,6 +26,14 @@ def _own_environment(tmp_path_factory):
         yield
 
 
+@pytest.fixture(scope="module")
+def plaintext(_own_environment):
+    """Ask for plaintext backups, also of stores that are encrypted at rest."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("BKCTL_CRYPTER_METHOD", "plaintext")
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _servers_survive():
     """Fail the test if a server has exited or logged a panic."""

@@ -24,7 +24,7 @@ from tests.integration.tools import (
 from tests.integration.workload import Transfers
 from tests.support.ssh_hosts import SshHosts
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("plaintext")]
 
 CLUSTERS = {
     "one_store": Settings(),

@@ -17,7 +17,7 @@ from tests.integration.faults import CAN_PARTITION, move_leaders, needs_firewall
 from tests.integration.hosts import hosts_of
 from tests.integration.tools import assert_checksums, bkctl, run_bkctl
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("plaintext")]
 
 VICTIM = "tikv1"
 TIKV = """

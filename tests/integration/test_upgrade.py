@@ -9,7 +9,7 @@ from tests.integration.programs import NEWER, Release
 from tests.integration.tools import assert_backup_equals, back_up_and_check, bkctl, br, run_bkctl
 from tests.integration.workload import Transfers
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("plaintext")]
 
 _BOOTSTRAP_VERSION = (
     "SELECT variable_value FROM mysql.tidb WHERE variable_name = 'tidb_server_version'"

@@ -102,7 +102,8 @@ SCENARIOS = {
     "three": Scenario(THREE, BACKUP + " --db 'store/tikv*' --name a --end-ts {2}"),
     "titan": Scenario([partial(real_stores, "txn-titan")], REAL_ONE),
     "encrypted": Scenario(
-        [partial(real_stores, "txn-encrypted")], f"{REAL_ONE} --master-key store/master.key"
+        [partial(real_stores, "txn-encrypted")],
+        f"{REAL_ONE} --master-key store/master.key --crypter.method plaintext",
     ),
     "part": Scenario([partial(real_stores, "txn-titan")], PART, then="seal a --storage repo"),
     "seal": Scenario([partial(real_stores, "txn-titan"), PART], "seal a --storage repo"),

@@ -259,9 +259,10 @@ def test_a_changed_or_omitted_key_is_reported(site):
     rotated = site.backup("two", 2.5, f"--start-ts={site.ts(3)}", *KEY, "22" * 16)
     assert (rotated.document["start_ts"], "key is not that of one" in rotated.stderr) == (0, True)
     assert site.run("verify", "--all", *KEY, "22" * 16).code == 0
-    for age in 2, 1.5:
-        assert "not encrypted, unlike two" in site.backup(f"{age}", age, "--incremental").stderr
-    assert site.backup("plain", 1, "--incremental", "--crypter.method", "plaintext").stderr == ""
+    refused = site.run("backup", "--db", site.db, "--incremental")
+    assert (refused.code, "newest backup, two, is encrypted" in refused.stderr) == (2, True)
+    assert site.backup("plain", 2, "--incremental", "--crypter.method", "plaintext").stderr == ""
+    assert "not encrypted, unlike two" in site.backup("later", 1, "--incremental").stderr
 
 
 def test_a_chain_with_two_keys_is_not_restorable(site, tmp_path):

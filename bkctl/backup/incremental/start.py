@@ -10,6 +10,7 @@ from bkctl.backup.incremental.base_selection import (
     find_base_of_window,
     key_warnings_of_full,
 )
+from bkctl.backup.plaintext import catalog_if_readable, check_earlier_backups
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
 from bkctl.mvcc.entries.raw_digest import ContentHash
@@ -61,7 +62,11 @@ def find_start(
     The result has an empty name if there is no such base backup. `subject` identifies the cluster,
     store and keys being backed up. `notify` receives a warning if the repository is damaged, or if
     `--start-ts` matches no existing backup. `catalog` is that of `storage`, if it has been read.
+
+    Raise UsageError if the request lacks a key, but the cluster's newest backup is encrypted.
     """
+    if catalog := catalog or catalog_if_readable(storage):
+        check_earlier_backups(request, catalog, subject.cluster_id)
 
     def find(kept: str = "") -> BaseBackup:
         """Choose the base; the backup named `kept` is eligible even if its chain is corrupt."""

@@ -246,6 +246,8 @@ def _plan_stores(
     stores = source.stores
     for note in found.notes:
         log.info("planned", note)
+    if any(each.is_encrypted for each in stores.sources):
+        log.info("planned", "the data is encrypted at rest, so a backup needs --crypter.method")
     needs_schemas = choose or (shows_names and not scope.is_raw and may_have_schemas_in(stores))
     if needs_schemas and (keys := _read_tables(source, found, choose)) is not None:
         scope = structs.replace(scope, keys=keys)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from bkctl.backup.destination import check_destination, remember_destination
 from bkctl.backup.incremental.early_hold import holding_gc
 from bkctl.backup.pipeline import take_backup
+from bkctl.backup.plaintext import check_encrypted_store
 from bkctl.backup.publish.report import failed_report
 from bkctl.backup.request import BackupRequest
 from bkctl.commands.backup.cost import with_cost
@@ -34,6 +35,7 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.source.locks import Timeout
 from bkctl.source.outcome import exit_code_of_published
 from bkctl.source.workers import Executor
+from bkctl.store.datadir.layout import is_encrypted
 from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
 from bkctl.ui.reports.summary import print_figures, print_outcome, print_window
@@ -182,7 +184,7 @@ def _running(
     the backup. If the block raises BkctlError, a failure report is recorded for the user's hooks
     and the metrics file, and the error is re-raised.
     """
-    started_at = time.time()
+    started_at, db = time.time(), request.source.path
     watch.failed = lambda error: failed_report(request, error, started_at)
     log.detail(
         "starting",
@@ -198,6 +200,9 @@ def _running(
     check_destination(request, notify)
     with stop_on_signal() as stop:
         try:
+            # A store joins a --part backup, and so writes to it, while it is still being opened.
+            if options.parts.part and request.is_plaintext_by_default and is_encrypted(db):
+                check_encrypted_store(request, db)
             progress = make_listener(options.progress.value, may_retry=True)
             yield with_job_count_notice(watch.listener(progress), options.jobs), stop
             remember_destination(request)

@@ -22,6 +22,7 @@ from bkctl.commands.doctor.command_line import (
     through_pd,
     with_settings,
 )
+from bkctl.commands.doctor.encryption import choose_encryption
 from bkctl.commands.framework.config_file import skip_unusable, value_origin
 from bkctl.commands.framework.declare import Jobs, Progress, ProgressMode, notify, required
 from bkctl.commands.options.doctor import DoctorOptions
@@ -198,6 +199,8 @@ def doctor(
     commands = Commands()
     if diagnosis.rescue is not None:
         backup = options_of(diagnosis.rescue)
+        encryption, notes = choose_encryption(ctx, diagnosis.rescue, destination)
+        backup = replace(backup, encryption=encryption)
         commands = Commands(
             with_settings(ctx, backup_arguments(backup, destination)), stopping=stopping
         )
@@ -212,6 +215,7 @@ def doctor(
         if diagnosis.trial.names is not None:
             export = export_arguments(backup, new_directory("rescued-tables", paths))
             commands = replace(commands, export=with_settings(ctx, export))
+        diagnosis = replace(diagnosis, notes=(*diagnosis.notes, *notes))
     if outdated := [each.options.path for each in diagnosis.stores if each.is_outdated]:
         commands = replace(commands, for_outdated=command_for_stores(ctx, outdated, paths))
     naming.use(diagnosis.trial.names)

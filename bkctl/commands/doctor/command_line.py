@@ -143,6 +143,8 @@ def with_settings(ctx: typer.Context, arguments: Sequence[str]) -> list[str]:
     """
     command = arguments[0]
     kept = _KEPT[command] - ctx.meta.get(UNUSABLE, set())
+    if "--crypter.method" in arguments:  # It is plaintext, which takes no key.
+        kept -= {"crypter.key", "crypter.key-file"}
     ignored = [
         name
         for name in settings_for(ctx, command)

@@ -28,7 +28,8 @@ class Encryption(OptionGroup, frozen=True):
             metavar="METHOD",
             help=(
                 "Encryption method of the backup: plaintext, aes128-ctr, aes192-ctr or "
-                "aes256-ctr, as in br."
+                "aes256-ctr, as in br. A backup needs it if a store is encrypted at rest, or if "
+                "the cluster's newest backup is encrypted."
             ),
         ),
     ] = None

@@ -28,7 +28,8 @@ def test_every_command_that_opens_a_store_accepts_master_key(
     key = ["--master-key", store.key_file]
     opened = ["--db", store.path, "--region-map", regions]
     at = ["--storage", tmp_path / "r"]
-    done = bkctl("backup", *opened, *at, *key, "--end-ts", END_TS, "--name", "b", "--json")
+    plaintext = "--crypter.method", "plaintext"
+    done = bkctl("backup", *opened, *at, *key, *plaintext, "--end-ts", END_TS, "--name=b", "--json")
     assert (done.code, done.document["total_kvs"]) == (0, made.full_at_end.kvs), done.stderr
     for command in (
         ["ranges", *opened, "--start-ts", MID_TS],

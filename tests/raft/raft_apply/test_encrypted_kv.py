@@ -141,6 +141,7 @@ def test_writes_that_are_only_in_the_raft_log_are_backed_up(
         window["end_ts"],
         "--master-key",
         store.key_file,
+        "--crypter.method=plaintext",
         "--json",
         *keys,
     )

@@ -203,7 +203,7 @@ def test_running_encrypted_stores_are_repaired(hosts, tmp_path):
                 f'[security.encryption.master-key]\ntype = "file"\npath = "{encrypted.key_file}"\n'
             )
         hosts.add(stores)
-        options = "--name", "x", "--end-ts", END_TS, "--jobs", 1
+        options = "--name", "x", "--end-ts", END_TS, "--jobs", 1, "--crypter.method", "plaintext"
         done = run(hosts, "backup", "--storage", tmp_path / "remote", *options)
     assert done.code == 0, done.stderr
     assert dict(pairs_of(tmp_path / "remote", "x")) == rows

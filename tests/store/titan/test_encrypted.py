@@ -133,6 +133,7 @@ def test_another_files_dictionary_entry_is_reported_as_corruption(tmp_path: Path
     store.note(BLOB)
     store.write_file_dict()
     at = ["--db", store.path, "--region-map", "none", "--storage", tmp_path / "repo", "--json"]
+    at += ["--crypter.method", "plaintext"]
     done = bkctl("backup", *at, "--name", "b", "--master-key", store.key_file)
     assert done.code == 3
     (error,) = done.document["errors"]
@@ -145,6 +146,7 @@ def test_a_missing_titandb_does_not_silently_shrink_the_backup(tmp_path: Path) -
     store = of_history(tmp_path / "store", many_values())
     shutil.rmtree(store.path / "db" / "titandb")
     at = ["--db", store.path, "--region-map", "none", "--storage", tmp_path / "repo", "--json"]
+    at += ["--crypter.method", "plaintext"]
     done = bkctl("backup", *at, "--name", "b", "--master-key", store.key_file)
     assert done.code == 3
     assert (

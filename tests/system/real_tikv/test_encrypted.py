@@ -84,6 +84,7 @@ def windows() -> list[dict[str, Any]]:
 
 def take(store: Path, repository: Path, window: dict[str, Any], *options: object) -> Outcome:
     given = ["--db", store, "--region-map", "store", "--storage", repository, "--json"]
+    given += ["--crypter.method", "plaintext"]
     given += ["--start-ts", window["start_ts"], "--end-ts", window["end_ts"], *options]
     for option in ("start_key", "end_key"):
         if window[option]:

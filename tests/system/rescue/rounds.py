@@ -120,7 +120,7 @@ def _rescue(result: Round, truth: Truth, access: _Access, settings: Settings) ->
     if settings.options is None:
         arguments = _ask_doctor(result, options, access)
     else:
-        arguments = ["backup", *options, *settings.options]
+        arguments = ["backup", *options, "--crypter.method", "plaintext", *settings.options]
         result.command = shlex.join(["bkctl", *arguments])
     if arguments is None:
         return

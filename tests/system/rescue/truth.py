@@ -112,6 +112,7 @@ def prepare(name: str, folder: Path) -> None:
     root, repository = folder / "stores", folder / "repository"
     stores = real_stores.unpack(name, root)
     options = [*store_arguments(name, root), "--storage", str(repository), "--name", "whole"]
+    options += ["--crypter.method", "plaintext"]
     outcome = run_bkctl(["backup", *options, "--resolve-locks"], folder, "backup")
     assert outcome.exit == 0, outcome.stderr
     with open_storage(parse_storage(str(repository))) as storage:

@@ -52,6 +52,8 @@ class Trial:
             EncryptedStore.write_key_file(folder / "backup.key", self._secret)
             self._repository += ["--crypter.method", "aes256-ctr"]
             self._repository += ["--crypter.key-file", "backup.key"]
+        elif self._store.encryption:
+            self._repository += ["--crypter.method", "plaintext"]
 
     def play(self) -> None:
         self._store.split([_LOCKED_KEY])
