@@ -101,9 +101,9 @@ def archives_are_fit_for_br() -> Iterator[None]:
                 assert TablesArchive(partial(read, own), sizes).problems() == []
         return published
 
-    def read(own: BackupDir, name: str) -> bytes:
-        with own.open_file(name) as stored:
-            return stored.read_at(0, stored.size)
+    def read(own: BackupDir, name: str, iv: bytes = b"") -> bytes:
+        with own.open_meta() if name == META_NAME else own.open_index(name, iv) as stored:
+            return stored.stream().take(stored.size)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(BackupDir, "publish", publish_and_check)

@@ -33,9 +33,12 @@ def encoded_id(number: int) -> bytes:
 
 
 class TablesArchive:
-    """A backup with table schemas; `read` and `sizes` return a file's content and size by name."""
+    """A backup with table schemas; `read` and `sizes` return a file's content and size by name.
 
-    def __init__(self, read: Callable[[str], bytes], sizes: Mapping[str, int]) -> None:
+    For an encrypted index file, `read` also gets the IV.
+    """
+
+    def __init__(self, read: Callable[..., bytes], sizes: Mapping[str, int]) -> None:
         self._read, self._sizes = read, sizes
         self.meta = backup_pb2.BackupMeta.FromString(read("backupmeta"))
         self.index_problems: list[str] = []
@@ -57,7 +60,7 @@ class TablesArchive:
         if not root.meta_files:
             yield root
         for entry in root.meta_files:
-            data = self._read(entry.name)
+            data = self._read(entry.name, *filter(None, [entry.cipher_iv]))
             if hashlib.sha256(data).digest() != entry.sha256 or len(data) != entry.size:
                 self.index_problems.append(f"{entry.name}: another hash or size")
             node = backup_pb2.MetaFile.FromString(data)
